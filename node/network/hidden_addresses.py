@@ -5,7 +5,7 @@ job's environment cannot prevent that. It would override the site's configuratio
 then passes btl_tcp_if_include.
 
 The libraries treat an address's label as the name of its interface, and skip interfaces that are down. A bridge's
-address is therefore labelled with the name of an unused interface that stays down. Routing and nftables ignore labels.
+address is therefore labelled as an alias of an unused interface that stays down. Routing and nftables ignore labels.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from node.network.host_networks import find_bridge
 from node.network.netlink import ACKNOWLEDGED, DUMP, ROUTE, attribute, attributes, query_netlink
 
 PLACEHOLDER = "fofoca-hidden"
+HIDDEN_LABEL = f"{PLACEHOLDER}:0"
+"""An alias of the placeholder. UCX would use an address whose label is exactly the name of any interface."""
 _NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
 _ADDRESS, _LOCAL, _LABEL = 1, 2, 3
 _CREATE_OR_REPLACE = 0x500
@@ -43,7 +45,7 @@ def hide_address(bridge: str, address: str) -> None:
             return
         if not has_interface(PLACEHOLDER):
             run_ip("link", "add", PLACEHOLDER, "type", "bridge")  # Any other type needs another kernel module.
-        _relabel(bridge, IPv4Interface(address), bridge, PLACEHOLDER)
+        _relabel(bridge, IPv4Interface(address), bridge, HIDDEN_LABEL)
     except (OSError, NetworkError) as error:
         log.warning("cannot hide the container bridge from MPI libraries", bridge=bridge, why=str(error))
 
@@ -52,8 +54,8 @@ def reveal_address(bridge: str, address: str) -> None:
     """Undo `hide_address`, and remove the placeholder interface if no other address needs it."""
     try:
         if has_interface(bridge):
-            _relabel(bridge, IPv4Interface(address), PLACEHOLDER, bridge)
-        if PLACEHOLDER not in _labels().values():
+            _relabel(bridge, IPv4Interface(address), HIDDEN_LABEL, bridge)
+        if HIDDEN_LABEL not in _labels().values():
             remove_interface(PLACEHOLDER)
     except OSError as error:
         log.warning("cannot restore the label of a bridge's address", bridge=bridge, why=str(error))

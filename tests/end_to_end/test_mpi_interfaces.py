@@ -1,4 +1,4 @@
-"""Open MPI does not choose the container bridge, whichever interfaces its user includes or excludes."""
+"""Open MPI and UCX do not choose the container bridge, whichever interfaces a user includes or excludes."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ from tests.end_to_end.test_bridge import run_in_network_namespace
 
 pytestmark = pytest.mark.root
 BARRIER = "#include <mpi.h>\nint main(void) { MPI_Init(0, 0); MPI_Barrier(MPI_COMM_WORLD); return MPI_Finalize(); }"
+UCX_DEVICES = """#include <ucp/api/ucp.h>
+int main(void) {
+    ucp_params_t params = {.field_mask = UCP_PARAM_FIELD_FEATURES, .features = UCP_FEATURE_TAG};
+    ucp_context_h context;
+    if (ucp_init(&params, NULL, &context) != UCS_OK) return 1;
+    ucp_context_print_info(context, stdout);
+}"""
 MPIRUN = (
     "mpirun.openmpi --allow-run-as-root --oversubscribe -n 2 --mca mpi_yield_when_idle 1 "
     "--mca btl tcp,self --mca btl_base_verbose 100"
@@ -34,6 +41,21 @@ print(sh("{MPIRUN} {options} {program} 2>&1"))
     assert "10.77.0.1" not in output
 
 
+def test_ucx_ignores_a_bridge_with_a_running_container(tmp_path: Path) -> None:
+    if not Path("/usr/include/ucp").exists():
+        pytest.skip("no libucx-dev")
+    program = tmp_path / "devices"
+    subprocess.run(["cc", "-x", "c", "-o", program, "-", "-lucp"], input=UCX_DEVICES, text=True, check=True)
+    output = run_in_network_namespace(f"""
+sh("ip address add 10.1.0.1/24 dev eth7")
+opened()
+sh("ip link add ff0123456789ab up master fofoca0 type veth peer name eth0; ip link set eth0 up")
+sh("timeout 30 sh -c 'until ip link show fofoca0 | grep -q state.UP; do :; done'")
+print(sh("{program}"))
+""")
+    assert set(re.findall(r"tcp/(\S+)", output)) - {"lo"} == {"eth7"}
+
+
 def test_existing_bridge_keeps_its_routes_and_is_restored_on_removal() -> None:
     output = run_in_network_namespace("""
 sh("ip link add fofoca0 up type bridge; ip address add 10.77.0.1/24 dev fofoca0")
@@ -47,5 +69,5 @@ remove(from_tables({}), Path(tempfile.mkdtemp()))
 show()
 assert "fofoca-hidden" not in sh("ip link")
 """)
-    labels = ("fofoca-hidden", "fofoca-hidden", "fofoca0")
+    labels = ("fofoca-hidden:0", "fofoca-hidden:0", "fofoca0")
     assert output.splitlines() == [f"inet 10.77.0.1/24 scope global {label} True" for label in labels]
