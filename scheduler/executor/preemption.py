@@ -220,6 +220,8 @@ class NodePreemption(NodePart):
 
     def _candidates(self, now: float, item: Preempt) -> list[_Preemptible]:
         """Return the tasks that a job may preempt, now or after their minimum run time."""
+        if self._settings.preemption.by_qos and not item.victims:
+            return []  # The job's home reported it before `by_qos` was enabled.
         lower = (task for task in self._preemptible(now) if task.tier < item.tier)
         return [task for task in lower if self._has_qos(task.id, item.victims)]
 

@@ -174,6 +174,7 @@ class Home(Component):
         for job_id, records in read_tasks_by_job(rows):
             if job_id in self._jobs:
                 self._jobs[job_id].load_tasks(records)
+                self._task_actions.resume_stops(fx, self._jobs[job_id])
             for index in () if job_id in self._jobs else records:
                 delete_task(fx, job_id, index)
         self.meters.restore(fx, rows)

@@ -20,6 +20,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.reruns import completed_tasks, progress_with_reruns
 from scheduler.model.actions import RecallJobs
+from scheduler.model.job import State
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
 from scheduler.model.ranges import Ranges, index_ranges
@@ -44,6 +45,8 @@ class _WatchedJob:
     The target's ID can be an array element's.
     """
     sent: tuple[bool, int, int] = (False, 0, 0)
+    announced_rerun: int = 0
+    """The ID of the latest rerun whose submission was reported."""
 
 
 class JobWatches(Component):
@@ -67,6 +70,7 @@ class JobWatches(Component):
         self._may_run = may_run
         """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
+        self._timers.handle(watchers_expiry=self._on_watchers_expired)
 
     # --- The watching side
 
@@ -211,12 +215,14 @@ class JobWatches(Component):
         if resolved is None and self._may_run(watch.job, fx.now):
             return
         status = self.status(watch, fx.now)
-        if resolved is not None and (status.is_rerunning or not has_exited(resolved[0])):
+        if resolved is not None and not (status.succeeded and has_exited(resolved[0])):
             job, index = resolved
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes.setdefault(index, {})[home, (watch.job, watch.task)] = watch.task_by_task
             if index is not None and job.changed_tasks is None:
                 job.changed_tasks = set(job.stopping or ())
+            if has_exited(job):
+                self._expire_watchers_later(fx, job.id)
         fx.send(home, status)
 
     def deferred_ids(self) -> set[int]:
@@ -261,8 +267,8 @@ class JobWatches(Component):
         """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
         delay.
         """
-        if (job.record.rerun_of or job.spec.original_job) and has_exited(job):
-            self._on_rerun_exited(fx, job)
+        if job.record.rerun_of or job.spec.original_job:
+            self._on_rerun_changed(fx, job)
         watched = self._watched.get(job.id)
         if watched is None or (watched.sent == self._status_fingerprint(job) and not has_exited(job)):
             return
@@ -270,16 +276,31 @@ class JobWatches(Component):
             self._timers.cancel(("watched_job", job.id))
             self._notify(fx, job.id, only_changed=False)
             job.changed_tasks = None
-            del self._watched[job.id]
+            if job.state is State.SUCCEEDED:
+                del self._watched[job.id]
+            else:
+                self._expire_watchers_later(fx, job.id)
         else:
             pause_s = STATUS_DELAY_S + STATUS_DELAY_PER_TASK_S * len(job.tasks)
             self._timers.set_if_unset(("watched_job", job.id), fx.now + pause_s)
 
-    def _on_rerun_exited(self, fx: Effects, rerun: Job) -> None:
+    def _on_rerun_changed(self, fx: Effects, rerun: Job) -> None:
         for job_id in self._jobs.earlier_runs(rerun):
-            self._notify(fx, job_id, only_changed=False)
-            if job_id not in self._jobs or has_exited(self._jobs[job_id]):
-                self._watched.pop(job_id, None)
+            watched = self._watched.get(job_id)
+            if watched is not None and (has_exited(rerun) or watched.announced_rerun < rerun.id):
+                watched.announced_rerun = max(watched.announced_rerun, rerun.id)
+                self._notify(fx, job_id, only_changed=False)
+                self._expire_watchers_later(fx, job_id)
+
+    def _expire_watchers_later(self, fx: Effects, job_id: int) -> None:
+        """Keep the watchers of a finished job while they poll it, so that a rerun is reported to them at once."""
+        self._timers.set(("watchers_expiry", job_id), fx.now + 2 * self._config.follow_interval_s)
+
+    def _on_watchers_expired(self, _fx: Effects, job_id: int) -> None:
+        job = self._jobs.get(job_id)
+        runs = () if job is None else (job, *self._jobs.reruns_of(job), *self._jobs.continuations_of(job_id))
+        if all(map(has_exited, runs)):
+            self._watched.pop(job_id, None)
 
     def on_watched_job_timer(self, fx: Effects, job_id: int) -> None:
         self._notify(fx, job_id, only_changed=True)

@@ -179,6 +179,8 @@ class Job:
 
     def __post_init__(self) -> None:
         self.waits_per_task = self.spec.queueing.corresponding is not None
+        if self.record.failed_dependencies:
+            self.failed_dependencies = dict.fromkeys(self.record.failed_dependencies)
         self.indices = self.spec.indices()
         self._untried = UntriedTasks(len(self.indices), locked=self.waits_per_task)
         if len(self.indices) >= PACKED_TASKS_MIN:
@@ -259,6 +261,9 @@ class Job:
             self.resizes.pop(index, None)
             self.started_unix_s.pop(index, None)
             self.resumed.pop(index, None)
+        for previous in record.previous:
+            if previous.result is not None:
+                self._note_start(previous.result.started_unix_s)
         if record.result is not None:
             self._note_start(record.result.started_unix_s)
             self.last_end_unix_s = max(self.last_end_unix_s, record.result.ended_unix_s)
@@ -282,8 +287,19 @@ class Job:
             records = {index: each for index, each in records.items() if index not in plain}
         for index, record in records.items():
             self.put(index, record)
-        failures = (failure for index, record in records.items() for failure in _failures(index, record))
-        self.last_failure = max(failures, key=lambda each: each.unix_s, default=None)
+        self.merge_failures(records)
+
+    def merge_failures(self, records: Mapping[int, TaskRecord]) -> None:
+        """Update `last_failure` from task records. In a gang's attempt, the member that failed first is the cause."""
+        failures = [self.last_failure] if self.last_failure is not None else []
+        failures += (failure for index, record in records.items() for failure in _failures(index, record))
+        if self.spec.gang is not None:
+            failures = [failure for failure in failures if failure.result is None or not failure.result.success]
+        latest = max(failures, key=lambda failure: failure.unix_s, default=None)
+        if self.spec.gang is not None and latest and latest.result and latest.result.started_unix_s:
+            concurrent = [failure for failure in failures if failure.unix_s > latest.result.started_unix_s]
+            latest = min(concurrent, key=lambda failure: (failure.unix_s, failure.index), default=latest)
+        self.last_failure = latest
 
     def set_started(self, index: int, unix_s: float) -> None:
         """Record the start time of a live task, according to its node's wall clock."""
@@ -588,8 +604,9 @@ class Job:
         """
         self.record = msgspec.structs.replace(self.record, canceller=canceller or msgspec.UNSET)
         if not chosen:
+            failed = tuple(self.failed_dependencies) or msgspec.UNSET
             self.record = msgspec.structs.replace(
-                self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s
+                self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s, failed_dependencies=failed
             )
             return
         cancelled = union_ranges(

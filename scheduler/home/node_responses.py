@@ -183,6 +183,7 @@ class NodeResponses(HomeComponent):
             if job is not None and job.is_current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
             elif job is not None:
+                self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)
 
     def on_allocation_status(self, fx: Effects, node: str, status: AllocationStatus) -> None:

@@ -45,7 +45,7 @@ class Singletons(Component):
 
     def enter(self, fx: Effects, job: Job) -> None:
         self._awaits_unseen_until_s = min(self._awaits_unseen_until_s, fx.now + self._config.lost_grace_s)
-        if job.finished:
+        if job.finished and not job.stopping:
             return
         name = _name(job)
         if not job.spec.queueing.singleton or _has_started(job):
@@ -203,4 +203,4 @@ def _submission_order(job: Job) -> SubmissionOrder:
 
 
 def _has_started(job: Job) -> bool:
-    return bool(job.live) or job.begun_s is not None
+    return bool(job.live or job.stopping) or job.begun_s is not None

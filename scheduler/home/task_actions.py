@@ -222,9 +222,7 @@ class TaskActions(Component):
         if step is Transition.START:
             self._meters.on_started(fx.now, job, id_)
         if step is Transition.CANCEL and old.state is State.RUNNING:
-            job.stopping = job.stopping or set()
-            job.stopping.add(index)
-            self._timers.set(("stopped", job.id), fx.now + job.spec.stop_grace_s + STOP_MARGIN_S)
+            self._await_exit(job, index, fx.now + job.spec.stop_grace_s + STOP_MARGIN_S)
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
@@ -237,17 +235,38 @@ class TaskActions(Component):
             self._leases.attempt_ended(id_)
         self.mark_changed(fx, job)
 
-    def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
-        """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
-        old, result = job.task(id_.index), self._meters.without_outage(job, id_, result)
-        if job.stopping and id_.index in job.stopping and id_.attempt == old.attempt:
+    def resume_stops(self, fx: Effects, job: Job) -> None:
+        """After a restart, wait again for the recently cancelled tasks whose nodes have not reported an exit."""
+        until_s = min(fx.now, self._wall.to_monotonic(job.ended_unix_s)) + job.spec.stop_grace_s + STOP_MARGIN_S
+        if until_s <= fx.now:
+            return
+        for index, record in job.unpacked.items():
+            if record.state is State.CANCELLED and record.node and record.result is None:
+                self._await_exit(job, index, until_s)
+                self.attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
+
+    def _await_exit(self, job: Job, index: int, until_s: float) -> None:
+        job.stopping = job.stopping or set()
+        job.stopping.add(index)
+        self._timers.set(("stopped", job.id), until_s)
+
+    def on_exited(self, fx: Effects, job: Job, id_: AllocationId) -> None:
+        """Stop waiting for a cancelled attempt, because it has exited or its node does not have it."""
+        if job.stopping and id_.index in job.stopping and id_.attempt == job.task(id_.index).attempt:
             job.stopping.remove(id_.index)
             if not job.stopping:
                 self._timers.set(("stopped", job.id), fx.now)
+
+    def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
+        """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
+        old, result = job.task(id_.index), self._meters.without_outage(job, id_, result)
+        self.on_exited(fx, job, id_)
         new = with_late_result(old, id_.attempt, node, self._meters.with_terms(job, id_, result))
         if new is not old:
             job.put(id_.index, new)
             put_task(fx, job.id, id_.index, new)
+            if job.spec.gang is not None and not result.stopped:
+                job.merge_failures({id_.index: new})
             self._meters.ended_late(fx, job, id_, node, result)
             fx.job_changed(job.id)
 

@@ -350,6 +350,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """See `is_cancelled_by_dependency`."""
     environment: EnvironmentReference | msgspec.UnsetType = msgspec.UNSET
     """Replaces `spec.env` in a stored row. It is never set in memory (see `records.read_jobs`)."""
+    failed_dependencies: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The positions of the dependencies that had failed when the job was cancelled."""
 
     @property
     def is_cancelled_by_dependency(self) -> bool:

@@ -11,7 +11,7 @@ from tests.simulation.cluster import Cluster
 COLLECTIONS = ("jobs", "nodes", "settings", "services", "schedules", "secrets", "suspensions", "volumes", "sites")
 VOLATILE_FIELDS = {
     "reason", "why", "doing", "used", "peak", "leader", "keeper", "next_unix_s", "frozen_s", "idle_for_s", "used_bytes",
-    "revision", "used_by", "last_failure", "dependency_states",
+    "revision", "used_by",
 }  # fmt: skip
 """Measurements, roles and descriptions of progress, which a restart may change."""
 
@@ -28,7 +28,6 @@ async def read_views(cluster: Cluster, node: str) -> dict[str, Any]:
     for collection in COLLECTIONS:
         await read(collection)
     for job in views["jobs"]:
-        del job["started_unix_s"]  # After a restart, this is the start of the latest attempt instead of the first.
         await read(f"jobs/{job['id']}")
         if job["state"] == "pending":
             await read(f"jobs/{job['id']}/explain")
