@@ -16,10 +16,14 @@ configuration. The caller supplies the function that runs the agent.
 
 from __future__ import annotations
 
+import errno
 import random
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+import zlib
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import closing
 from dataclasses import replace
+from itertools import chain, repeat
 
 import trio
 
@@ -38,6 +42,7 @@ from node.ledger.unowned import UnownedLedgers
 from scheduler.model.errors import SchedulerError
 from scheduler.placement.requirements import FAILOVER_LABEL
 
+RANDOM_PORT_ATTEMPTS = 100
 POLL_INTERVAL_S = 1.0
 SEARCH_INTERVAL_S = 5.0
 """The average interval between two searches for unowned ledgers in the whole cluster."""
@@ -67,6 +72,8 @@ class FailoverManager:
         self._location = location
         self._planner = FailoverPlanner(config.node_name, config.ledger.failover_after_s)
         self._unowned: set[str] = set()
+        self._reserved_ports: set[int] = set()
+        """The ports of this node's failover agents, which bind them only after they have loaded their ledger."""
 
     async def run(self) -> None:
         """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
@@ -102,8 +109,11 @@ class FailoverManager:
 
     async def _take_over(self, home: str) -> None:
         is_replicated = True
+        ports: set[int] = set()
         try:
-            config = failover_config(self._config, home, self._gossip_address())
+            config = failover_config(self._config, home, self._gossip_address(), self._reserved_ports)
+            ports = {config.api.port, config.gossip.port}
+            self._reserved_ports |= ports
             log.info("taking over for a failed home node", home=home)
             await self._run_agent(config)
             log.info("failover finished: the home node has returned or was removed", home=home)
@@ -112,14 +122,17 @@ class FailoverManager:
             is_replicated = not isinstance(leaf, LedgerElsewhere)
             _log_failure(home, leaf)
         finally:
+            self._reserved_ports -= ports
             self._unowned.discard(home)
             self._planner.on_finished(home, is_replicated=is_replicated)
 
 
-def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, int]) -> AgentConfig:
-    """Return the configuration of an agent that only manages the jobs of `home`. Raises InvalidConfig."""
+def failover_config(
+    config: AgentConfig, home: str, gossip_address: tuple[str, int], reserved_ports: Collection[int] = ()
+) -> AgentConfig:
+    """Return the configuration of an agent that only manages the jobs of `home`. Raises InvalidConfig or OSError."""
     seed = join_address(*gossip_address)
-    api_port, gossip_port = _free_ports(config.api.host, 2)
+    api_port, gossip_port = _choose_ports(config, home, reserved_ports)
     return replace(
         config,
         node=replace(
@@ -142,26 +155,42 @@ def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, i
     )
 
 
-def _free_ports(host: str, count: int) -> list[int]:
-    """Return `count` ports that are currently free for both TCP and UDP."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+def _choose_ports(config: AgentConfig, home: str, reserved: Collection[int]) -> list[int]:
+    """Return two ports that are free for both TCP and UDP, from `ledger.failover_ports` if possible. Raises OSError."""
+    allowed = config.ledger.failover_port_range
+    # Peers remember a former failover agent's address, so different homes should rarely get the same port.
+    start = zlib.crc32(f"{config.node_name} {home}".encode()) % len(allowed)
+    candidates = chain(allowed[start:], allowed[:start], repeat(0, RANDOM_PORT_ATTEMPTS))
     ports: list[int] = []
-    held: list[socket.socket] = []
-    try:
-        while len(ports) < count:
-            stream, datagram = socket.socket(family, socket.SOCK_STREAM), socket.socket(family, socket.SOCK_DGRAM)
-            held += [stream, datagram]
-            stream.bind((host, 0))
+    for candidate in candidates:
+        port = _try_port(config.api.host, candidate)
+        if port is None or port in reserved or port in ports:
+            continue
+        if port not in allowed:
+            log.warning("all of ledger.failover_ports are in use; a firewall may block the substitute", port=port)
+        ports.append(port)
+        if len(ports) == 2:
+            return ports
+    raise OSError(errno.EADDRINUSE, "No port is free for a failover agent")
+
+
+def _try_port(host: str, port: int) -> int | None:
+    """Bind and release a port, where 0 selects any. Return its number, or None if it is in use."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with (
+        closing(socket.socket(family, socket.SOCK_STREAM)) as stream,
+        closing(socket.socket(family, socket.SOCK_DGRAM)) as datagram,
+    ):
+        try:
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            stream.bind((host, port))
             port = stream.getsockname()[1]
-            try:
-                datagram.bind((host, port))
-            except OSError:
-                continue
-            ports.append(port)
-    finally:
-        for each in held:
-            each.close()
-    return ports
+            datagram.bind((host, port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return None
+    return port
 
 
 def _log_failure(home: str, error: BaseException) -> None:

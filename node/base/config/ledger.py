@@ -12,6 +12,8 @@ from scheduler.text_encoding import BadText, decode_text
 PASSWORD_BYTES_MAX = 4_096
 
 MEMBER_QUOTA_BYTES = 8 << 30
+FAILOVER_PORTS = "61000-61199"
+"""Above both the ports that jobs can publish and Linux's ephemeral ports."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,9 +116,21 @@ class LedgerSection(
         low=1,
         high=86_400,
     )
+    failover_ports: str = setting(
+        FAILOVER_PORTS,
+        "TCP and UDP ports on which this node serves the home nodes that it has taken over. Each takeover uses two.",
+        trade_off="If all are in use, the node logs a warning and uses random ports, which a firewall may block.",
+        pattern=r"[0-9]{1,5}-[0-9]{1,5}",
+        expected=f"a range of ports such as {FAILOVER_PORTS}",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        ports = self.failover_port_range
+        if not 1 <= ports.start < ports.stop - 1 <= 65_535:
+            raise InvalidConfig(
+                "ledger.failover_ports", self.failover_ports, "Use FIRST-LAST with at least two ports from 1 to 65535."
+            )
         if self.kind == "etcd" and not self.etcd_urls:
             raise InvalidConfig("ledger.etcd_urls", "[]", "At least one URL is required when ledger.kind is etcd.")
         if self.etcd_key_file is not None and self.etcd_cert_file is None:
@@ -126,6 +140,11 @@ class LedgerSection(
         if self.etcd_password_file is not None and self.etcd_user is None:
             path = self.etcd_password_file
             raise InvalidConfig("ledger.etcd_password_file", path, "This setting also requires ledger.etcd_user.")
+
+    @property
+    def failover_port_range(self) -> range:
+        first, _, last = self.failover_ports.partition("-")
+        return range(int(first), int(last) + 1)
 
     @property
     def lease_s(self) -> float:
