@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
@@ -24,7 +24,7 @@ RETRY_S = 10.0
 class Goal(NamedTuple):
     """Where copies belong, and how many.
 
-    `hosts`: the reachable nodes that have a disk of their own. Only their copies count.
+    `hosts`: the reachable nodes that have a permanent disk of their own. Only their copies count.
     `leaving`: the drained hosts, which may be removed next. They must not have all copies of an item.
     """
 
@@ -47,6 +47,11 @@ class _State:
 def preferred_hosts(item: str, hosts: Iterable[str]) -> list[str]:
     """Return hosts in rendezvous order, which spreads the copies evenly and lets readers guess them."""
     return sorted(hosts, key=lambda host: hashlib.sha256(f"{item}{host}".encode()).digest())
+
+
+def counted_holders(holders: Collection[str], diskless: Collection[str]) -> list[str]:
+    """Return the holders that a report counts. Copies that exist only on diskless hosts count as a single one."""
+    return [host for host in holders if host not in diskless] or sorted(holders)[:1]
 
 
 class CopyPlanner:

@@ -45,6 +45,8 @@ class HostProfile(msgspec.Struct, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()
     cordon: tuple[str, str] | None = None
     """The reason and operator of a cordon. The host restores its cordon from this if it loses its ledger."""
+    is_diskless: bool = False
+    """Whether a reboot erases the host's data directory."""
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -74,7 +74,7 @@ from node.ledger.witness import WitnessedLedger
 from node.network.remote.task_names import serve_locations
 from node.operations.runner import Send
 from node.peers.events.log import EventSink
-from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
+from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
 from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
@@ -321,6 +321,9 @@ class Agent:
     async def _identify_host(self, base: BaseParts, nursery: trio.Nursery) -> bool:
         """Publish this host's ID, and return whether it is a new host with the name of a removed one."""
         stored_id = await trio.to_thread.run_sync(ensure_host_id, self._directory.host_id)
+        if self._config.is_diskless():
+            log.info("this node is diskless: a reboot erases its data directory")
+            base.gossip.set_state(DISKLESS_KEY, b"1")
         base.gossip.set_state(HOST_ID_KEY, stored_id)
         host_id = (stored_id or b"").decode()
         nursery.start_soon(refuse_removed_host, self._directory.host_id, self._name, host_id, base.hosts)

@@ -232,7 +232,9 @@ class Assembly:
             grants=self._grants(gossip.key_ring, volumes, instance_volumes),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
-            protection=HighAvailability(local_etcd, gossip, peers, events.local.emit, hosts.removed())
+            protection=HighAvailability(
+                local_etcd, gossip, peers, events.local.emit, hosts.removed(), hosts.unfit_for_storage
+            )
             if local_etcd
             else None,
         )

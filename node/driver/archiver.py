@@ -149,7 +149,8 @@ class Archiver:
     def _required_copies(self) -> int:
         if not self._catalogue.store.has_quorum_writes:
             return 1
-        return max(1, min(self._goal().copies, len(self._hosts.names())))
+        hosts = set(self._hosts.names()) - self._hosts.unfit_for_storage()
+        return max(1, min(self._goal().copies, len(hosts)))
 
     async def _free_space(self) -> None:
         """Apply the retention to this home's segments. The queue leader also applies it to those of former hosts."""

@@ -19,7 +19,7 @@ from node.base.errors import NodeError
 from node.driver.members import ANNOUNCEMENT_KEY
 from node.peers.events.log import EventSink
 from node.peers.events.member_events import failover_node
-from node.peers.gossip import HOST_ID_KEY, GossipService
+from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, GossipService
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
@@ -112,6 +112,23 @@ class HostList:
     def names(self) -> list[str]:
         """Return the hosts that have not been removed, including those that are off."""
         return sorted({*dict(self._table.items()), *self._ever_seen()} - self._removed.keys())
+
+    def unfit_for_storage(self) -> set[str]:
+        """Return the diskless hosts, which must not hold an etcd member or a counted copy of data.
+
+        The result is empty if no host has a disk, as in a lab on tmpfs, because copies in memory are better than none.
+        A host that is off still counts as having its disk.
+        """
+        diskless = set()
+        has_disk = False
+        for name in {*self.names(), *self._gossip.states()} - self._removed.keys():
+            gossiped = self._gossip.state_of(name)
+            profile = self.profile(name)
+            if DISKLESS_KEY in gossiped or (profile is not None and profile.is_diskless):
+                diskless.add(name)
+            elif HOST_ID_KEY in gossiped or profile is not None:
+                has_disk = True
+        return diskless if has_disk else set()
 
     def homes(self) -> list[str]:
         """Return the hosts that may have unfinished jobs, whether or not they are reachable."""
@@ -228,5 +245,12 @@ def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) ->
     capacity = status.report.capacity
     labels = tuple(operator_labels(dict(status.report.labels)).items())
     return HostProfile(
-        api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels, machine.cordon()
+        api_address,
+        member.address,
+        capacity.cpu_milli,
+        capacity.memory_bytes,
+        capacity.extra,
+        labels,
+        machine.cordon(),
+        is_diskless=DISKLESS_KEY in gossip.state_of(machine.node),
     )

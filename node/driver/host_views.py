@@ -84,7 +84,7 @@ class Hosts:
         agents = (self._name, *self._members.alive())
         hosts = frozenset(name for name in agents if self.records.holder(name) == name)
         leaving = frozenset(node.name for node in self._machine.nodes() if node.report and node.report.draining)
-        return Goal(hosts, leaving)
+        return Goal(hosts - self.records.unfit_for_storage(), leaving)
 
 
 def _divided(own_name: str, states: Iterable[tuple[str, str]]) -> Others:

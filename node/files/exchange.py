@@ -12,14 +12,14 @@ import os
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 import trio
 
-from cluster.copies import CopyPlanner, Goal, preferred_hosts
+from cluster.copies import CopyPlanner, Goal, counted_holders, preferred_hosts
 from node.base import logs
 from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
 from node.base.supervision import start_supervised
@@ -118,7 +118,7 @@ class FileExchange:
             log.debug("cannot query a node for files", node=node, why=str(error))
             return {}
 
-    async def single_copies(self, owner: str = "") -> list[tuple[str, str]]:
+    async def single_copies(self, owner: str = "", diskless: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
         owners = {owner}
         if not owner:
@@ -126,7 +126,8 @@ class FileExchange:
         pairs = set[tuple[str, str]]()
         for each in owners:
             located = await self.locate(each, None)
-            pairs.update((each, next(iter(nodes))) for nodes in located.values() if len(nodes) == 1)
+            counted = (counted_holders(nodes, diskless) for nodes in located.values())
+            pairs.update((each, nodes[0]) for nodes in counted if len(nodes) == 1)
         return sorted(pairs)
 
     async def _owners(self, node: str) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from math import inf
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import trio
 
+from cluster.copies import counted_holders
 from cluster.history import Segment
 from node.base import logs
 from node.base.errors import Busy, DiskFull, NodeError, NotFound
@@ -153,19 +154,20 @@ class Segments:
             await self._locate()
         return {digest: self._known_holders(digest) for digest in items}
 
-    async def single_copies(self) -> list[tuple[str, str]]:
+    async def single_copies(self, diskless: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return the home node and the holder of the segments that only one reachable node stores."""
         homes = {segment.digest: segment.home for segment in self._catalogue.segments()}
         holders = await self.holders(list(homes))
-        return sorted({(homes[digest], nodes[0]) for digest, nodes in holders.items() if len(nodes) == 1})
+        counted = {digest: counted_holders(nodes, diskless) for digest, nodes in holders.items()}
+        return sorted({(homes[digest], nodes[0]) for digest, nodes in counted.items() if len(nodes) == 1})
 
-    async def jobs_by_copies(self) -> Counter[int]:
+    async def jobs_by_copies(self, diskless: Collection[str] = ()) -> Counter[int]:
         """Return the number of archived jobs for each number of reachable copies."""
         segments = self._catalogue.segments()
         holders = await self.holders([segment.digest for segment in segments])
         jobs: Counter[int] = Counter()
         for segment in segments:
-            jobs[len(holders[segment.digest])] += segment.jobs
+            jobs[len(counted_holders(holders[segment.digest], diskless))] += segment.jobs
         return jobs
 
     async def copy(self, item: str, host: str) -> None:

@@ -56,6 +56,8 @@ STATE_NAMES: Final = {state: state.name.lower() for state in Status}
 SAVED_PEERS_MAX: Final = 64
 PEERS_SAVE_INTERVAL_S: Final = 30.0
 LEAVE_S: Final = 0.5
+DISKLESS_KEY: Final = "diskless"
+"""Published only by a host whose data directory does not survive a reboot."""
 HOST_ID_KEY: Final = "host"
 """The key under which a node publishes the ID in its data directory."""
 WAITING_KEY: Final = "waiting"

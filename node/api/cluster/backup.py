@@ -8,6 +8,7 @@ import msgspec
 import trio
 from starlette.responses import Response, StreamingResponse
 
+from cluster.copies import counted_holders
 from cluster.volume_backups import BackupState
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
@@ -95,6 +96,7 @@ async def single_copies(
     """
     services, principal = context.services, context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
+    diskless = services.hosts.records.unfit_for_storage()
     copies = []
     for volume in volumes:
         is_lost = services.hosts.status(volume.node).is_removed
@@ -103,11 +105,11 @@ async def single_copies(
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)
     for image in await list_images(context, images=images):
-        holders = [each.node for each in image.copies if each.percent == 100]
+        holders = counted_holders([copy.node for copy in image.copies if copy.percent == 100], diskless)
         if len(holders) == 1 and image.name and not images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
     if services.jobs.archive is not None and principal.operator:
-        single = await services.jobs.archive.segments.single_copies()
+        single = await services.jobs.archive.segments.single_copies(diskless)
         copies += (SingleCopyDocument("history", home, node) for home, node in single)
-    files = await services.files.single_copies("" if principal.operator else principal.name)
+    files = await services.files.single_copies("" if principal.operator else principal.name, diskless)
     return copies + [SingleCopyDocument("files", owner, node) for owner, node in files]

@@ -39,6 +39,7 @@ from node.base.config.sections import (
 )
 from node.base.config.topology_file import read_topology_labels
 from node.base.errors import InvalidConfig
+from node.base.host.mounts.memory_storage import is_in_memory
 from node.base.notation.toml_files import read_toml
 from node.base.security.keys import ClusterKeys, read_keys
 from scheduler.text_encoding import BadText
@@ -97,6 +98,10 @@ class AgentConfig:
     @property
     def data_dir(self) -> Path:
         return Path(self.node.data_dir)
+
+    def is_diskless(self) -> bool:
+        """Return whether a reboot erases the data directory."""
+        return is_in_memory(self.data_dir) if self.node.diskless is None else self.node.diskless
 
     @property
     def socket_path(self) -> Path:

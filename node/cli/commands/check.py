@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from node.base.errors import InvalidConfig
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
@@ -39,12 +41,14 @@ for command in (backup, restore, repair):
 def check(as_json: bool, everything: bool, config: Path | None) -> None:
     """Check that this host can run containers. Print each problem, its effect, and the command that fixes it.
 
-    The check covers the data directory, user IDs and etcd in the agent's configuration. It starts one test container
-    and leaves nothing behind.
+    The check covers the data directory, user IDs and etcd in the agent's configuration. It starts one test container,
+    tries the network rules, a volume mount and the etcd program, and leaves nothing behind.
 
     An error prevents containers from running. A warning will cause problems eventually. A note is informational. The
     exit code is 1 if there is an error.
     """
+    from node.agent.host_trials import run_trials
+    from node.base.config.agent import AgentConfig
     from node.base.host.devices.device_check import check_devices
     from node.base.host.preflight import checks, sysctls
     from node.base.host.preflight.firewall import check_firewall
@@ -53,6 +57,7 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     settings = load_local_config(config) if config or find_local_config() else None
     host = HostView() if settings is None else build_host_view(settings)
     findings = [*check_containers(host), *check_firewall(host), *sysctls.check_sysctls(host)]
+    findings += run_trials(host, settings or AgentConfig())
     findings += _check_etcd_members(settings.ledger) if settings else ()
     resources = settings.resources if settings else None
     findings += check_devices(resources.extra if resources else {}, find=not resources or resources.cpu_milli is None)
@@ -164,10 +169,19 @@ def check_containers(host: HostView) -> list[Finding]:
 
 def build_host_view(settings: AgentConfig) -> HostView:
     """Return a `HostView` of this host that uses the agent's configuration."""
+    from node.base.config.node_address import with_node_address
     from node.base.host.preflight.host_view import HostView
 
     runtime = settings.runtime
+    ledger = settings.ledger
+    with suppress(InvalidConfig):  # Without an address, the node has no peers that a firewall could block.
+        settings = with_node_address(settings)
     network, link = _find_node_network(settings.node.address or settings.gossip.host)
+    ports = [("tcp", range(settings.api.port, settings.api.port + 1))]
+    if ledger.kind != "etcd":
+        ports.append(("tcp", range(ledger.member_port, ledger.member_port + 2)))
+    if ledger.stand_in:
+        ports += [("tcp", ledger.failover_port_range), ("udp", ledger.failover_port_range)]
     return HostView(
         data_directory=str(settings.data_dir),
         first_user_id=runtime.first_user_id,
@@ -175,6 +189,7 @@ def build_host_view(settings: AgentConfig) -> HostView:
         nodes_network=network,
         nodes_link=link,
         nodes_port=settings.gossip.port,
+        other_ports=tuple(ports),
     )
 
 

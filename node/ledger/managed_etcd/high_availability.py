@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
 import trio
@@ -30,7 +30,7 @@ from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
 from node.ledger.managed_etcd.space import SPACE_WARNING
 from node.peers.events.log import EventSink
-from node.peers.gossip import GossipService
+from node.peers.gossip import DISKLESS_KEY, GossipService
 from node.peers.method import NOTHING, TEXT, Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.notice import Notice, NoticeKind
@@ -47,6 +47,7 @@ CHANGING_INTERVAL_S = 1.5
 RESTARTS_APART_S = 5.0
 FAILURE_DETECTION_S = 25.0
 """How long a recovery waits for gossip to notice that the hosts of unresponsive members have failed."""
+DISKLESS = "has no permanent disk (see node.diskless in the configuration)"
 
 log = logs.get("protection")
 
@@ -61,7 +62,9 @@ class HighAvailability:
         peers: Peers,
         emit: EventSink,
         removed: Mapping[str, Host] | None = None,
+        unfit_for_storage: Callable[[], Collection[str]] = tuple,
     ) -> None:
+        self._unfit_for_storage = unfit_for_storage
         self._me = peers.name
         self._local = local
         self._process = local.process
@@ -118,6 +121,13 @@ class HighAvailability:
         if change.key == KEY:
             self._changed_statuses.add(change.name)
             self._status_changed.set()
+            status = self.statuses.of(self._me)
+            if status is not None and not status.ineligible_reason and self._storage_problem():
+                self._round_due.set()  # The first host with a disk has joined.
+
+    def _storage_problem(self) -> str:
+        is_diskless = DISKLESS_KEY in self._gossip.state_of(self._me)
+        return DISKLESS if is_diskless and self._me in self._unfit_for_storage() else ""
 
     async def _follow_location(self) -> None:
         """Adopt the newest ledger location that any node gossips, until cancelled."""
@@ -167,7 +177,7 @@ class HighAvailability:
             record=EXTERNAL_ETCD if local.has_external_etcd else stored_in,
             port=local.port,
             rack=local.rack,
-            ineligible_reason=reason,
+            ineligible_reason=self._storage_problem() or reason,
             etcd_version=version,
             lacks_space=local.lacks_space,
         )
@@ -219,7 +229,7 @@ class HighAvailability:
 
     async def _on_start_member(self, sender: str, membership: EtcdMembership) -> None:
         """Handle a request to start an etcd member on this host."""
-        if reason := await trio.to_thread.run_sync(self._local.ineligible_reason):
+        if reason := self._storage_problem() or await trio.to_thread.run_sync(self._local.ineligible_reason):
             raise Conflict(f"Node {self._me} {reason}.")
         present = self._process.membership()
         if (

@@ -14,6 +14,7 @@ import re
 import struct
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from node.base.host.durable_file import closing_fd
 
@@ -153,9 +154,26 @@ def list_mount_points(table: bytes | None = None) -> list[str]:
     return [_mount_point(line) for line in _lines(table)]
 
 
+class Mount(NamedTuple):
+    point: str
+    kind: str
+    source: str
+    options: str
+
+
+def list_mounts(table: bytes | None = None) -> list[Mount]:
+    """Return the mounts in the kernel's order. This call accesses none of them."""
+    mounts = []
+    for line in _lines(table):
+        kind, _, rest = os.fsdecode(line.partition(b" - ")[2]).partition(" ")
+        source, _, options = rest.partition(" ")
+        mounts.append(Mount(_mount_point(line), kind, source, options))
+    return mounts
+
+
 def mount_types(table: bytes | None = None) -> dict[str, str]:
     """Return the file system type of the last mount at each mount point. This call accesses none of the mounts."""
-    return {_mount_point(line): os.fsdecode(line.partition(b" - ")[2].partition(b" ")[0]) for line in _lines(table)}
+    return {entry.point: entry.kind for entry in list_mounts(table)}
 
 
 def _lines(table: bytes | None) -> list[bytes]:

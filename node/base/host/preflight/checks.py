@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from node.base.host.preflight import lxc_release
 from node.base.host.preflight.host_view import HostView
 
-KERNEL_OLDEST = (5, 12)
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
 CONTAINER_IDS = 1_000 * 65_536
@@ -101,9 +100,7 @@ def _lxc(host: HostView) -> Finding:
 
 def _kernel(host: HostView) -> Iterator[Finding]:
     meaning = "mounting secrets and volumes in containers requires mount_setattr(2), which was added in Linux 5.12"
-    yield finding(
-        "Linux", host.release, host.kernel >= KERNEL_OLDEST, Severity.ERROR, meaning, "install a newer kernel"
-    )
+    yield finding("Linux", host.release, host.has_mount_setattr, Severity.ERROR, meaning, "install a newer kernel")
     for name, path, fix in (
         ("user namespaces", "/proc/self/ns/user", "use a kernel with CONFIG_USER_NS"),
         ("seccomp filters", "/proc/sys/kernel/seccomp/actions_avail", "use a kernel with CONFIG_SECCOMP_FILTER"),
@@ -115,7 +112,10 @@ def _kernel(host: HostView) -> Iterator[Finding]:
     meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
     yield finding("overlay file system", _presence(overlay), overlay, Severity.ERROR, meaning, fix)
-    if overlay:
+    if overlay and not host.is_root:
+        for name in ("image layers", "image directories"):
+            yield Finding(name, Severity.NOTE, "not checked", "only root can try a mount", "run this check as root")
+    elif overlay and host.can_probe:
         layers = _layers(host)
         yield layers
         if layers.severity is not Severity.ERROR:

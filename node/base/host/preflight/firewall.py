@@ -43,6 +43,8 @@ _ACCEPTS_FORWARDED = re.compile(
     rf"|^\s*ct status dnat(?: {_COUNTER})? accept|^-A \S+ -m conntrack --ctstate DNAT -j ACC",
     re.MULTILINE,
 )
+_PORT_RULE = re.compile(rf"dports? (\{{[\d ,-]*\}}|[\d,:-]+) .*{_ACCEPTS}")
+_PORTS_BLOCKED = "other nodes need the API's port, and high availability needs the ports of etcd and failover"
 _NODES_BLOCKED = "other nodes and remote users cannot reach this node's agent"
 
 
@@ -59,8 +61,7 @@ def check_firewall(host: HostView) -> Iterator[Finding]:
     for hook in _HOOKS:
         yield _containers(host, hook, [each for each in closed if each.hook == hook])
     if host.nodes_network:
-        blocking = [each.chain for each in closed if each.hook == "input" and not _allows_nodes(host, each)]
-        yield _nodes_finding(host, blocking)
+        yield _nodes_finding(host, [deny for deny in closed if deny.hook == "input" and not _allows_nodes(host, deny)])
 
 
 def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
@@ -94,12 +95,36 @@ def _accept_forwarded(host: HostView, chain: str) -> str:
     return f"nft insert rule {chain} meta mark {FORWARDED_MARK} accept"
 
 
-def _nodes_finding(host: HostView, chains: list[str]) -> Finding:
+def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
+    """Check the chains that admit other nodes only at certain ports."""
     name, network = "firewall, nodes", host.nodes_network
-    if not chains:
+    gossip = range(host.nodes_port, host.nodes_port + 1)
+    missing: dict[str, None] = {}
+    blocking: dict[str, None] = {}
+    meaning = _PORTS_BLOCKED
+    for protocol, ports in (("tcp", gossip), ("udp", gossip), *host.other_ports):
+        for deny in closed:
+            if not _open_ports(deny, protocol).issuperset(ports):
+                numbers = f"{ports[0]}-{ports[-1]}" if len(ports) > 1 else str(ports[0])
+                missing[f"{numbers}/{protocol}"] = None
+                blocking[deny.chain] = None
+                meaning = _NODES_BLOCKED if ports == gossip else meaning
+    if not blocking:
         return Finding(name, Severity.OK, f"open to {network}")
-    state = f"{', '.join(chains)}: drops by default, with no rule for {network}"
-    return Finding(name, Severity.WARNING, state, _NODES_BLOCKED, _fix(host, "nodes", chains))
+    state = f"{', '.join(blocking)}: drops by default, with no rule for {network} or for the ports {', '.join(missing)}"
+    return Finding(name, Severity.WARNING, state, meaning, _fix(host, "nodes", list(blocking)))
+
+
+def _open_ports(closed: _DenyChain, protocol: str) -> set[int]:
+    """Return the destination ports that a chain's rules accept. A rule that names no protocol counts for both."""
+    ports: set[int] = set()
+    for rule in closed.rules.splitlines():
+        protocols = re.findall(r"\b(?:tcp|udp)\b", rule)
+        match = _PORT_RULE.search(rule)
+        if match and (protocol in protocols or not protocols):
+            for first, last in re.findall(r"(\d+)(?:[-:](\d+))?", match[1]):
+                ports.update(range(int(first), int(last or first) + 1))
+    return ports
 
 
 def _fix(host: HostView, traffic: str, chains: list[str]) -> str:
@@ -189,9 +214,7 @@ def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
 
 
 def _allows_nodes(host: HostView, closed: _DenyChain) -> bool:
-    """Return whether a rule allows traffic from other nodes, by source network, interface or port."""
-    if re.search(rf"dport [^\n]*\b{host.nodes_port}\b[^\n]*{_ACCEPTS}", closed.rules):
-        return True
+    """Return whether a rule allows all traffic from other nodes, by source network or interface."""
     if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTER})? {_ACCEPTS}', closed.rules):
         return True
     network = ip_network(host.nodes_network)

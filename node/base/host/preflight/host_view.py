@@ -11,17 +11,15 @@ import re
 import shutil
 import stat
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.host.errors import HostError
+from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
 from node.base.host.mounts.image_layers import directory_changes_error, probe_overlay
 from node.base.host.preflight import lxc_release
 
-USER_XATTR_SINCE = (5, 11)
-IDMAPPED_LAYERS = (5, 19)
-"""The first Linux version whose overlayfs supports idmapped layers."""
 READ_BYTES_MAX = 1 << 20
 KERNEL_PATH_PREFIXES = ("/proc/", "/sys/devices/", "/sys/firmware")
 HELPERS_DIRECTORY = Path(__file__).parents[3] / "containers" / "runtime"
@@ -49,6 +47,10 @@ class HostView:
     nodes_link: str = ""
     nodes_port: int = 7946
     """The port on which other nodes connect to this node."""
+    other_ports: tuple[tuple[str, range], ...] = ()
+    """The protocols and ports that other nodes need besides `nodes_port`."""
+    has_mount_setattr: bool = field(default_factory=mount_calls.has_mount_setattr)
+    """Whether the kernel has the newest system call that containers need. Distributions may have backported it."""
 
     def text(self, path: str) -> str | None:
         """Return a file's content without surrounding whitespace, or None if it is missing or unreadable."""
@@ -88,9 +90,9 @@ class HostView:
         return self.has_program("cc") or (self.programs is None and any(HELPERS_DIRECTORY.glob("supervise-*")))
 
     @property
-    def kernel(self) -> tuple[int, ...]:
-        """The kernel's major and minor version."""
-        return tuple(int(part) for part in self.release.split("-")[0].split(".")[:2] if part.isdigit())
+    def can_probe(self) -> bool:
+        """Whether mounts and firewall rules can be tried, which only root on the real host can do."""
+        return self.root == Path("/") and self.is_root
 
     def lxc_version(self) -> str:
         """Return the LXC version, such as 5.0.2, or "" if it is unknown."""
@@ -102,25 +104,14 @@ class HostView:
         return any(f"/{name}.ko" in text for text in lists)
 
     def overlay_error(self, *, idmapped: bool) -> str | None:
-        """Return the reason why overlayfs cannot use layers in the data directory, or None if it can.
-
-        As root on the real host this tries a mount. Otherwise it checks only the kernel version.
-        """
-        if self.root != Path("/") or not self.is_root:
-            too_old = idmapped and self.kernel < IDMAPPED_LAYERS
-            return f"Linux {self.release} does not support idmapped layers" if too_old else None
+        """Return the reason why overlayfs cannot use layers in the data directory, or None if it can."""
         try:
             return probe_overlay(self.nearest_existing(self.data_directory), idmapped=idmapped)
         except (OSError, HostError) as error:
             return str(error)
 
     def directory_changes_error(self) -> str | None:
-        """Return why containers cannot remove or rename an image's directories, or None if they can.
-
-        Only root on the real host can probe this. Otherwise the kernel version decides.
-        """
-        if self.root != Path("/") or not self.is_root:
-            return f"Linux {self.release} has no overlayfs option userxattr" if self.kernel < USER_XATTR_SINCE else None
+        """Return why containers cannot remove or rename an image's directories, or None if they can."""
         try:
             return directory_changes_error(self.nearest_existing(self.data_directory))
         except (OSError, MountError) as error:
@@ -160,7 +151,7 @@ class HostView:
         return match[1] if match else ""
 
     def _output(self, program: str, *arguments: str) -> str:
-        if self.root != Path("/") or not self.is_root or not self.has_program(program):
+        if not self.can_probe or not self.has_program(program):
             return ""
         path = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
         command = [shutil.which(program, path=path) or program, *arguments]

@@ -91,3 +91,28 @@ subprocess.run(fix, shell=True, check=True)
 assert all(each.severity == "ok" for each in check_firewall(HostView()))
 """
     subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True, timeout=60)
+
+
+@pytest.mark.root
+@pytest.mark.skipif(not (shutil.which("unshare") and shutil.which("nft")), reason="needs util-linux and nft")
+def test_closed_failover_ports_are_reported() -> None:
+    script = """
+import subprocess
+from node.base.host.preflight.firewall import check_firewall
+from node.base.host.preflight.host_view import HostView
+ports = range(61000, 61200)
+host = HostView(nodes_network="192.0.2.0/24", nodes_link="eth0", other_ports=(("tcp", ports), ("udp", ports)))
+for rule in (
+    "table inet own { chain in { type filter hook input priority 0; udp dport 7946 accept; reject; }; }",
+    "insert rule inet own in tcp dport { 7946, 61000-61199 } accept",
+    "insert rule inet own in udp dport 61000-61199 ct state new accept",
+):
+    subprocess.run(["nft", rule], check=True)
+    print(list(check_firewall(host))[-1].found.split("the ports ")[-1])
+"""
+    printed = subprocess.check_output(["unshare", "--net", sys.executable, "-c", script], text=True, timeout=60)
+    assert printed.splitlines() == [
+        "7946/tcp, 61000-61199/tcp, 61000-61199/udp",
+        "61000-61199/udp",
+        "open to 192.0.2.0/24",
+    ]

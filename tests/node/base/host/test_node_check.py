@@ -63,7 +63,7 @@ def test_healthy_host_passes_all_checks(host: HostView) -> None:
 
 
 def test_every_problem_has_explanation_and_fix(tmp_path: Path) -> None:
-    bare = findings_of(HostView(tmp_path, frozenset(), is_root=False, release="4.19.0"))
+    bare = findings_of(HostView(tmp_path, frozenset(), is_root=False, release="4.19.0", has_mount_setattr=False))
     for each in bare.values():
         assert (each.severity is Severity.OK) == (each.fix == "" and each.meaning == ""), each
     assert checks.worst_severity(bare.values()) is Severity.ERROR
@@ -102,20 +102,10 @@ def test_incompatible_lxc_versions_are_reported(
     assert (lxc_release.incompatibility(version, v1=v1) is None) == (severity is Severity.OK)
 
 
-@pytest.mark.parametrize(
-    ("release", "severities"),
-    [
-        ("5.10.0-30-amd64", (Severity.ERROR, Severity.WARNING)),
-        ("5.15.0-113-generic", (Severity.OK, Severity.WARNING)),
-        ("5.19.0", (Severity.OK, Severity.OK)),
-    ],
-)
-def test_kernels_that_require_copying_images_are_reported(
-    host: HostView, release: str, severities: tuple[Severity, Severity]
-) -> None:
-    findings = findings_of(replace(host, release=release))
-    assert (findings["Linux"].severity, findings["image layers"].severity) == severities
-    assert findings["image directories"].severity is (Severity.WARNING if release.startswith("5.10") else Severity.OK)
+def test_kernel_is_judged_by_its_features_and_not_by_its_version(host: HostView) -> None:
+    assert failed_checks(replace(host, release="4.18.0")) == failed_checks(host)
+    assert findings_of(replace(host, has_mount_setattr=False))["Linux"].severity is Severity.ERROR
+    assert findings_of(replace(host, is_root=False))["image layers"].found == "not checked"
 
 
 def test_data_directory_inaccessible_to_containers_is_reported(host: HostView) -> None:

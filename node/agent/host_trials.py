@@ -1,0 +1,99 @@
+"""The host checks that try an agent's components with its configuration. They can run next to an agent."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+from cluster.replication.model import VERSION_MIN, format_version
+from node.agent.data_directory import DataDirectory
+from node.agent.network import settings_of
+from node.base.config.agent import AgentConfig
+from node.base.host.durable_file import closing_fd
+from node.base.host.mounts import mount_calls
+from node.base.host.mounts.idmap import IdMaps, MountError, range_mapping
+from node.base.host.preflight.checks import Finding, Severity, finding
+from node.base.host.preflight.host_view import HostView
+from node.ledger.managed_etcd import etcd_program
+from node.network.bridges import NetworkError
+from node.network.container_network import ContainerNetwork, NetworkSettings
+from node.network.nftables import Nftables
+
+CLONE_NEWNET = 0x40000000
+
+
+def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
+    if host.can_probe:
+        yield try_network_rules(config)
+        yield try_volume(host)
+    if config.is_diskless():
+        meaning = "a reboot erases this node's volumes and logs, and without high availability also its job records"
+        fix = "enable high availability with three hosts that have disks, or put node.data_dir on a disk"
+        yield Finding("permanent disk", Severity.NOTE, f"none for {config.data_dir}", meaning, fix)
+    if config.ledger.kind != "etcd":
+        yield try_etcd()
+
+
+def try_etcd() -> Finding:
+    reason = etcd_program.unusable_reason()
+    state = f"this host {reason}" if reason else format_version(etcd_program.installed_version())
+    severity = Severity.WARNING if etcd_program.find_program() else Severity.NOTE
+    meaning = "it cannot be one of the three hosts that high availability needs"
+    fix = f"install a build of etcd {format_version(VERSION_MIN)} or newer for this system"
+    return finding("etcd program", state, not reason, severity, meaning, fix)
+
+
+def try_network_rules(config: AgentConfig) -> Finding:
+    """Load the agent's firewall rules into an empty network namespace."""
+    name = "network rules"
+    severity = Severity.NOTE if config.runtime.kind == "process" else Severity.ERROR
+    meaning = "an agent that runs containers cannot start"
+    try:
+        settings = settings_of(config)
+    except NetworkError as error:
+        return Finding(name, severity, str(error), meaning, "correct the network settings in agent.toml")
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(_load_rules_in_new_namespace, settings).result()
+    except NetworkError as error:
+        return Finding(name, severity, str(error), meaning, "install nftables 1.0.2 or newer, and its kernel modules")
+    except OSError as error:
+        return Finding(name, Severity.WARNING, str(error), "the rules were not tried", "run this check on the host")
+    return Finding(name, Severity.OK, "load")
+
+
+def _load_rules_in_new_namespace(settings: NetworkSettings) -> None:
+    """Move the calling thread into a new namespace permanently, and load the rules there."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
+        raise OSError(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}")
+    with tempfile.TemporaryDirectory() as directory:
+        ContainerNetwork(settings, Path(directory), Nftables()).recover(())
+
+
+def try_volume(host: HostView) -> Finding:
+    """Mount the directories of uploads and volumes with a container's IDs, as the start of a task does."""
+    data = DataDirectory(Path(host.data_directory))
+    for directory in sorted({host.nearest_existing(str(path)) for path in (data.root, data.user_volumes)}):
+        try:
+            _mount_with_ids(directory, host.first_user_id)
+        except (MountError, OSError) as error:
+            meaning = "jobs with volumes, uploads or artifacts fail on this node"
+            fix = f"use a kernel with idmapped mounts, and put {directory} on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
+            return Finding("test volume", Severity.WARNING, str(error), meaning, fix)
+    return Finding("test volume", Severity.OK, "mounts")
+
+
+def _mount_with_ids(directory: Path, first_id: int) -> None:
+    # TemporaryDirectory would delete the node's data through a mount that could not be detached.
+    target = Path(tempfile.mkdtemp(prefix="fofoca-trial-"))
+    try:
+        with closing(IdMaps()) as maps, closing_fd(os.open(directory, os.O_PATH | os.O_CLOEXEC)) as source:
+            maps.attach(source, str(directory), target, mount_calls.RDONLY, range_mapping(first_id, 1))
+    finally:
+        mount_calls.detach(target)
+        target.rmdir()

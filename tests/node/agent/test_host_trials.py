@@ -1,0 +1,44 @@
+"""The host check tries the network rules, a volume and etcd."""
+
+import os
+import subprocess
+
+import pytest
+
+from node.agent.host_trials import try_etcd, try_network_rules, try_volume
+from node.base.config.agent import AgentConfig
+from node.base.host.mounts import mount_calls
+from node.base.host.preflight.host_view import HostView
+from node.network import rules
+
+
+def test_etcd_that_cannot_run_is_a_warning(tmp_path, monkeypatch):
+    (tmp_path / "etcd").touch(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    finding = try_etcd()
+    assert finding.severity == "warning"
+    assert "fails to run" in finding.found
+
+
+@pytest.mark.root
+def test_rules_are_loaded_without_changing_the_host(monkeypatch):
+    assert try_network_rules(AgentConfig()).severity == "ok"
+    all_rules = rules.all_rules
+    monkeypatch.setattr(rules, "all_rules", lambda *parts: f"{all_rules(*parts)}\nadd table inet trial_marker")
+    assert try_network_rules(AgentConfig()).severity == "ok"
+    assert b"trial_marker" not in subprocess.check_output(["nft", "list", "tables"])
+    monkeypatch.setattr(rules, "all_rules", lambda *_: "syntax of a later release")
+    assert try_network_rules(AgentConfig()).severity == "error"
+
+
+@pytest.mark.root
+def test_volumes_on_a_file_system_without_idmapped_mounts_are_reported(tmp_path):
+    host = HostView(data_directory=str(tmp_path))
+    assert try_volume(host).severity == "ok"
+    volumes = tmp_path / "volumes"
+    volumes.mkdir()
+    mount_calls.mount("ramfs", volumes)
+    try:
+        assert f"cannot idmap {volumes}" in try_volume(host).found
+    finally:
+        mount_calls.detach(volumes)

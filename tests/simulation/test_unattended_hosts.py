@@ -1,0 +1,83 @@
+"""Hosts that boot from an image: they may have no disk, and their firewall admits only known ports."""
+
+import socket
+
+import trio
+
+from tests.simulation.cluster import HostSpec, image_archive, simulated
+
+DISK = HostSpec()
+DISKLESS = HostSpec(config={"node": {"diskless": True}})
+
+
+async def get(simulation, node, path):
+    response = await simulation.request(node, "GET", path)
+    assert response.is_success, response.text
+    return response.json()
+
+
+async def members(simulation, node):
+    status = await get(simulation, node, "/v1/cluster")
+    return [member["node"] for member in status["members"]]
+
+
+@simulated
+async def test_diskless_hosts_do_not_make_a_cluster_redundant(simulation):
+    await simulation.start([DISKLESS, DISKLESS, DISK])
+    response = await simulation.request("n3", "POST", "/v1/cluster/protection", json={"protected": True})
+    assert response.status_code == 409
+    assert "n1 has no permanent disk" in response.text
+    upload = await simulation.request("n1", "POST", "/v1/files", content=image_archive())
+    assert upload.json()["nodes"] == ["n1", "n3"]
+    single = await get(simulation, "n1", "/v1/cluster/single-copies")
+    assert [copy["node"] for copy in single if copy["kind"] == "files"] == ["n3"]
+
+
+@simulated
+async def test_members_and_copies_stay_on_disks(simulation):
+    await simulation.start([DISKLESS, DISKLESS, DISK, DISK, DISK], ha=True)
+    assert await members(simulation, "n1") == ["n3", "n4", "n5"]
+    simulation.hosts["n3"].destroy()
+    await trio.sleep(90)
+    assert await members(simulation, "n1") == ["n3", "n4", "n5"]
+    (image,) = await get(simulation, "n1", "/v1/images")
+    assert image["nodes"] == ["n1", "n4", "n5"]
+
+
+@simulated
+async def test_cluster_in_memory_is_replicated_and_moves_to_new_disks(simulation):
+    await simulation.start([DISKLESS] * 3, ha=True)
+    assert await members(simulation, "n1") == ["n1", "n2", "n3"]
+    for _ in range(3):
+        await simulation.add_host(DISK).wait_ready()
+    await trio.sleep(90)
+    assert await members(simulation, "n1") == ["n4", "n5", "n6"]
+
+
+async def ports_after_two_takeovers(simulation, failover_ports):
+    passive = HostSpec(config={"ledger": {"stand_in": False}})
+    await simulation.start([HostSpec(config={"ledger": {"failover_ports": failover_ports}}), *[passive] * 4], ha=True)
+
+    def listening():
+        return {
+            port
+            for (host, kind, port), sockets in simulation.network.bound.items()
+            if host is simulation.hosts["n1"] and kind == socket.SOCK_STREAM and sockets
+        }
+
+    before = listening()
+    simulation.hosts["n4"].destroy()
+    simulation.hosts["n5"].destroy()
+    await trio.sleep(60)
+    return listening() - before
+
+
+@simulated
+async def test_takeovers_use_the_configured_ports(simulation):
+    assert await ports_after_two_takeovers(simulation, "62000-62003") == {62000, 62001, 62002, 62003}
+
+
+@simulated
+async def test_exhausted_ports_cause_a_warning_but_do_not_prevent_a_takeover(simulation):
+    assert len(await ports_after_two_takeovers(simulation, "62000-62001")) == 4
+    assert any("ledger.failover_ports" in str(line) for line in simulation.logs)
