@@ -12,7 +12,7 @@ from node.agent.edges import INSTALLED, Edges
 from node.agent.garbage_collection import tune_malloc
 from node.base import logs
 from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_node_address
+from node.base.config.node_address import with_node_address, with_own_pool
 from node.base.errors import NodeError, first_leaf
 from node.base.host.process_tree import child_pids, reap
 from node.containers.runtime.errors import ContainerError
@@ -33,7 +33,7 @@ class Restarts:
     """The successive agents of one process. An agent restarts when it loses its ledger, its name or its number."""
 
     def __init__(self, config: AgentConfig, first_start: Path | None, edges: Edges) -> None:
-        self.config = config
+        self.config = with_own_pool(config)
         self._first_start = first_start
         self._edges = edges
         self._number_lost = 0

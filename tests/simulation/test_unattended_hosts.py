@@ -81,3 +81,12 @@ async def test_takeovers_use_the_configured_ports(simulation):
 async def test_exhausted_ports_cause_a_warning_but_do_not_prevent_a_takeover(simulation):
     assert len(await ports_after_two_takeovers(simulation, "62000-62001")) == 4
     assert any("ledger.failover_ports" in str(line) for line in simulation.logs)
+
+
+@simulated
+async def test_shared_configuration_gives_each_host_its_own_pool(simulation):
+    runtime = {"address_pool": "10.77.0.0/24"}
+    derived = HostSpec(config={"runtime": {**runtime, "address_pool_range": "10.128.0.0/14"}})
+    await simulation.start([derived, derived, *[HostSpec(config={"runtime": runtime})] * 2])
+    status = await get(simulation, "n1", "/v1/cluster")
+    assert status["overlapping_pools"] == [["n3", "n4"]]

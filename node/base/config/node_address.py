@@ -1,9 +1,10 @@
-"""Determines the default of `node.address` for an agent that listens on all addresses."""
+"""Determines a node's own address and address pool from a configuration that all nodes can share."""
 
 from __future__ import annotations
 
 import socket
 from dataclasses import replace
+from ipaddress import ip_address
 
 from node.base.config.addresses import is_loopback, split_address
 from node.base.config.agent import AgentConfig
@@ -38,3 +39,19 @@ def with_node_address(config: AgentConfig) -> AgentConfig:
             "node.address", "", f"Set the address at which other nodes reach this node, because {reason}."
         )
     return replace(config, node=replace(config.node, address=address))
+
+
+def with_own_pool(config: AgentConfig) -> AgentConfig:
+    """Return the configuration with this node's part of `runtime.address_pool_range`, if that is set.
+
+    The pool depends only on the node's address. Nodes that boot together therefore need no agreement, and a diskless
+    node gets the same pool after a reboot. Raises InvalidConfig.
+    """
+    if config.runtime.address_pool_range is None:
+        return config
+    address = with_node_address(config).node.address or config.gossip.host
+    try:
+        number = int(ip_address(address))
+    except ValueError:
+        raise InvalidConfig("node.address", address, "runtime.address_pool_range requires an IP address.") from None
+    return replace(config, runtime=replace(config.runtime, address_pool=config.runtime.pool_for(number)))

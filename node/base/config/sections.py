@@ -185,6 +185,14 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
         trade_off="Its size limits the number of running containers that have a network. "
         "If network.mode is `routed`, each node needs a different pool.",
     )
+    address_pool_range: str | None = setting(
+        None,
+        "Network (CIDR) from which the node derives its own pool, so that all nodes can share one configuration. It is "
+        "divided into pools of the size of address_pool, and the last bits of the node's address select one.",
+        trade_off="It needs a pool for each address of the nodes' network. For nodes in a /22 and pools of size /24, "
+        "use a /14 such as 10.128.0.0/14.",
+        unset="the node uses address_pool itself",
+    )
     first_user_id: int = setting(
         100_000,
         "First host user and group id for containers. Lower ids belong to the host. "
@@ -233,6 +241,22 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
             raise InvalidConfig(
                 "runtime.address_pool", self.address_pool, "Use a network such as 10.77.1.0/24, of size /30 or larger."
             )
+        self.pool_for(0)
+
+    def pool_for(self, node_address: int) -> str:
+        """Return the pool of the node with this numeric address. Raises InvalidConfig if the range is invalid."""
+        if self.address_pool_range is None:
+            return self.address_pool
+        model = ipaddress.ip_network(self.address_pool)
+        try:
+            whole = ipaddress.ip_network(self.address_pool_range)
+        except ValueError:
+            whole = None
+        if whole is None or whole.version != model.version or whole.prefixlen >= model.prefixlen:
+            advice = "Use a network such as 10.128.0.0/14 that is larger than runtime.address_pool."
+            raise InvalidConfig("runtime.address_pool_range", self.address_pool_range, advice)
+        offset = node_address * model.num_addresses % whole.num_addresses
+        return f"{whole[offset]}/{model.prefixlen}"
 
     @property
     def address_capacity(self) -> int:

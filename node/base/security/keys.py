@@ -19,12 +19,14 @@ import msgspec
 
 from cluster.encryption import KEY_BYTES, KEYS_MAX
 from node.base.errors import InvalidConfig
-from node.base.host.durable_file import write_durably
+from node.base.host.durable_file import closing_fd, write_durably
 from scheduler.text_encoding import decode_text
 
 FILE_BYTES_MAX = 4_096
 VERSION_LINE = re.compile(rb"# version (\d{1,18})")
 CONFIG_FIELD = "cluster.key_file"
+PLACEHOLDER = b"# Fofoca generates a key here at its first use.\n"
+"""The key file that the package installs, so that an operating system image contains no key."""
 
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
@@ -53,8 +55,31 @@ def create_key(path: Path) -> None:
         os.fsync(file.fileno())
 
 
+def is_placeholder(path: Path) -> bool:
+    """Return whether a key file has yet to get its key. `read_keys` reports a file that cannot be read."""
+    try:
+        with path.open("rb") as file:
+            return file.read(FILE_BYTES_MAX) == PLACEHOLDER
+    except OSError:
+        return False
+
+
+def _replace_placeholder(path: Path) -> None:
+    try:
+        with closing_fd(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as placeholder:
+            fcntl.flock(placeholder, fcntl.LOCK_EX)
+            if is_placeholder(path):  # Another process may have been faster.
+                write_durably(path, base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n", mode=0o600)
+    except OSError as error:
+        reason = f"The file has no key yet, and cannot be written: {error.strerror}. Install the cluster's key there."
+        raise InvalidConfig(CONFIG_FIELD, str(path), reason) from None
+
+
 def read_keys(path: Path) -> ClusterKeys:
-    """Read a key file. Raises InvalidConfig if it is missing, malformed or accessible to other users."""
+    """Read a key file, and first generate its key if it is a placeholder.
+
+    Raises InvalidConfig if it is missing, malformed or accessible to other users.
+    """
     try:
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o077:
@@ -64,6 +89,9 @@ def read_keys(path: Path) -> ClusterKeys:
             content = file.read(FILE_BYTES_MAX)
     except OSError as error:
         raise InvalidConfig(CONFIG_FIELD, str(path), f"The file cannot be read: {error.strerror}.") from None
+    if content == PLACEHOLDER:
+        _replace_placeholder(path)
+        return read_keys(path)
     try:
         return _parse(decode_text(content).encode())
     except (binascii.Error, ValueError):

@@ -27,9 +27,11 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
         run_agent(path, first_start)
         return
     from node.base.config import agent as config
+    from node.base.security.keys import is_placeholder
 
     settings = config.load(path)
-    settings.cluster_keys()
+    if settings.key_file is not None and not is_placeholder(settings.key_file):  # An image must not get a key.
+        settings.cluster_keys()
     settings.node_labels()
     if settings.api.tls_cert:
         from node.api.framework.tls import server_context

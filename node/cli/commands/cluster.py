@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import AgentAddress
     from node.base.config.agent import AgentConfig
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
+
+TOKEN_FILE_BYTES_MAX = 4_096
 
 
 @click.group(short_help="Create a cluster, add hosts, show fault tolerance.", invoke_without_command=True)
@@ -92,6 +94,7 @@ def create(
     from node.peers.joining import host_setup
 
     config = host_setup.existing_config(path)
+    _refuse_second_pool(config, network)
     if host_setup.is_member(config):
         requested = _requested(name, address, network)
         if click.get_current_context().get_parameter_source("cluster_name") is click.core.ParameterSource.DEFAULT:
@@ -107,9 +110,8 @@ def create(
         host_start.check_host(config, force)
         address = address or host_setup.default_address()
         ports = (config.gossip.port, config.api.port)
-        pool = host_start.configure_first_host(
-            path, config, name, address, network, cluster_name, "", ports, routed=not nat
-        )
+        host_start.configure_first_host(path, config, name, address, network, cluster_name, "", ports, routed=not nat)
+        pool = host_setup.current_config(path).runtime.address_pool
         click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
         if is_running := host_start.start(path, config, as_json, joins=False):
             host_start.make_image(as_json)
@@ -204,11 +206,12 @@ def uninvite(invitation_id: str) -> None:
 
 @cluster.command("join", short_help="Join this host to a cluster.")
 @click.argument("node_address", metavar="ADDRESS")
-@click.option("--token", required=True, metavar="TOKEN", help="Token printed by `fofoca cluster invite`.")
+@click.option("--token", metavar="TOKEN", help="Token printed by `fofoca cluster invite`.")
+@click.option("--token-file", metavar="FILE", type=click.File("rb"), help="Read the token from a file, or - for stdin.")
 @host_start.host_options
 def join(
-    node_address: str, token: str, name: str | None, address: str | None, network: str | None, path: Path,
-    force: bool, as_json: bool,
+    node_address: str, token: str | None, token_file: BinaryIO | None, name: str | None, address: str | None,
+    network: str | None, path: Path, force: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Join this host to a cluster. ADDRESS is the node that created the invitation.
 
@@ -218,8 +221,9 @@ def join(
     from node.peers.joining import host_setup
     from node.peers.joining.invitation import Invitation
 
-    invitation = Invitation.parse(token)
+    invitation = Invitation.parse(_read_token(token, token_file))
     config = host_setup.current_config(path)
+    _refuse_second_pool(config, network)
     has_joined = _configure_member(path, config, parse_address(node_address), invitation, name, address, network, force)
     if has_joined:
         previous_config = config
@@ -240,6 +244,26 @@ def join(
             "runs": is_running,
         }
         output.print_json(result)
+
+
+def _read_token(token: str | None, file: BinaryIO | None) -> str:
+    from scheduler.text_encoding import BadText, decode_text
+
+    if token is not None and file is None:
+        return token
+    if token is not None or file is None:
+        raise click.UsageError("Specify either --token or --token-file.", click.get_current_context())
+    try:
+        return decode_text(file.read(TOKEN_FILE_BYTES_MAX))
+    except BadText:  # Its message could reveal the token.
+        raise CommandError("--token-file: The file must contain the token as text.") from None
+
+
+def _refuse_second_pool(config: AgentConfig, network: str | None) -> None:
+    if network and config.runtime.address_pool_range:
+        raise CommandError(
+            "--network conflicts with runtime.address_pool_range in the configuration. Remove one of them."
+        )
 
 
 def _configure_member(

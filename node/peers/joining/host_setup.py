@@ -18,6 +18,7 @@ from node.base.config import agent, reference
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.config.host import LOGIN, SANDBOX
+from node.base.config.node_address import with_own_pool
 from node.base.errors import InvalidValue, NodeError
 from node.base.host.durable_file import write_durably
 from node.base.security.keys import read_keys
@@ -184,6 +185,7 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
         config = replace(config, host=replace(existing.host, isolation=LOGIN if welcome.login_profile else None))
     if existing.limits.strict_defaults is not False:
         config = replace(config, limits=replace(config.limits, strict_defaults=welcome.strict_defaults or None))
+    config = with_own_pool(config)
     write_key(key_file, welcome.keys)
     _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)
