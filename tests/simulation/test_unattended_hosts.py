@@ -1,10 +1,12 @@
 """Hosts that boot from an image: they may have no disk, and their firewall admits only known ports."""
 
+import hashlib
 import socket
 
 import trio
 
 from tests.simulation.cluster import HostSpec, image_archive, simulated
+from tests.simulation.test_backup_repositories import Volume, repositories_of
 
 DISK = HostSpec()
 DISKLESS = HostSpec(config={"node": {"diskless": True}})
@@ -27,7 +29,8 @@ async def test_diskless_hosts_do_not_make_a_cluster_redundant(simulation):
     response = await simulation.request("n3", "POST", "/v1/cluster/protection", json={"protected": True})
     assert response.status_code == 409
     assert "n1 has no permanent disk" in response.text
-    upload = await simulation.request("n1", "POST", "/v1/files", content=image_archive())
+    digest = hashlib.sha256(image_archive()).hexdigest()
+    upload = await simulation.request("n1", "PUT", f"/v1/files/sha256:{digest}", content=image_archive())
     assert upload.json()["nodes"] == ["n1", "n3"]
     single = await get(simulation, "n1", "/v1/cluster/single-copies")
     assert [copy["node"] for copy in single if copy["kind"] == "files"] == ["n3"]
@@ -52,6 +55,17 @@ async def test_cluster_in_memory_is_replicated_and_moves_to_new_disks(simulation
         await simulation.add_host(DISK).wait_ready()
     await trio.sleep(90)
     assert await members(simulation, "n1") == ["n4", "n5", "n6"]
+
+
+@simulated
+async def test_diskless_host_gets_no_volume_backup(simulation):
+    volume = await Volume.create(simulation, 2)
+    spec = HostSpec(config={**DISKLESS.config, "files": {"own_volumes_bytes": 1 << 30}})
+    await simulation.add_host(spec).wait_ready()
+    await trio.sleep(10)
+    await volume.back_up("text")
+    assert await volume.history() == ["text"]
+    assert not repositories_of(simulation, "n3")
 
 
 async def ports_after_two_takeovers(simulation, failover_ports):

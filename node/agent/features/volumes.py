@@ -60,6 +60,7 @@ def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         is_cordoned,
         restic,
         base.events.local.emit,
+        base.hosts.unfit_for_storage,
     )
     pauses = Pauses(catalogue.work / "frozen", base.runtime, parts.runner.freezer.set_frozen, parts.runner.may_write)
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, pauses)

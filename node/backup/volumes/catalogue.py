@@ -59,8 +59,9 @@ class BackupCatalogue:
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
         hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
-        restic_type: type[Restic], emit: Callable[[list[Notice]], object],
+        restic_type: type[Restic], emit: Callable[[list[Notice]], object], diskless: Callable[[], set[str]] = set,
     ) -> None:  # fmt: skip
+        self._diskless = diskless
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
         self._layouts = Table(registry.store, LAYOUTS)
@@ -118,8 +119,10 @@ class BackupCatalogue:
     def ranked_hosts(self, key: str, repository: Repository) -> list[str]:
         if self._loads is None:
             self._loads = Counter(node for other, _ in self.policies.items() for node in self.nodes(other))
-        loads = {host: self._loads[host] for host in self.hosts()}
-        cordoned = set(filter(self._is_cordoned, loads))
+        # A diskless host gets no new copy, and retains an earlier one only until another host can take it.
+        diskless = self._diskless()
+        loads = {host: self._loads[host] for host in self.hosts() if host not in diskless or host in repository.nodes}
+        cordoned = diskless.union(filter(self._is_cordoned, loads))
         return rank_hosts(loads, repository.nodes, self._volume_node(key), cordoned, self.status(key).avoided)
 
     def is_misplaced(self, key: str, repository: Repository) -> bool:
