@@ -45,7 +45,7 @@ def try_etcd() -> Finding:
     severity = Severity.WARNING if etcd_program.find_program() else Severity.NOTE
     meaning = "it cannot be one of the three hosts that high availability needs"
     fix = f"install a build of etcd {format_version(VERSION_MIN)} or newer for this system"
-    return finding("etcd program", state, not reason, severity, meaning, fix)
+    return finding("managed etcd", state, not reason, severity, meaning, fix)
 
 
 def try_network_rules(config: AgentConfig) -> Finding:
