@@ -80,7 +80,8 @@ async def show(
     if archive is not None and (segments := archive.catalogue.segments()):
         document = msgspec.structs.replace(document, archived_jobs=sum(segment.jobs for segment in segments))
         if counts_copies:
-            document = msgspec.structs.replace(document, archive_copies=min(await archive.segments.jobs_by_copies()))
+            jobs = await archive.segments.jobs_by_copies(context.services.hosts.records.unfit_for_storage())
+            document = msgspec.structs.replace(document, archive_copies=min(jobs))
     statuses = {member.name: gossip.state_of(member.name).get(NETWORK_KEY, b"") for member in gossip.members()}
     if pairs := overlapping_nodes(statuses):
         document = msgspec.structs.replace(document, overlapping_pools=pairs)
