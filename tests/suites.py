@@ -64,6 +64,7 @@ LONG = (
 
 REAL_PATHS = (
     # Isolation and limits
+    "end_to_end/test_address_reuse.py",
     "end_to_end/test_container_reuse.py",
     "end_to_end/test_host_left_alone.py",
     "end_to_end/test_lxc_",

@@ -113,6 +113,7 @@ class FakeJobs:
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
         self.version = ActiveVersion()
+        self.blocking_services = lambda job, now: {}
         self.schedule_definitions = lambda owner: []
         self.cluster_settings = ClusterSettings()
         policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())
