@@ -15,7 +15,7 @@ import pytest
 
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
-from scheduler.model.events import CancelJob, Drain, HoldJob, ReleaseJob, SetSetting
+from scheduler.model.events import CancelJob, Drain, HoldJob, ReleaseJob, SetSetting, SubmitJob
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence, Reservation
@@ -249,11 +249,20 @@ def test_task_range_sent_before_agent_restart_uses_no_attempt(monkeypatch):
     cluster.world.hosts["n2"].crash()
     cluster.world.hosts["n2"].start()
     cluster.run(5)
-    monkeypatch.setattr(cluster.agent("n1")._parts.view, "boot_epoch", lambda _: 1)
-    job = cluster.submit("n1", array(100))
+    parts = cluster.agent("n1")._parts
+    monkeypatch.setattr(parts.view, "boot_epoch", lambda _: 1)
+    responses = []
+    cluster.world.hosts["n1"].request(SubmitJob("user", array(100), 0.0), responses.append)
+    for _ in range(1000):
+        if any(bound.node == "n2" for job in parts.home.jobs.values() for bound in job.ranges.values()):
+            break
+        cluster.run(0.0001)
+    else:
+        pytest.fail("n2 received no range")
     monkeypatch.undo()
     cluster.run(10)
-    assert Counter(task.attempt for task in cluster.tasks(job).values())[1] > 90
+    (job,) = responses
+    assert Counter((task.attempt, task.state) for task in cluster.tasks(job).values()) == {(1, State.SUCCEEDED): 100}
 
 
 def test_unfinished_range_tasks_of_failed_node_rerun_without_counting_toward_attempt_limit():
