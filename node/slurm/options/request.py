@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from fofoca.transport.json_body import escape_invalid_bytes
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.job_syntax import (
@@ -94,7 +95,7 @@ def job_body(
     size, body["script"]["tasks"] = sizes(options)
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if submission.line:
-        body["env"][SUBMIT_LINE] = submission.line[:SUBMIT_LINE_LENGTH_MAX]
+        body["env"][SUBMIT_LINE] = escape_invalid_bytes(submission.line)[:SUBMIT_LINE_LENGTH_MAX]
     body["env"] |= ulimits.variables(submission.limits, options.get("propagate"))
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
