@@ -233,7 +233,12 @@ class Assembly:
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=HighAvailability(
-                local_etcd, gossip, peers, events.local.emit, hosts.removed(), hosts.unfit_for_storage
+                local_etcd,
+                gossip,
+                peers,
+                events.local.emit,
+                hosts.removed(),
+                hosts.unfit_for_storage if self._config.node.diskless else hosts.unfit_for_etcd,
             )
             if local_etcd
             else None,

@@ -119,16 +119,28 @@ class HostList:
         The result is empty if no host has a disk, as in a lab on tmpfs, because copies in memory are better than none.
         A host that is off still counts as having its disk.
         """
+        diskless, disk_count = self._storage()
+        return diskless if disk_count else set()
+
+    def unfit_for_etcd(self) -> set[str]:
+        """Like `unfit_for_storage`, but let one host complete a pair of disks, which keep the quorum at its reboot."""
+        diskless, disk_count = self._storage()
+        if disk_count == 2:
+            return set(sorted(diskless)[1:])
+        return self.unfit_for_storage()
+
+    def _storage(self) -> tuple[set[str], int]:
+        """Return the diskless hosts, and the number of the others."""
         diskless = set()
-        has_disk = False
+        disk_count = 0
         for name in {*self.names(), *self._gossip.states()} - self._removed.keys():
             gossiped = self._gossip.state_of(name)
             profile = self.profile(name)
             if DISKLESS_KEY in gossiped or (profile is not None and profile.is_diskless):
                 diskless.add(name)
             elif HOST_ID_KEY in gossiped or profile is not None:
-                has_disk = True
-        return diskless if has_disk else set()
+                disk_count += 1
+        return diskless, disk_count
 
     def homes(self) -> list[str]:
         """Return the hosts that may have unfinished jobs, whether or not they are reachable."""

@@ -48,6 +48,16 @@ async def test_members_and_copies_stay_on_disks(simulation):
 
 
 @simulated
+async def test_two_disks_keep_their_third_member_until_another_disk_joins(simulation, monkeypatch):
+    monkeypatch.setattr("node.base.config.agent.AgentConfig.is_diskless", lambda config: config.node.name == "n3")
+    await simulation.start([HostSpec()] * 3, ha=True)
+    assert await members(simulation, "n1") == ["n1", "n2", "n3"]
+    await simulation.add_host(DISK).wait_ready()
+    await trio.sleep(90)
+    assert await members(simulation, "n1") == ["n1", "n2", "n4"]
+
+
+@simulated
 async def test_cluster_in_memory_is_replicated_and_moves_to_new_disks(simulation):
     await simulation.start([DISKLESS] * 3, ha=True)
     assert await members(simulation, "n1") == ["n1", "n2", "n3"]

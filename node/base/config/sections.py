@@ -52,7 +52,8 @@ class NodeSection(Section, name="node", about="This node's name, address and dat
     diskless: bool | None = setting(
         None,
         "Whether a reboot erases data_dir. Such a node does not become an etcd member, and its copies of data do not "
-        "count, unless no host of the cluster has a disk.",
+        "count, unless no host of the cluster has a disk. Without this setting, it can be the third member beside "
+        "two hosts with disks.",
         unset="true if data_dir is in memory: on tmpfs, on a RAM disk, or on an overlay that writes to one of them",
     )
     labels: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
