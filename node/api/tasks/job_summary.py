@@ -64,7 +64,9 @@ def _finished_usage(job: Job) -> list[tuple[int, int]]:
     for index in job.tasks:
         result = None if index in job.live else job.tasks[index].result
         if result is not None and result.started_unix_s and result.run_s > 0:
-            usage.append((round(result.cpu_ns / 1e6 / result.run_s), result.memory_peak_bytes))
+            # The CPU time includes the container's set-up, which would dominate the rate of a very short task.
+            run_s = max(result.run_s, 1.0)
+            usage.append((round(result.cpu_ns / 1e6 / run_s), result.memory_peak_bytes))
         if len(usage) == FINISHED_MAX:
             break
     return usage

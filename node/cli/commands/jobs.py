@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -77,11 +77,13 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     failure = response.get("last_failure")
     if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
         print(*failure_lines(failure), sep="\n  ")
-    failed = _failed_tasks(agents, job, response)
+    failed = list(_tasks_in(FAILED_STATES, agents, job, response))
     tasks = [*failed, *(task for task in response["tasks"] if task["state"] not in FAILED_STATES)][:TASKS_SHOWN_MAX]
     shown = tasks
     if is_short and count > ROWS_MAX:
-        shown = sorted(tasks, key=lambda task: task["state"] not in (*FAILED_STATES, "running"))[:ROWS_MAX]
+        running = _tasks_in(("running",), agents, job, response)
+        others = (task for task in tasks if task["state"] not in (*FAILED_STATES, "running"))
+        shown = list(islice(chain(failed, running, others), ROWS_MAX))
     output.print_table(*_task_table(shown))
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
@@ -107,14 +109,14 @@ def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
             print(f"Task {task['index']}: {printable(eviction)}")
 
 
-def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[TaskDocument]:
-    """Return the failed and lost tasks. Further pages are fetched only until all of them are found."""
+def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: JobDocument) -> Iterator[TaskDocument]:
+    """Return the tasks in some states. Further pages are fetched only until all of them are found."""
     tasks, counts = response["tasks"], response["counts"]
     if job.tasks:
-        return [task for task in tasks if task["state"] in FAILED_STATES]
+        return (task for task in tasks if task["state"] in states)
     later = tasks_from(len(tasks), lambda first: agents.get_job(job.selector, first=first).json())
-    failed = (task for task in islice(chain(tasks, later), sum(counts.values())) if task["state"] in FAILED_STATES)
-    return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
+    matching = (task for task in islice(chain(tasks, later), sum(counts.values())) if task["state"] in states)
+    return islice(matching, sum(counts.get(state, 0) for state in states))
 
 
 def _describe_request(request: AskedDocument, full_command: Sequence[str], is_short: bool) -> str:

@@ -150,3 +150,13 @@ def test_requested_nodes_exclude_those_of_the_partition(shell):
     for options, expected in {"": "(null)", "-w n1": "n1", "-p one": "(null)", "-p one -w n2": "n2"}.items():
         job = ana.output(f"sbatch --parsable --hold {options} --wrap true")
         assert f"ReqNodeList={expected} " in ana.output(f"scontrol show job {job}")
+
+
+@with_shell
+def test_summary_shows_running_tasks_behind_the_first_page(shell, monkeypatch):
+    monkeypatch.setattr("node.cli.commands.jobs.table_width", lambda wide: 120)
+    shell.start_cluster([HostSpec()])
+    (job,) = submit(shell, {**HELD, "array": "0-1500"})
+    request(shell, "POST", f"jobs/{job}.1234/release")
+    shell.advance(5)
+    assert "1234" in shell.ok("job", "show", job).out

@@ -372,7 +372,8 @@ class Cgroups:
             if change.optional:
                 return
             raise CgroupError(
-                f"cannot set {change.file.names[0]} to {change.text}: this kernel does not have that file"
+                f"cannot set {change.file.names[0]} to {change.text}: "
+                "the container has exited, or this kernel lacks that file"
             )
         group = os.path.dirname(file)
         try:
