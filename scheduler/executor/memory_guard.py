@@ -125,7 +125,9 @@ class MemoryGuard(NodePart):
             # The exit code is the result of the eviction, not of the task.
             return replace(result, unfit=True, error=local.eviction_reason, exit_code=None, signal=None)
         if result.oom_killed and cap > 0:
-            available, requested = _format_sizes(cap, local.allocation.spec.request.memory_bytes)
+            # The cap has followed the task's usage since the kill.
+            available_bytes = result.memory_peak_bytes or cap
+            available, requested = _format_sizes(available_bytes, local.allocation.spec.request.memory_bytes)
             return replace(
                 result,
                 unhealthy=f"out of memory: {self._me} had only {available} available for the task, which requested "
@@ -150,6 +152,7 @@ class MemoryGuard(NodePart):
         """
         id_, spec = local.allocation.id, local.allocation.spec
         if _is_burstable(spec):
+            self._forget_unless_monitored()
             self._caps.setdefault(id_, (UNKNOWN if spec.shares_containers else 0, False))
             if is_site_job(spec):
                 self._sites.add(id_)
@@ -176,6 +179,7 @@ class MemoryGuard(NodePart):
         self._sizes.pop(id_, None)
         self._sites.discard(id_)
         self._throttled.discard(id_)
+        self._forget_unless_monitored()
 
     def on_measured(self, fx: Effects, event: MemoryMeasured) -> None:
         allocatable, free = self._capacity.allocatable.memory_bytes, event.free_bytes
@@ -203,12 +207,18 @@ class MemoryGuard(NodePart):
     def _is_overcommitted(self) -> bool:
         return self._capacity.committed.memory_bytes > self._capacity.allocatable.memory_bytes
 
+    def _forget_unless_monitored(self) -> None:
+        """Discard the last measurement while no task causes new ones. It includes tasks that have exited."""
+        if not (self._caps or self._is_overcommitted or self._sleeping_sites.longest_asleep()):
+            self._free_bytes = None
+            self._is_low = False
+
     def _running(self) -> Iterator[tuple[AllocationId, LocalAllocation]]:
         return ((id_, each) for id_, each in self._allocations.items() if each.running and each.live)
 
     @property
     def _free(self) -> int:
-        """The free memory in bytes. Before the first measurement, this is the uncommitted memory."""
+        """The free memory in bytes. Without a current measurement, this is the uncommitted memory."""
         if self._free_bytes is not None:
             return self._free_bytes
         return max(0, self._capacity.allocatable.memory_bytes - self._capacity.committed.memory_bytes)
@@ -249,7 +259,7 @@ class MemoryGuard(NodePart):
         for id_, count in event.killed:
             if (local := self._allocations.get(id_)) is not None and local.live:
                 requested = format_amount("memory", local.allocation.spec.request.memory_bytes)
-                reason = f"the kernel killed {count} of its processes on {self._me}; request more than {requested}"
+                reason = f"the kernel killed {count} of its processes on {self._me}; it requests only {requested}"
                 text = format_notice_text("out of memory", reason)
                 emit_task_event(fx, self._me, local, NoticeKind.TASK_SQUEEZED, text)
 

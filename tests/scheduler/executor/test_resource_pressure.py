@@ -192,6 +192,17 @@ def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
     assert ("task.eased", burstable.job) in [(kind, job) for kind, job, _ in node.pop_notices()]
 
 
+def test_first_cap_on_an_empty_node_ignores_the_usage_of_an_exited_task():
+    node = Node()
+    first = node.run(1, 64)
+    (initial,) = of_type(node.started, CapMemory)
+    node.memory(0.5, **{str(first): 3})
+    node.handle(ContainerEnded(first, Result(exit_code=0)))
+    node.run(1, 64)
+    (later,) = of_type(node.started, CapMemory)
+    assert (later.size_bytes, later.hard) == (initial.size_bytes, False)
+
+
 def test_kill_in_a_surviving_task_emits_an_event():
     node = Node()
     task = node.run(1, 8)

@@ -67,6 +67,7 @@ class MemoryWatch:
         self._kills: dict[AllocationId, int] = {}
         """The kernel's count of OOM kills in each capped container, at the last reading."""
         self._swapping = 0
+        self._idle = trio.CancelScope()
         self._poll_started_s = 0.0
         """The thread's CPU time at the start of the poll, adjusted to exclude the work of other tasks during its
         pauses.
@@ -89,7 +90,8 @@ class MemoryWatch:
                 if ids:
                     await trio.sleep(max(POLL_INTERVAL_S, PAUSE_FACTOR * (time.thread_time() - self._poll_started_s)))
                 else:
-                    await aligned_sleep(IDLE_S)
+                    with trio.CancelScope() as self._idle:
+                        await aligned_sleep(IDLE_S)
 
     def _limit_total(self) -> bool:
         """Limit the memory of all tasks together. Return False if this must be retried.
@@ -116,6 +118,7 @@ class MemoryWatch:
             self._swapping += 1
             self._nursery.start_soon(self._swap_out, action)
         else:
+            self._idle.cancel()  # A new task's cap must follow its growth from the start.
             self._caps[action.id] = action
             self._start_capping(action.id)
 
