@@ -164,7 +164,7 @@ def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, B
     job = parts.home.jobs.get(job_id)
     if job is None or not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
         return {}
-    if parts.services.definitions.map.empty or _has_start_time(parts, job.spec, now):
+    if job.queue_status.quota or parts.services.definitions.map.empty or _has_start_time(parts, job.spec, now):
         return {}
     hosts = _gossiped_inventories(parts)
     layout = Layout(hosts)

@@ -49,7 +49,7 @@ class MoveService(Step, frozen=True):
             return
         message = f"Cannot {self.title}: {failure.rstrip('.')}."
         if self.room is not None:
-            raise problem(f"{message} Repeat the rebalance for a new plan.", FAILED)
+            raise problem(f"{message} Resolve the cause, and repeat the rebalance.", FAILED)
         memo["affected"] = sorted({*affected, self.service, self.source})
         memo["failures"] = memo.get("failures", 0) + 1
         yield warning(message)
@@ -105,7 +105,7 @@ class CheckMoves(Step, frozen=True):
     def perform(self, memo: Memo) -> Program[None]:
         if failures := memo.get("failures"):
             raise problem(
-                f"{failures} of {self.count} moves failed. Repeat the rebalance for a new plan.",
+                f"{failures} of {self.count} moves failed. Resolve the cause, and repeat the rebalance.",
                 FAILED,
             )
         yield result("The rebalance is complete.")

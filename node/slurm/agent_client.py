@@ -183,7 +183,7 @@ class AgentClient(DocumentApi):
                     yield selector, result
             selectors = list(unreachable)
             if selectors and monotonic() > until_s:
-                others = f" This affects {len(selectors):,} jobs." if len(selectors) > 1 else ""
+                others = f" ({len(selectors):,} jobs)" if len(selectors) > 1 else ""
                 raise ClusterUnreachable(f"{unreachable[selectors[0]]}{others}")
             if selectors:
                 sleep(PAUSE_S)

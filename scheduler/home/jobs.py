@@ -349,7 +349,10 @@ class Job:
     def unattempted_ranges(self) -> tuple[Ranges, Ranges]:
         """The array positions of the tasks that were never attempted, as the pair (not held, held)."""
         bound = subtract_ranges(self._bound, self.record.cancelled_tasks)
-        return union_ranges(subtract_ranges(self._untried.all_positions, self._untried.held), bound), self._untried.held
+        held = self._untried.held
+        if self._untried.locked:
+            held = union_ranges(held, intersect_ranges(self._untried.locked, self.record.holds))
+        return union_ranges(subtract_ranges(self._untried.all_positions, held), bound), held
 
     @property
     def _bound(self) -> Ranges:

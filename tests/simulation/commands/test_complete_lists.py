@@ -160,3 +160,13 @@ def test_summary_shows_running_tasks_behind_the_first_page(shell, monkeypatch):
     request(shell, "POST", f"jobs/{job}.1234/release")
     shell.advance(5)
     assert "1234" in shell.ok("job", "show", job).out
+
+
+@with_shell
+def test_held_element_is_shown_as_held_while_it_waits_for_its_counterpart(shell):
+    shell.start_cluster([HostSpec()])
+    ana = shell.login("ana")
+    first = ana.output("sbatch --parsable --hold -a 0-1 --wrap true")
+    second = ana.output(f"sbatch --parsable -a 0-1 -d aftercorr:{first} --wrap true")
+    ana.output(f"scontrol hold {second}_1")
+    assert ana.output(f"squeue -h -r -j {second} -o %K:%r").split() == ["0:Dependency", "1:JobHeldUser"]
