@@ -637,12 +637,13 @@ class ContainerNetwork:
             raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
         end = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
-        mac = mac or mac_address(f"{name}/{network}" if network else name)
+        address = pool.allocate(name, time.time())
+        # The next container with this address gets the same MAC address, so its neighbours' caches stay valid.
+        mac = mac or mac_address(f"{address}/{network}")
         others = (each for each in self._records.attachments.values() if each.name not in self._exited)
         used = [each.mac for other in others for each in other.interfaces]
         if mac in used:
             raise NetworkError(f"The MAC address {mac} is already in use on this node.")
-        address = pool.allocate(name, time.time())
         return Interface(network, end, address, pool.range.address6(address), mac)
 
     def _forget(self, name: str) -> None:

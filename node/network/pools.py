@@ -1,8 +1,7 @@
 """Allocate container addresses and host ports. This module performs no I/O, and `records.py` persists the result.
 
-A released address is quarantined before it is reused, because neighbours may still cache its previous MAC address and
-clients may still have connections to it. A container's IPv6 address has the same offset in its pool as its IPv4
-address, so one record covers both.
+A released address is quarantined before it is reused, because clients may still have connections to it. A
+container's IPv6 address has the same offset in its pool as its IPv4 address, so one record covers both.
 """
 
 from __future__ import annotations

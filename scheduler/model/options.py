@@ -215,7 +215,7 @@ NETWORKING = (
     Option("mac", "networking.mac", Value("mac", "ADDRESS"), "MAC address of eth0.",
            "The address must be locally administered, so its first byte ends in 2, 6, a or e. "
            "The task fails to start if the address is already in use on the node.",
-           default="derived from the task's name", needs=("network", "mac"), compose="mac_address",
+           default="derived from the IP address", needs=("network", "mac"), compose="mac_address",
            docker="mac-address", fast=RANGE),
     Option("mtu", "networking.mtu", number(metavar="BYTES"), "MTU (maximum packet size) of eth0.",
            "The minimum is 1280. Nodes whose bridge has a smaller MTU are excluded.", default="the bridge's MTU",

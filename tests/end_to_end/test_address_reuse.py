@@ -57,3 +57,10 @@ def test_first_packet_arrives_and_next_owner_of_its_address_is_isolated(owners: 
     owners.lab.ok("lab", "start", "n2")
     eventually("Bob reaches his own container", lambda: connects("bob", bobs))
     assert not connects("bob", anns)
+
+
+def test_reused_address_keeps_its_mac_address(owners: Owners) -> None:
+    run = ("run", "--image", "busybox", "--constraint", "node=n1", "--", "cat", "/sys/class/net/eth0/address")
+    first = owners.lab.ok(*run).out
+    assert first.count(":") == 5
+    assert owners.lab.ok(*run).out == first
