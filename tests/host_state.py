@@ -39,6 +39,7 @@ CREATED_BY_FOFOCA = re.compile(
 """The state that exists while an agent is installed, with the default names and directories."""
 SET_UP_STEPS = re.compile(
     r"sysctls: net/(ipv4/ip_forward|ipv[46]/conf/[^/]+/(force_)?forwarding|ipv4/conf/all/accept_redirects) "
+    r"|sysctls: net/(core/netdev_max_backlog|ipv[46]/neigh/default/gc_thresh[23]) "
     r"|sysctls: net/ipv6/conf/[^/]+/accept_ra |controllers: .*\(added\)$"
 )
 """The changes that docs/operations/network.md documents, with their side effects in the kernel."""

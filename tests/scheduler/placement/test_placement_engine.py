@@ -19,11 +19,12 @@ from scheduler.placement.image_locality import locality
 from scheduler.placement.node import Membership, Node
 from scheduler.placement.score import POLICIES, mix_bits
 
+# GPUs would add a stage to the search, which test_stages.py covers.
 SIZES = [
     Resources(8000, 16_384),
     Resources(16_000, 65_536),
-    Resources(96_000, 393_216, (("fpga", 1), ("gpu", 4))),
-    Resources(3000, 300_000, (("gpu", 8),)),
+    Resources(96_000, 393_216, (("fpga", 1), ("npu", 4))),
+    Resources(3000, 300_000, (("npu", 8),)),
     Resources(7, 3),
 ]
 REQUESTS = [
@@ -31,8 +32,8 @@ REQUESTS = [
     Resources(250, 30_000),
     Resources(4000, 512),
     Resources(9000, 8192),
-    Resources(100, 100, (("gpu", 1),)),
-    Resources(500, 100, (("fpga", 1), ("gpu", 2))),
+    Resources(100, 100, (("npu", 1),)),
+    Resources(500, 100, (("fpga", 1), ("npu", 2))),
 ]
 CONSTRAINTS: list[tuple[Constraint, ...]] = [
     (),
