@@ -115,8 +115,8 @@ class DependencyService:
         owner, ids = request
         if self._archive is not None:
             await self._archive.recall(self._machine, ids, self._driver.post)
-        found = {id_: self._machine.find_job(id_) for id_ in ids}
-        return [id_ for id_, target in found.items() if target is None or target[0].record.owner != owner]
+        targets = {id_: self._machine.find_job(id_) for id_ in ids}
+        return [id_ for id_, target in targets.items() if target is None or target[0].record.owner != owner]
 
     # --- Secrets
 

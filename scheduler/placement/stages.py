@@ -161,8 +161,8 @@ class StagedSearch:
         """Return up to `count` nodes on which one task fits, best first."""
         names: list[str] = []
         for stage in self._stages(request):
-            found = self._engine(stage).best(request, constraints, seed, images, count=count, avoid=avoid)
-            names = list(dict.fromkeys(names + found)) if names else found
+            in_stage = self._engine(stage).best(request, constraints, seed, images, count=count, avoid=avoid)
+            names = list(dict.fromkeys(names + in_stage)) if names else in_stage
             if len(names) >= count:
                 break
         return names[:count]

@@ -53,12 +53,12 @@ def _balance(layout: Layout, services: list[str], moves_max: int) -> list[Move]:
     moves: list[Move] = []
     detours = 0
     while detours <= detours_max(layout):
-        found = [] if detours else _relieve(layout, moves_max)
+        new_moves = [] if detours else _relieve(layout, moves_max)
         for service in services:
             while spreading := _spread_once(layout, service, moves_max, detours):
-                found += spreading
-        moves += found
-        detours = 0 if found else detours + 1
+                new_moves += spreading
+        moves += new_moves
+        detours = 0 if new_moves else detours + 1
     return moves
 
 
@@ -151,17 +151,17 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
 def _one_reason_per_host(layout: Layout, tasks: Iterable[Task], explained: set[Host]) -> tuple[Unmoved, ...]:
     """Return, for each further host, an instance that no other occupied host accepts."""
     occupied = {host for host in layout.hosts if occupants(host)}
-    found: dict[Host, Unmoved] = {}
+    by_host: dict[Host, Unmoved] = {}
     for task in tasks:
-        if task.host in explained or task.host in found:
+        if task.host in explained or task.host in by_host:
             continue
         others = [host for host in layout.eligible(task) if host in occupied and host is not task.host]
         if others and not any(layout.accepts(task, host) for host in others):
             has_capacity = any(fits(task.resident.request, host.free) for host in others)
             cause = "placement rules, measured load or waiting jobs exclude" if has_capacity else "it does not fit on"
             reason = f"{cause} the other nodes in use"
-            found[task.host] = Unmoved(task.resident.service, task.resident.job, task.host.name, reason)
-    return tuple(found.values())
+            by_host[task.host] = Unmoved(task.resident.service, task.resident.job, task.host.name, reason)
+    return tuple(by_host.values())
 
 
 def plan_room(inventories: Iterable[Inventory], demands: Sequence[Demand], moves_max: int = MOVES_MAX) -> RebalancePlan:

@@ -71,13 +71,13 @@ class TaskNames:
 
     def tasks_of(self, query: NameQuery) -> list[TaskAddresses]:
         """Return the known tasks that match a query."""
-        found = _matching(query, self._book.local_tasks())
-        if found and query.index is not None:
-            return found
+        matches = _matching(query, self._book.local_tasks())
+        if matches and query.index is not None:
+            return matches
         for node, tasks in self._book.remote_tasks(query.job).items():
-            if len(found) < ANSWERS_MAX:
-                found += self._reachable(node, _matching(query, tasks))
-        return found
+            if len(matches) < ANSWERS_MAX:
+                matches += self._reachable(node, _matching(query, tasks))
+        return matches
 
     def remote_tasks(self) -> Iterator[TaskAddresses]:
         """Yield the known tasks on other nodes whose owners have containers here."""

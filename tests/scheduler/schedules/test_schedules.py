@@ -195,7 +195,7 @@ def test_invalid_schedule_is_rejected_with_field_name():
     assert refused(every="1," * 5000 + "2 * * * *") == "every"
     assert refused(timezone="Mars/Olympus") == refused(timezone="../UTC") == refused(timezone="America") == "timezone"
     assert refused(kind=JobKind.SERVICE) == "kind"
-    assert refused(env=(("A", "x" * (300 << 10)),)) == "spec"
+    assert refused(env=(("A", "x" * (300 << 10)),)) == "env"
 
 
 def test_node_that_lost_its_ledger_denies_votes_for_past_times():

@@ -67,10 +67,10 @@ class DevicePool:
         """
         files = frozenset(paths)
         for name, held in self._owned[holder].items():
-            found = [device.identity for device in self.instances.get(name, ()) if device.is_within(files)]
+            matches = [device.identity for device in self.instances.get(name, ()) if device.is_within(files)]
             # A device that is not offered now must count as assigned when it returns.
-            absent = [DeviceIdentity(identity.source, files=files) for identity in held[len(found) :]]
-            self._owned[holder][name] = found + absent
+            absent = [DeviceIdentity(identity.source, files=files) for identity in held[len(matches) :]]
+            self._owned[holder][name] = matches + absent
         self.unverified.discard(holder)
 
     def acquire(self, holder: str, requested: Mapping[str, int]) -> dict[str, list[DeviceInstance]]:
@@ -105,8 +105,8 @@ class DevicePool:
 
         A device that is no longer offered is omitted, because its index may now belong to another device.
         """
-        found = (self._find(name, identity) for identity in self._owned.get(holder, {}).get(name, ()))
-        return [device.index for device in found if device is not None]
+        matches = (self._find(name, identity) for identity in self._owned.get(holder, {}).get(name, ()))
+        return [device.index for device in matches if device is not None]
 
     def _find(self, name: str, identity: DeviceIdentity) -> DeviceInstance | None:
         matches = [device for device in self.instances.get(name, ()) if identity.is_same(device.identity)]
