@@ -306,6 +306,8 @@ class Operations:
             return claimed[0] if claimed else stored
 
         try:
+            if await self._has_simultaneous_predecessor(id_):
+                return
             await self._update(id_, claim)
             output.number = claimed[0].claims * LINES_PER_CLAIM if claimed else 0
             while claimed and (current := self._owned(claimed[0])) is not None:
@@ -313,6 +315,14 @@ class Operations:
         finally:
             del self._outputs[id_]
             self._steps.pop(id_, None)
+
+    async def _has_simultaneous_predecessor(self, id_: str) -> bool:
+        """Wait for a deployment that another node may have accepted at the same time, unless etcd has ordered them."""
+        operation = self._table.get(id_)
+        if operation is None or operation.kind != DEPLOYMENT or operation.claims or self._store.has_quorum_writes:
+            return False
+        await trio.sleep(ARRIVAL_S)
+        return bool(predecessors(operation, self.all()))
 
     def _owned(self, mine: Operation) -> Operation | None:
         """Return the stored operation, unless it has finished or another node has taken over."""

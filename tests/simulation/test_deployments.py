@@ -72,8 +72,8 @@ def test_deployment_waits_for_the_earlier_one_and_for_a_cancelled_ones_migration
     simulate(1, scenario)
 
 
-@pytest.mark.parametrize("ha", [False, True])
-def test_simultaneous_deployments_on_different_nodes_take_turns(ha):
+@pytest.mark.parametrize(("ha", "seed"), [(False, 1), (False, 2), (False, 3), (True, 1)])
+def test_simultaneous_deployments_on_different_nodes_take_turns(ha, seed):
     async def scenario(cluster):
         async def deploy_at(node):
             assert await outcome(cluster, await deploy(cluster, node, "sleep 3", node)) == "succeeded"
@@ -84,7 +84,7 @@ def test_simultaneous_deployments_on_different_nodes_take_turns(ha):
                 nursery.start_soon(deploy_at, node)
         assert_migrations_took_turns(cluster, 3)
 
-    simulate(1, scenario)
+    simulate(seed, scenario)
 
 
 @pytest.mark.parametrize(
