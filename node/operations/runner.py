@@ -47,6 +47,8 @@ __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containe
 PROJECTS = Kind("projects", project_versions.Project)
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
+ARRIVAL_S = 0.2
+"""The time that another node gets to store and announce an operation."""
 LINES_PER_CLAIM = 10**6
 T = TypeVar("T")
 
