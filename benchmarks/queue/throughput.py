@@ -134,8 +134,8 @@ def main() -> None:
     if options.hyperqueue:
         rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, rounds)
     if "lxc" in runtimes:
-        with lab(NODES, CPUS, "lxc") as client:
-            rows |= measure_lxc(client, kinds, options.jobs, containers, rounds, counts=options.counts)
+        with lab(NODES, CPUS, "lxc"):
+            rows |= measure_lxc(kinds, options.jobs, containers, rounds, counts=options.counts)
     if "sbatch" in runtimes:
         rows |= measure_sbatch(kinds, scripts, rounds)
         rows |= measure_slurm(kinds, scripts, rounds)
@@ -160,24 +160,23 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def measure_lxc(
-    client: Client, kinds: list[str], jobs: int, containers: int, rounds: int, *, counts: bool
-) -> dict[str, Row]:
+def measure_lxc(kinds: list[str], jobs: int, containers: int, rounds: int, *, counts: bool) -> dict[str, Row]:
     """Measure the rows with a new container per task and raw `lxc-execute`, one round of each in turn.
 
-    Container reuse comes last, because its warm containers would slow down the other rows.
+    Container reuse comes last, because its warm containers would slow down the other rows. Each round has a new
+    connection, because the agent closes an idle one during a round of raw LXC.
     """
     results: dict[str, list[Row]] = defaultdict(list)
     for number in range(rounds):
         for name, run, fields in (LXC_KINDS[each] for each in kinds if each != "reuse"):
             results[name].append(
-                ours(partial(run, client, fields=fields), containers, 1, warm_up=number == 0, counts=counts)
+                ours(partial(run, Client(), fields=fields), containers, 1, warm_up=number == 0, counts=counts)
             )
         results["raw lxc-execute"].append(raw_lxc(1, count=min(containers, RAW_COUNT)))
     rows = {name: combined(each) for name, each in results.items()}
     if "reuse" in kinds:
         name, run, fields = LXC_KINDS["reuse"]
-        rows[name] = ours(partial(run, client, fields=fields), jobs, rounds, counts=counts)
+        rows[name] = ours(partial(run, Client(), fields=fields), jobs, rounds, counts=counts)
     return rows
 
 
