@@ -168,7 +168,7 @@ def test_host_files_are_read_only_and_host_network_is_visible(ana: User, profile
     script_text = f"hostname; stat -c '%U %a' /etc/passwd /usr/bin/env; ls /sys/class/net; {tries}"
     node, *rest = ana.run(script_text, *profile).out.splitlines()
     assert node in ("n1", "n2", "n3")
-    assert rest == ["root 644", "root 755", "br0", "lo", "up0", "no"]
+    assert rest == ["root 644", "root 755", "br0", "fofoca-hidden", "lo", "up0", "no"]
     assert ana.run("ls /sys/class/net", "--network", "bridge", *profile).out == "eth0\nlo\n"
 
 
