@@ -373,7 +373,7 @@ class Cgroups:
                 return
             raise CgroupError(
                 f"cannot set {change.file.names[0]} to {change.text}: "
-                "the container has exited, or this kernel lacks that file"
+                "this kernel does not have that file, or the container has exited"
             )
         group = os.path.dirname(file)
         try:
