@@ -132,8 +132,8 @@ def test_error_about_a_file_value_keeps_the_key(fofoca, agent, tmp_path):
 
 
 def test_too_large_file_is_reported_with_its_size(fofoca, agent, tmp_path):
-    (tmp_path / "data").write_bytes(bytes(50_000))
-    assert "data has 50,000 bytes" in fofoca("submit", "--config", f"/d=@{tmp_path}/data", "--", "true").err
+    (tmp_path / "data").write_bytes(bytes(600_000))
+    assert "data has 600,000 bytes" in fofoca("submit", "--config", f"/d=@{tmp_path}/data", "--", "true").err
     assert "/dev/zero is too large" in fofoca("submit", "--secret", "d=@/dev/zero", "--", "true").err
 
 
