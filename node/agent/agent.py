@@ -389,8 +389,7 @@ class Agent:
         nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.publish_events, runner.prepare_early)
         if parts.memory is not None:
             nursery.start_soon(parts.memory.run, scheduler.guarded, driver.post)
-        if parts.disk is not None:
-            nursery.start_soon(parts.disk.run, driver.post)
+        nursery.start_soon(parts.disk.run, driver.post)
         if timeline is not None:
             await driver.flush()
         await identity.mark_trusted(number)

@@ -101,7 +101,7 @@ class SchedulerParts:
     services: NodeServices
     meter: UsageMeter
     memory: MemoryWatch | None
-    disk: DiskWatch | None
+    disk: DiskWatch
     notifier: Notifier
     load: LoadHistory
     files: FileExchange
