@@ -94,6 +94,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     finished_unix_s: float = 0.0
 
     @property
+    def rank(self) -> tuple[float, str]:
+        """The order in which overlapping operations take turns."""
+        return self.created_unix_s, self.id
+
+    @property
     def is_finished(self) -> bool:
         return self.position >= len(self.rules)
 
@@ -155,10 +160,18 @@ def supersedes(new: Operation, earlier: Operation) -> bool:
 
 def predecessors(operation: Operation, operations: Iterable[Operation]) -> list[Operation]:
     """Return the operations that must finish before this one starts."""
+    return [other for other in _rivals(operation, operations) if other.rank < operation.rank]
+
+
+def is_overtaken(operation: Operation, operations: Iterable[Operation]) -> bool:
+    """Return whether a node has claimed a later operation on the same targets before it received this one."""
+    return any(other.claims and other.rank > operation.rank for other in _rivals(operation, operations))
+
+
+def _rivals(operation: Operation, operations: Iterable[Operation]) -> list[Operation]:
     if operation.cancellation and all(rule.when in (When.SUCCESS, When.ERROR) for rule in operation.rules):
         return []  # It will perform no further step.
-    rank = operation.created_unix_s, operation.id
-    return [each for each in overlapping(operation.targets, operations) if (each.created_unix_s, each.id) < rank]
+    return overlapping(operation.targets, operations)
 
 
 def is_rollback_overtaken(history: Sequence[Operation], unix_s: float) -> bool:

@@ -23,6 +23,7 @@ from cluster.operations import (
     LineKind,
     Operation,
     expired,
+    is_overtaken,
     overlapping,
     predecessors,
     project_target,
@@ -47,8 +48,6 @@ __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containe
 PROJECTS = Kind("projects", project_versions.Project)
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
-ARRIVAL_S = 0.2
-"""The time that another node gets to store and announce an operation."""
 LINES_PER_CLAIM = 10**6
 T = TypeVar("T")
 
@@ -273,7 +272,9 @@ class Operations:
                 changed, operations = self._changed, self.all()
                 unfinished = [each for each in operations if not each.is_finished]
                 for each in unfinished:
-                    if each.id not in self._outputs and is_mine(each) and not predecessors(each, unfinished):
+                    if each.id in self._outputs or not is_mine(each):
+                        continue
+                    if each.claims or not predecessors(each, unfinished):
                         self._outputs[each.id] = Output(on_change=self._notify)
                         nursery.start_soon(self._run_one, each.id, send, is_mine)
                 if operations and leader() == self._node:
@@ -308,9 +309,9 @@ class Operations:
             return claimed[0] if claimed else stored
 
         try:
-            if await self._has_simultaneous_predecessor(id_):
-                return
             await self._update(id_, claim)
+            if claimed and not await self._confirm_turn(claimed[0]):
+                return
             output.number = claimed[0].claims * LINES_PER_CLAIM if claimed else 0
             while claimed and (current := self._owned(claimed[0])) is not None:
                 await self._advance(current, send, output)
@@ -318,13 +319,26 @@ class Operations:
             del self._outputs[id_]
             self._steps.pop(id_, None)
 
-    async def _has_simultaneous_predecessor(self, id_: str) -> bool:
-        """Wait for a deployment that another node may have accepted at the same time, unless etcd has ordered them."""
-        operation = self._table.get(id_)
-        if operation is None or operation.kind != DEPLOYMENT or operation.claims or self._store.has_quorum_writes:
-            return False
-        await trio.sleep(ARRIVAL_S)
-        return bool(predecessors(operation, self.all()))
+    async def _confirm_turn(self, mine: Operation) -> bool:
+        """Return whether a claimed operation may run. If an earlier one has appeared, withdraw the claim.
+
+        Without etcd, two nodes can accept overlapping operations at once. A claim reaches all nodes before this check,
+        so at least one of the two nodes sees the other's.
+        """
+
+        def withdraw(stored: Operation | None) -> Operation | None:
+            return replace(stored, claims=0) if stored and self._owned(mine) else stored
+
+        if mine.claims > 1:
+            return True
+        while (current := self._owned(mine)) is not None:
+            if predecessors(current, self.all()):
+                await self._update(mine.id, withdraw)
+                return False
+            if not is_overtaken(current, self.all()):
+                return True
+            await self._changed.wait()
+        return False
 
     def _owned(self, mine: Operation) -> Operation | None:
         """Return the stored operation, unless it has finished or another node has taken over."""

@@ -72,13 +72,15 @@ def test_deployment_waits_for_the_earlier_one_and_for_a_cancelled_ones_migration
     simulate(1, scenario)
 
 
-@pytest.mark.parametrize(("ha", "seed"), [(False, 1), (False, 2), (False, 3), (True, 1)])
-def test_simultaneous_deployments_on_different_nodes_take_turns(ha, seed):
+@pytest.mark.parametrize(("ha", "seed", "is_slow"), [(False, 1, False), (False, 2, True), (True, 1, False)])
+def test_simultaneous_deployments_on_different_nodes_take_turns(ha, seed, is_slow):
     async def scenario(cluster):
         async def deploy_at(node):
             assert await outcome(cluster, await deploy(cluster, node, "sleep 3", node)) == "succeeded"
 
         await cluster.start([HostSpec()] * 3, ha=ha)
+        if is_slow:
+            cluster.network.latency_s = lambda source, target: 0.3
         async with trio.open_nursery() as nursery:
             for node in cluster.hosts:
                 nursery.start_soon(deploy_at, node)
