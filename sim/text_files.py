@@ -51,6 +51,8 @@ LINE_BYTES_MAX = 1 << 20
 BUFFER_BYTES = 1 << 16
 TIME_S_MAX = 1e11
 SMALL_BYTES_MAX = 16 << 20
+JSON_RECORD = re.compile(r'\s*\{[^{\n]*"job_number" *:')
+"""The start of a line in Grid Engine's accounting file, which is a log and not one JSON document."""
 _JSON = re.compile(r"\s*(?:\{|\[\s*\{)")
 
 
@@ -272,7 +274,8 @@ class _Utf8Stream(io.BufferedIOBase):
         if reason := describe_non_text(head):
             raise BadTrace(findings.path, reason)
         encoding = detect_encoding(head)
-        self.is_json = _JSON.match(head.decode(encoding, "ignore")) is not None
+        beginning = head.decode(encoding, "ignore")
+        self.is_json = _JSON.match(beginning) is not None and JSON_RECORD.match(beginning) is None
         self._decoder = codecs.getincrementaldecoder(encoding)("strict" if "8" in encoding else "replace")
         # ASCII data needs no decoding.
         self._plain = encoding == "utf-8"

@@ -20,6 +20,7 @@ SPARSE_LEAD = 0.8
 WINDOW_JOBS_MIN = 20
 DUPLICATE = "duplicate rows"
 NEVER_RAN, NOT_FINISHED, NO_RUN_TIME = NOT_STARTED = "never ran", "never ran, or has not finished", "no run time"
+UNDER_A_SECOND = "ran for less than a second"
 GAVE_UP_S = 300.0
 """A job that was cancelled after a shorter wait counts as a mistake, and not as demand."""
 ActualRun = tuple[float, float, int]

@@ -1,22 +1,28 @@
-"""Parse the records of Grid Engine's accounting file, which accounting(5) defines."""
+"""Parse the records of Grid Engine's accounting file, which accounting(5) defines.
+
+A record is a line of JSON from version 9.0, and a line of colon-separated fields before.
+"""
 
 from __future__ import annotations
 
 import re
 from math import ceil
 
+import msgspec
+
 from sim.replay.workload import Details
-from sim.text_files import TIME_S_MAX, Findings
+from sim.text_files import JSON_RECORD, TIME_S_MAX, Findings
 from sim.traces.job_records import JobRecord, JobRecords, unit_mib
 from sim.values import QUOTED_CHARS_MAX
 
-RECORD = re.compile(r"(?:[^:]*:){5}\d+:[^:]*:-?\d+:\d+:\d+:\d+:", re.ASCII)
+RECORD = re.compile(JSON_RECORD.pattern + r"|(?:[^:]*:){5}\d+:[^:]*:-?\d+:\d+:\d+:\d+:", re.ASCII)
 QUEUE = 0
 OWNER = 3
 JOB = 5
 ACCOUNT = 6
 TIMES = slice(8, 11)
 PROJECT = 31
+PARALLEL_ENVIRONMENT = 33
 SLOTS = 34
 TASK = 35
 CATEGORY = 39
@@ -28,46 +34,119 @@ _LAST_FIELDS = re.compile(r"(?P<category>.*?):[\d.]+:(?P<parallel_task>NONE|\d+\
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d*)?)([KMGT]?)", re.IGNORECASE)
 _LIMIT = re.compile(r"(?:(\d{0,9})[:\xff](\d{0,9})[:\xff])?(\d{0,12})(?:\.\d*)?")
 """Univa Grid Engine writes the byte 0xFF for a colon within a field."""
+_ONE_HOST = re.compile(r"(?!.*mpi).*(smp|shm|shared|thread|openmp|multicore|serial|local|(?<![a-z])omp)", re.IGNORECASE)
+"""The conventional names of parallel environments with the allocation rule $pe_slots."""
+_ALLOCATION_RULE = re.compile(r"-scope global -par \$?([1-9]\d{0,8}|[a-z_]+)")
+"""A job's own rule, which replaces that of its parallel environment. A number means slots per host."""
+_REQUESTS = re.compile(r"(?:^| )(?:-scope (\w+) -hard )?-l (\S+)")
+
+
+class _Record(msgspec.Struct):
+    """The fields that the simulator uses, with their names in JSON. That format omits empty fields."""
+
+    job_number: int
+    owner: str
+    slots: int
+    submission_time: int
+    start_time: int
+    end_time: int
+    task_number: int = 0
+    qname: str = ""
+    account: str = "sge"
+    project: str = "NONE"
+    granted_pe: str = "NONE"
+    pe_taskid: str = "NONE"
+    category: str = ""
 
 
 def add_record(records: JobRecords, line: str) -> None:
     """Add the job of a line. Raises ValueError if the line is invalid."""
     findings = records.findings
+    record = _parse_json(line) if line.startswith("{") else _parse_fields(line)
+    findings.assume("Grid Engine records neither holds nor the jobs that were deleted while they waited")
+    if record.pe_taskid != "NONE":
+        findings.ignore("tasks within parallel jobs")
+        return
+    submit_s, start_s, end_s = map(_unix_s, (record.submission_time, record.start_time, record.end_time))
+    if submit_s <= 0 or start_s <= 0:
+        findings.leave_out("failed to start")
+        return
+    requests = _hard_requests(record.category, findings)
+    for name in requests:
+        if name not in (*LIMITS, *MEMORY, *GPUS):
+            findings.assume(f"the resource {name[:QUOTED_CHARS_MAX]} of jobs is ignored")
+    account = next((name for name in (record.project, record.account) if name not in ("NONE", "sge")), "")
+    memory_mib = _memory_mib(requests, record.slots, findings)
+    nodes = _node_count(record, findings)
+    details = Details(record.owner, account, record.qname, memory_mib, _gpus(requests, findings), nodes)
+    job = f"{record.job_number}.{record.task_number}"
+    records.add(JobRecord(job, details, record.slots, _limit_s(requests), submit_s, start_s, end_s))
+
+
+def _parse_json(line: str) -> _Record:
+    try:
+        return msgspec.json.decode(line, type=_Record, strict=False)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"the Grid Engine record is invalid: {error}") from None
+
+
+def _parse_fields(line: str) -> _Record:
     fields = line.split(":", CATEGORY)
     last = _LAST_FIELDS.match(fields[-1])
     if last is None:
         raise ValueError("the Grid Engine record is incomplete")
-    findings.assume("Grid Engine records neither holds nor the jobs that were deleted while they waited")
-    if last["parallel_task"] != "NONE":
-        findings.ignore("tasks within parallel jobs")
-        return
-    submit_s, start_s, end_s = map(_unix_s, fields[TIMES])
-    if not submit_s or not start_s:
-        findings.leave_out("failed to start")
-        return
-    slots = int(fields[SLOTS])
-    requests = _hard_requests(last["category"])
-    for name in requests:
-        if name not in (*LIMITS, *MEMORY, *GPUS):
-            findings.assume(f"the resource {name[:QUOTED_CHARS_MAX]} of jobs is ignored")
-    account = next((fields[index] for index in (PROJECT, ACCOUNT) if fields[index] not in ("NONE", "sge")), "")
-    memory_mib = _memory_mib(requests, slots, findings)
-    nodes = 1 if slots == 1 else 0  # A record names only the first host of a parallel job.
-    details = Details(fields[OWNER], account, fields[QUEUE], memory_mib, _gpus(requests, findings), nodes)
-    job = f"{fields[JOB]}.{fields[TASK]}"
-    records.add(JobRecord(job, details, slots, _limit_s(requests), submit_s, start_s, end_s))
+    submission_time, start_time, end_time = map(int, fields[TIMES])
+    return _Record(
+        job_number=int(fields[JOB]),
+        owner=fields[OWNER],
+        slots=int(fields[SLOTS]),
+        submission_time=submission_time,
+        start_time=start_time,
+        end_time=end_time,
+        task_number=int(fields[TASK]),
+        qname=fields[QUEUE],
+        account=fields[ACCOUNT],
+        project=fields[PROJECT],
+        granted_pe=fields[PARALLEL_ENVIRONMENT],
+        pe_taskid=last["parallel_task"],
+        category=last["category"],
+    )
 
 
-def _unix_s(text: str) -> int:
-    """Parse a timestamp. Univa Grid Engine writes milliseconds from version 8.2."""
-    value = int(text)
-    return value // 1000 if value > TIME_S_MAX else value
+def _unix_s(timestamp: int) -> int:
+    """Convert a timestamp to seconds. Univa Grid Engine writes milliseconds from 8.2, and JSON has microseconds."""
+    if timestamp > TIME_S_MAX * 1000:
+        return timestamp // 1_000_000
+    return timestamp // 1000 if timestamp > TIME_S_MAX else timestamp
 
 
-def _hard_requests(category: str) -> dict[str, str]:
+def _node_count(record: _Record, findings: Findings) -> int:
+    """Return the number of a job's hosts, or 0 if it is unknown. A record names only the first host."""
+    if record.slots == 1:
+        return 1
+    if rule := _ALLOCATION_RULE.search(record.category):
+        if rule[1].isdecimal():
+            return ceil(record.slots / int(rule[1]))
+        return int(rule[1] == "pe_slots")
+    name = record.granted_pe[:QUOTED_CHARS_MAX]
+    if _ONE_HOST.match(name):
+        findings.assume(f"each job in the parallel environment {name} needs a single node")
+        return 1
+    findings.assume(
+        f"jobs in the parallel environment {name} can span nodes; if its allocation_rule is $pe_slots, replace its "
+        "name with smp in a copy of the file"
+    )
+    return 0
+
+
+def _hard_requests(category: str, findings: Findings) -> dict[str, str]:
     """Return the finite requests in a category such as `-l h_rt=600,gpu=1 -soft -l ssd=true`."""
     requests = {}
-    for listed in re.findall(r"(?:^| )-l (\S+)", category.partition("-soft ")[0]):
+    for scope, listed in _REQUESTS.findall(category.partition("-soft ")[0]):
+        if scope not in ("", "global"):
+            findings.assume(
+                "requests with -scope master or slave apply to all slots, and those for slave take precedence"
+            )
         for request in listed.split(","):
             name, _, value = request.partition("=")
             if value.upper() != "INFINITY":

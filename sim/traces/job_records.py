@@ -9,6 +9,7 @@ from sim.text_files import Findings
 from sim.traces.batch_trace import (
     GAVE_UP_S,
     NEVER_RAN,
+    UNDER_A_SECOND,
     BatchTrace,
     RowBuilder,
     TraceRow,
@@ -60,7 +61,7 @@ class JobRecords:
                 raise ValueError(f"job {record.job[:QUOTED_CHARS_MAX]} has no processors")
             self._runs.append(record)
             return
-        self.findings.leave_out(NEVER_RAN)
+        self.findings.leave_out(UNDER_A_SECOND if 0 < record.start_s == record.end_s else NEVER_RAN)
         if record.start_s > 0 or record.is_held:
             return
         ready_s = max(record.submit_s, record.eligible_s)

@@ -62,6 +62,7 @@ from sim.traces.batch_trace import (
     GAVE_UP_S,
     NEVER_RAN,
     NOT_FINISHED,
+    UNDER_A_SECOND,
     BatchTrace,
     Unserved,
     batch_trace,
@@ -580,6 +581,9 @@ class _JobParser:
             raise ValueError("submit: the value is empty or after the end of the trace")
         if isfinite(requested) and requested > AMOUNT_MAX:
             raise ValueError(f"processors: {requested:g} is too large")
+        if run_s == 0 and 0 < start_s < inf:
+            values.findings.leave_out(UNDER_A_SECOND)
+            return None
         if not 0 < run_s < inf or requested == inf:
             if values.end and not isfinite(start_s):
                 self._note_unserved(row, submit_s, values.end(row) - submit_s, requested)

@@ -39,6 +39,7 @@ from sim.traces.batch_trace import (
     GAVE_UP_S,
     NEVER_RAN,
     NOT_FINISHED,
+    UNDER_A_SECOND,
     BatchTrace,
     RowBuilder,
     TraceRow,
@@ -235,10 +236,9 @@ class _Reader:
             self._findings.leave_out(f"not of the cluster {self._cluster}")
             return None
         if run_s <= 0 or need <= 0:
-            never = NOT_FINISHED if self._by_end else NEVER_RAN
             if run_s <= 0:
                 self._note_unserved(row, need)
-            self._findings.leave_out("no processors" if run_s > 0 else never)
+            self._findings.leave_out("no processors" if run_s > 0 else self._reason_for_no_run_time(row, run_s))
             return None
         limit_s, submit_s = self._limit_s(self._cell(row, "limit")), self._time_s(self._cell(row, "submit"))
         start_s, eligible_s = self._optional_time_s(row, "start"), self._optional_time_s(row, "eligible")
@@ -247,6 +247,19 @@ class _Reader:
         if columns["asked"] != columns["need"] and 0 < 2 * self._cpus(row[columns["asked"]].strip()) < need:
             self.rounded_s[details.partition] += need * run_s
         return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s)
+
+    def _reason_for_no_run_time(self, row: Cells, run_s: int) -> str:
+        if self._by_end and self._optional_time_s(row, "end") is None:
+            return NOT_FINISHED
+        # Without any of these columns, a job that exited at once resembles a pending one.
+        has_evidence = any(self._cell(row, field) for field in ("start", "nodelist", "alloctres", "state"))
+        if run_s == 0 and has_evidence and self._has_started(row):
+            return UNDER_A_SECOND
+        return NOT_FINISHED if self._by_end else NEVER_RAN
+
+    def _has_started(self, row: Cells) -> bool:
+        lacks_start = self._columns["start"] >= 0 and self._optional_time_s(row, "start") is None
+        return not lacks_start and self._had_allocation(row)
 
     def _job_key(self, row: Cells) -> str:
         """Return the job's ID with its cluster, because each cluster numbers its own jobs."""
@@ -280,8 +293,7 @@ class _Reader:
         submit_s, eligible_s, start_s, end_s = (
             self._optional_time_s(row, name) for name in ("submit", "eligible", "start", "end")
         )
-        has_started = self._had_allocation(row) and (start_s is not None or self._columns["start"] < 0)
-        if submit_s is None or has_started or (eligible_s is None and self._columns["eligible"] >= 0):
+        if submit_s is None or self._has_started(row) or (eligible_s is None and self._columns["eligible"] >= 0):
             return
         ready_s, left_s = max(submit_s, eligible_s or 0), end_s or start_s  # Before 22.05, a cancellation set Start.
         if left_s is None or left_s - ready_s >= GAVE_UP_S:

@@ -136,6 +136,15 @@ def grid_engine(runs, per_second=1, category="-l h_rt=10:00:00", task="NONE"):
         )
 
 
+def grid_engine_json(runs, **fields):
+    for run in by_end(runs):
+        times_s = {"submission_time": run.submit_s, "start_time": run.start_s, "end_time": run.end_s}
+        record = {"job_number": run.id, "owner": f"u{run.user}", "granted_pe": "smp", "slots": run.cores}
+        record |= {name: unix_s * 1_000_000 + 250 for name, unix_s in times_s.items()}
+        record |= {"category": f"-scope global -hard -l h_rt={LIMIT_S}", "usage": {"rusage": {"ru_utime": 0.5}}}
+        yield json.dumps(record | fields)
+
+
 def swf(runs):
     yield "; MaxProcs: 16"
     for run in runs:
@@ -146,7 +155,7 @@ def swf(runs):
 def fofoca(runs):
     yield "job,index,batch,owner,processors,limit_s,submit_unix_s,start_unix_s,end_unix_s,run_s"
     for run in runs:
-        times = f"{run.submit_s},{run.start_s or ''},{run.end_s},{run.run_s or ''}"
+        times = f"{run.submit_s},{run.start_s or ''},{run.end_s},{run.run_s if run.start_s else ''}"
         yield f"{run.id},0,1,u{run.user},{run.cores},{LIMIT_S},{times}"
     yield f"999,0,0,web,1,,{BEGIN_S},{BEGIN_S},{BEGIN_S + 9},9"
 
@@ -163,5 +172,6 @@ FORMATS = {
     "swf": swf,
     "fofoca": fofoca,
     "grid-engine": grid_engine,
+    "grid-engine-json": grid_engine_json,
     "grid-engine-ms": lambda runs: grid_engine(runs, per_second=1000),
 }

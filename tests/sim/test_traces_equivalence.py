@@ -13,7 +13,7 @@ from node.cli.sim.site import site
 from node.cli.sim.sweep import sweep
 from sim.errors import BadTrace
 from sim.traces.batch import SlurmRules, read_batch
-from tests.sim.history_formats import BEGIN_S, FORMATS, LIMIT_S, Run, grid_engine, history, json_job
+from tests.sim.history_formats import BEGIN_S, FORMATS, LIMIT_S, Run, grid_engine, grid_engine_json, history, json_job
 
 ONE_RUN = Run(1, 1, 4, BEGIN_S, BEGIN_S, BEGIN_S + 3000)
 PENDING = Run(2, 1, 4, BEGIN_S + 5, 0, 0)
@@ -83,7 +83,7 @@ def test_every_format_gives_the_same_plan(cancellations):
 def test_every_row_of_a_damaged_file_is_used_or_reported(name, seed):
     rng = Random(seed)
     lines = list(FORMATS[name](expressible_history(name, seed)))
-    header = [] if name in ("pbs", "jobcomp") else [lines.pop(0)]
+    header = [] if name in ("pbs", "jobcomp", "grid-engine-json") else [lines.pop(0)]
     rows = rng.sample(lines, len(lines) - 3) + rng.sample(lines, 3)
     for index in range(1, len(rows), 9):
         rows[index] = rows[index][: rng.randrange(1, len(rows[index]))]
@@ -120,9 +120,11 @@ def test_pending_array_in_json_counts_its_elements(elements, count):
     assert read([json.dumps({"jobs": jobs})]).unserved[0].count_of_jobs == count
 
 
-@pytest.mark.parametrize("name", ["sacct-alloctres", "sacct-nodelist", "sacct-state", "jobcomp", "pbs", "fofoca"])
-def test_job_that_exits_at_once_after_a_long_wait_is_not_unserved(name):
-    assert not read(FORMATS[name]([ONE_RUN, Run(2, 1, 4, BEGIN_S, BEGIN_S + 3000, BEGIN_S + 3000)])).unserved
+@pytest.mark.parametrize("name", sorted(FORMATS.keys() - {"swf"}))
+def test_job_that_exits_at_once_after_a_long_wait_is_reported_as_short(name):
+    trace = read(FORMATS[name]([ONE_RUN, Run(2, 1, 4, BEGIN_S, BEGIN_S + 3000, BEGIN_S + 3000)]))
+    assert not trace.unserved
+    assert trace.left_out == {"ran for less than a second": 1}
 
 
 def test_jobcomp_log_of_real_slurm_is_read():
@@ -147,6 +149,31 @@ def test_grid_engine_requests_are_used_or_reported():
     assert trace.workload.estimate_s == [7200]
     assert "the resource ssd of jobs is ignored" in trace.bad.assumed
     assert trace.bad.ignored == {"tasks within parallel jobs": 1}
+
+
+@pytest.mark.parametrize("write", [grid_engine, grid_engine_json])
+@pytest.mark.parametrize(
+    ("name", "nodes"), [("smp", 1), ("OpenMP", 1), ("threaded", 1), ("openmpi", 0), ("compute", 0)]
+)
+def test_parallel_environment_decides_whether_a_job_can_span_nodes(write, name, nodes):
+    trace = read(line.replace("smp", name) for line in write([ONE_RUN]))
+    assert trace.workload.details[0].nodes == nodes
+    assert f"parallel environment {name} " in " ".join(trace.bad.assumed)
+
+
+@pytest.mark.parametrize(("rule", "nodes"), [("2", 2), ("$pe_slots", 1), ("$round_robin", 0)])
+def test_allocation_rule_of_a_job_replaces_that_of_its_environment(rule, nodes):
+    trace = read(grid_engine_json([ONE_RUN], category=f"-scope global -par {rule} -pe smp 4"))
+    assert trace.workload.details[0].nodes == nodes
+
+
+def test_grid_engine_logs_from_before_and_after_an_upgrade_can_be_concatenated():
+    later = ONE_RUN._replace(id=2)
+    category = "-scope master -hard -l h_vmem=8G -scope slave -hard -l h_vmem=1G -scope global -soft -l gpu=1"
+    lines = [*grid_engine_json([later], pe_taskid="1.n2"), *grid_engine_json([later], category=category, project="p")]
+    trace = read([*lines, *grid_engine([ONE_RUN])], strict=True)
+    assert [(job.account, job.memory_mib, job.gpus) for job in trace.workload.details] == [("", 0, 0), ("p", 4096, 0)]
+    assert "-scope master" in " ".join(trace.bad.assumed)
 
 
 TWO_CLUSTERS = ["JobIDRaw|Cluster|Submit|Start|ElapsedRaw|AllocTRES"] + [

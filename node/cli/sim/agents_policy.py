@@ -167,7 +167,8 @@ def note_split_jobs(source: BatchTrace, types: Sequence[NodeType]) -> None:
     if split := sum(not work.details[job].nodes for job in oversized_jobs(source, types) if work.details):
         source.bad.assume(
             f"{split} jobs fit on no single node and have no node count, so they are split over several nodes; if "
-            'they cannot be split, add a column of node counts, and nodes = {column = "NAME"} to a mapping'
+            "they cannot be split, use larger nodes (node counts come from NNodes in sacct, from the parallel "
+            'environment in Grid Engine, and from nodes = {column = "NAME"} in a mapping)'
         )
 
 
