@@ -59,15 +59,17 @@ class GossipConfig:
     confirm_probes: int = 6
 
     # Suspicion. The minimum time that a suspect has to refute. Each confirmation moves the timeout towards it.
+    # The default is many times the three round trips that detection and dissemination need.
     suspicion_min_s: float = 3.0
     # Above ten nodes, the minimum grows by this much per factor of ten (memberlist uses 4, with a base of 0).
+    # No growth is needed, because rumours take milliseconds.
     suspicion_per_decade_s: float = 0.0
     # The timeout without any confirmation, as a multiple of the minimum.
     suspicion_max_factor: float = 6.0
     # Number of confirmations that reduce the timeout to the minimum.
     suspicion_confirmations: int = 3
     # A member whose host accepts connections while its agent does not respond is probably starved of CPU. Its minimum
-    # timeout is multiplied by this factor. 1 treats it like any other suspect.
+    # timeout is multiplied by this factor. 1 treats it like any other suspect. The default tolerates pauses of 8 s.
     silent_factor: float = 6.0
     # Number of other members that must also be refused before an agent is marked down. 0 disables that state.
     down_confirmations: int = 2
@@ -108,7 +110,8 @@ class GossipConfig:
     # Initial and maximum backoff between attempts to reach seeds and failed members.
     rejoin_min_s: float = 0.25
     rejoin_max_s: float = 15.0
-    # Time after which failed and down members are forgotten. Members that left are forgotten much sooner.
+    # Time after which failed and down members are forgotten. It must outlast the repair of a host. Members that left
+    # are forgotten much sooner.
     forget_after_s: float = 24 * 3600.0
     forget_left_after_s: float = 600.0
 

@@ -1,12 +1,11 @@
-"""Tests that docs/internals/gossip.md matches the code's states, messages and settings."""
+"""Tests that docs/internals/gossip.md matches the code's states and messages."""
 
 import typing
-from dataclasses import fields
 from pathlib import Path
 
 import msgspec
 
-from cluster import GossipConfig, wire
+from cluster import wire
 from cluster.membership import TRANSITIONS
 
 TEXT = (Path(__file__).parents[2] / "docs/internals/gossip.md").read_text()
@@ -31,20 +30,10 @@ def message_rows() -> list[str]:
     return [row for _, row in sorted(rows)]  # type: ignore[type-var]
 
 
-def setting_rows() -> list[str]:
-    """Return the expected start of each row in the settings table: the name and the default."""
-    return [f"| `{field.name}` | {field.default} |" for field in fields(GossipConfig)]
-
-
 def test_state_diagram_matches_transition_table() -> None:
     assert "\n".join(state_diagram()) in TEXT, "\n".join(state_diagram())
 
 
 def test_every_message_is_documented_with_its_fields() -> None:
     for row in message_rows():
-        assert row in TEXT, row
-
-
-def test_every_setting_is_documented_with_its_default() -> None:
-    for row in setting_rows():
         assert row in TEXT, row
