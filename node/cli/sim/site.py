@@ -59,10 +59,9 @@ def site(
     With --sacct, also replay the site's jobs with the agents' queue: once unchanged, and once for each of several
     changes. The changes are an extra node, a third of the nodes down on a Tuesday, a per-user limit, preemption and
     deeper backfilling. The simulated mean waits are shown next to the actual waits from the dump.
+    docs/reference/trace-formats.md has the sacct command that creates the dump.
 
     \b
-    sacct --allusers --parsable2 --duplicates --starttime 2026-11-01 --endtime now \\
-          --format=JobIDRaw,User,Account,Partition,QOS,Submit,Eligible,Start,ElapsedRaw,TimelimitRaw,AllocTRES >DUMP
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
     if report is not None and dump is None:
