@@ -130,7 +130,7 @@ class FleetSearch:
     def _shrink(self, fleet: Fleet, accept: Callable[[Score], bool] = lambda score: score.met) -> Fleet:
         """Reduce the count of each type as far as possible, starting with the type that costs the most in total."""
         for kind in sorted(range(len(fleet)), key=lambda kind: -self._costs[kind] * fleet[kind]):
-            fleet = _with(fleet, kind, self._fewest(fleet, kind, accept))
+            fleet = with_count(fleet, kind, self._fewest(fleet, kind, accept))
         return fleet
 
     def _fewest(self, fleet: Fleet, kind: int, accept: Callable[[Score], bool]) -> int:
@@ -138,16 +138,17 @@ class FleetSearch:
         high = fleet[kind]
         failed = (each for each, score in self.scores.items() if not accept(score))
         low = max(
-            (each[kind] for each in failed if each[kind] < high and _covers(each, _with(fleet, kind, 0))), default=-1
+            (each[kind] for each in failed if each[kind] < high and covers(each, with_count(fleet, kind, 0))),
+            default=-1,
         )
         while high - low > 1:
             saving = (high - low - 1) * self._costs[kind]
-            if low >= 0 and saving <= self._tolerance * self.cost(_with(fleet, kind, high)):
+            if low >= 0 and saving <= self._tolerance * self.cost(with_count(fleet, kind, high)):
                 break
             counts = {low + max(1, (high - low) * step // (BATCH + 1)) for step in range(1, BATCH + 1)}
             probes = sorted({0, high // 2} if low < 0 else counts)
-            self._try(_with(fleet, kind, count) for count in probes)
-            high = next((count for count in probes if accept(self.scores[_with(fleet, kind, count)])), high)
+            self._try(with_count(fleet, kind, count) for count in probes)
+            high = next((count for count in probes if accept(self.scores[with_count(fleet, kind, count)])), high)
             low = max([low, *(count for count in probes if count < high)])
         return high
 
@@ -167,7 +168,7 @@ class FleetSearch:
             removed = ceil(best[fewer] / divisor)
             added = ceil(removed * self._costs[fewer] / self._costs[more] - ROUNDING) - 1
             if added > 0:
-                yield _with(_with(best, fewer, best[fewer] - removed), more, best[more] + added)
+                yield with_count(with_count(best, fewer, best[fewer] - removed), more, best[more] + added)
 
     def _finish(self) -> None:
         """Find a lower bound for each count, and then try all cheaper fleets that are not ruled out."""
@@ -177,7 +178,9 @@ class FleetSearch:
         self._tolerance = 0.0  # The bounds must be exact.
         for kind, count in enumerate(best):
             if count and self._may_continue():
-                lowest = _with(lowest, kind, self._fewest(_with(ample, kind, count), kind, lambda score: score.met))
+                lowest = with_count(
+                    lowest, kind, self._fewest(with_count(ample, kind, count), kind, lambda score: score.met)
+                )
         while self._may_continue():
             best = self._best()
             cheaper = list(islice(self._maximal(lowest, self.cost(best) * (1 - ROUNDING)), CANDIDATES_MAX))
@@ -193,7 +196,7 @@ class FleetSearch:
         """Yield the fleets that spend the next part of the budget on one type."""
         for kind, cost in enumerate(self._costs):
             if count := min(self._affordable_count(fleet, kind, budget + ROUNDING), ceil(budget / BUDGET_STEPS / cost)):
-                yield _with(fleet, kind, fleet[kind] + count)
+                yield with_count(fleet, kind, fleet[kind] + count)
 
     def _affordable_count(self, fleet: Fleet, kind: int, limit: float) -> int:
         """Return how many more nodes of a type keep the fleet's cost within the limit."""
@@ -224,7 +227,7 @@ class FleetSearch:
     def _is_open(self, fleet: Fleet) -> bool:
         """Return whether the fleet is untried, and is not contained in a fleet that missed the targets."""
         failed = (each for each, score in self.scores.items() if not score.met)
-        return fleet not in self.scores and not any(_covers(each, fleet) for each in failed)
+        return fleet not in self.scores and not any(covers(each, fleet) for each in failed)
 
     def _distance(self, one: Fleet, other: Fleet) -> float:
         return sum(abs(a - b) * cost for a, b, cost in zip(one, other, self._costs, strict=True))
@@ -234,16 +237,16 @@ class FleetSearch:
         count = self._affordable_count(lowest, kind, limit)
         if kind < len(lowest) - 1:
             for added in range(count + 1):
-                yield from self._maximal(_with(lowest, kind, lowest[kind] + added), limit, kind + 1)
+                yield from self._maximal(with_count(lowest, kind, lowest[kind] + added), limit, kind + 1)
             return
-        fleet = _with(lowest, kind, lowest[kind] + count)
+        fleet = with_count(lowest, kind, lowest[kind] + count)
         if self.cost(fleet) <= limit and not any(self._affordable_count(fleet, each, limit) for each in range(kind)):
             yield fleet
 
 
-def _with(fleet: Fleet, kind: int, count: int) -> Fleet:
+def with_count(fleet: Fleet, kind: int, count: int) -> Fleet:
     return (*fleet[:kind], count, *fleet[kind + 1 :])
 
 
-def _covers(larger: Fleet, smaller: Fleet) -> bool:
+def covers(larger: Fleet, smaller: Fleet) -> bool:
     return all(map(le, smaller, larger))

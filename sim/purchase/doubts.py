@@ -11,6 +11,7 @@ from sim.planning.scenario import Scenario
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
+from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.offers import Offer, partition_members
 from sim.purchase.request import WaitTarget
 from sim.replay.jobs import AGENTS
@@ -43,6 +44,7 @@ MISSING_INPUTS = {
     "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --retire.",
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
+    "history": "Export a longer history, or lower --confidence.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
 }
 """How to supply each input whose lack can prevent an answer."""
@@ -55,6 +57,18 @@ class Doubt(NamedTuple):
     missing: Sequence[str]
     finding: str = ""
     """A headline for the plan, if the evidence points to one cause."""
+    prevents_answer: bool = True
+
+
+def confidence_doubts(confidence: float, periods: int) -> Iterator[Doubt]:
+    """Yield a doubt if neither the history nor the measured errors can confirm a confidence."""
+    wanted = round(1 / (1 - confidence))
+    if confidence > MEASURED_CONFIDENCE and periods < wanted:
+        reason = (
+            f"The history is too short to confirm --confidence {confidence:.0%}. That needs {wanted} periods, and it "
+            f"has {periods}. Any stated chance refers to {MEASURED_CONFIDENCE:.0%} of the future periods."
+        )
+        yield Doubt(reason, ["history"], prevents_answer=False)
 
 
 def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterator[Doubt]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Mapping, Sequence
+from copy import copy
 from functools import cached_property
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 from sim.planning.scenario import Scenario
@@ -19,6 +20,7 @@ from sim.replay.workload import DAY_S, Workload
 from sim.results.measures import mean
 
 ROUNDING_S = 1e-6
+WARM_UP_S = 2 * DAY_S
 BACKLOG_MAX = 0.1
 """The share of a history's core time that may still be waiting at its end."""
 
@@ -40,14 +42,37 @@ def can_replay(scenario: Scenario) -> bool:
     return bool(len(work)) and scenario.processors >= (1 if scenario.policy == AGENTS else max(work.needs))
 
 
+def size_of(work: Workload, job: int) -> Hashable:
+    """Return the properties of a job that decide on which nodes it can run."""
+    details = work.details_of(job)
+    return work.needs[job], details.partition, details.nodes, details.memory_mib, details.gpus, details.gpu_model
+
+
+def _sampled_jobs(work: Workload, periods: Periods) -> list[int]:
+    """Return the jobs of the representative periods, and the earlier jobs that can still be running in them.
+
+    One job of every size is included, because a purchase must be able to run all of them.
+    """
+    jobs = set({size_of(work, job): job for job in range(len(work))}.values())
+    parts = split(work, periods.edges_s)
+    for part in set(periods.representatives):
+        begin_s = periods.edges_s[part] - WARM_UP_S
+        jobs.update(job for job in range(parts[part].stop) if work.submit_s[job] + work.run_s[job] >= begin_s)
+    return sorted(jobs)
+
+
 class Draw:
     """A workload under a site's hidden rules. All purchases replay the same draws, so their results are paired."""
 
     def __init__(self, work: Workload, rules: HiddenRules, metrics: Sequence[WaitTarget], periods: Periods) -> None:
+        self._ready_s = rules.ready_times_s(work)
+        if periods.representatives:
+            sampled = _sampled_jobs(work, periods)
+            self._ready_s = [self._ready_s[job] for job in sampled]
+            work = work.select(sampled)
         self.work = work
         self._metrics = metrics
         self._uptime = Uptime(rules.downtime)
-        self._ready_s = rules.ready_times_s(work)
         self._order = sorted(range(len(work)), key=self._ready_s.__getitem__)
         self._queued = work.select(self._order)
         self._queued.submit_s = [self._uptime.from_real(self._ready_s[job]) for job in self._order]
@@ -56,6 +81,17 @@ class Draw:
             [[job for job in jobs if metric.applies(work, job)] for metric in metrics]
             for jobs in (range(len(work)), *split(work, periods.edges_s))
         ]
+        if periods.representatives:
+            rows = [self._rows[1 + part] for part in periods.representatives]
+            whole = [list(chain(*column)) for column in zip(*rows, strict=True)]
+            self._rows = [whole, *rows]
+
+    def shortened(self, shares: Mapping[Hashable, float]) -> Draw:
+        """Return a draw in which the jobs of some sizes run for only a share of their time."""
+        draw = copy(self)
+        work = draw._queued = copy(self._queued)
+        work.run_s = [run_s * shares.get(size_of(work, job), 1.0) for job, run_s in enumerate(work.run_s)]
+        return draw
 
     @cached_property
     def floor(self) -> Measured:

@@ -13,10 +13,10 @@ from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, f
 from sim.purchase.causes import Attribution, Causes
 from sim.purchase.doubts import Doubt, contradicts_inputs, input_doubts
 from sim.purchase.draws import Draw, Measured
-from sim.purchase.forecasts import Progress
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules, infer_rules
 from sim.purchase.periods import Periods
+from sim.purchase.progress import Progress
 from sim.purchase.request import AUTO, WaitTarget
 from sim.results.validation import GOOD, Validation, compare_waits
 
@@ -83,7 +83,8 @@ def weigh_evidence(
     recorded = None
     method = Method()
     if validation.jobs:
-        recorded = Draw(work, HiddenRules(), metrics, periods).measure(work.recorded_waits_s)
+        all_periods = periods._replace(representatives=())
+        recorded = Draw(work, HiddenRules(), metrics, all_periods).measure(work.recorded_waits_s)
         if not contradicts_inputs(today, validation):
             method = _from_record(today, starts_s, recorded, metrics, periods)
     doubts = list(input_doubts(today, starts_s))
@@ -98,6 +99,7 @@ def _from_record(
     work = today.source.workload
     rules = infer_rules(today, starts_s)
     draw = Draw(work, rules, metrics, periods)
-    replayed = draw.measure(draw.replay(today, WaitModel()) if any(rules) else draw.waits_of(starts_s))
+    differs = any(rules) or periods.representatives
+    replayed = draw.measure(draw.replay(today, WaitModel()) if differs else draw.waits_of(starts_s))
     name = RECORDED if any(rules) or replayed != recorded else PLAIN
     return Method(WaitModel(name), rules, Baseline(recorded, replayed, draw.floor))

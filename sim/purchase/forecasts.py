@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from sim.planning.fleet_search import Fleet, Score
@@ -16,6 +16,7 @@ from sim.purchase.future import Future, displaced_by_failures, place_services
 from sim.purchase.offers import Expansion
 from sim.purchase.outlook import Outlook, judge
 from sim.purchase.periods import Periods
+from sim.purchase.progress import Progress
 from sim.purchase.request import PurchaseRequest, WaitTarget
 from sim.replay.outages import by_rate
 
@@ -23,8 +24,6 @@ PARALLEL_JOBS_MIN = 10_000
 """Fewer jobs replay faster than the processes start."""
 EXCLUDED = 1e9
 """The excess of a fleet that was not replayed because it is overloaded, per unit of load."""
-
-Progress = Callable[[str], None]
 
 
 class Trial(NamedTuple):

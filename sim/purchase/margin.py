@@ -1,42 +1,65 @@
-"""Choose the additional demand for which a purchase is sized.
+"""The measured errors of the planner's estimate, by length of history.
 
-A history has only a few periods, so the future is likely to have a busier one. The margin follows the random variation
-of the demand. `SPREAD_MAX` was chosen on the development half of `benchmarks/sim/purchase_advice.py`.
+An error is the capacity that a site really needed, divided by the estimate. `margins.json` has quantiles of these
+ratios over sites from public logs. docs/reference/benchmarks.md describes how to fit it.
 """
 
 from __future__ import annotations
 
-from math import floor, sqrt
-from statistics import NormalDist, fmean
+from bisect import bisect_right
+from collections.abc import Sequence
+from math import log
+from pathlib import Path
 
-from sim.purchase.periods import PERIODS_WANTED, ROUNDING, WEEK_DAYS, Periods, split
-from sim.replay.workload import DAY_S, Workload
+import msgspec
 
-SPREAD_MAX = 0.2
-"""If the demand varies more, the history's busiest period is already far above its average."""
-DEFAULT_CONFIDENCE = 0.9
-PAIRS_MIN = 3
-
-
-def demand_margin(work: Workload, periods: Periods, confidence: float) -> float:
-    """Return the margin as a share of the demand, in whole percent. It is 0 for a regular or very short history."""
-    if confidence <= 0.5 or not periods.days:
-        return 0.0
-    spread = min(SPREAD_MAX, _daily_spread(work, periods) / sqrt(periods.days))
-    strictness = NormalDist().inv_cdf(confidence) / NormalDist().inv_cdf(DEFAULT_CONFIDENCE)
-    return round(spread * strictness * sqrt(min(1.0, PERIODS_WANTED / periods.parts)), 2)
+TABLE_PATH = Path(__file__).with_name("margins.json")
+MEASURED_CONFIDENCE = 0.9
+"""The share of its future periods in which a site had to meet its target."""
 
 
-def _daily_spread(work: Workload, periods: Periods) -> float:
-    """Return the coefficient of variation of a day's core time, without a daily or weekly pattern."""
-    edges_s = [periods.first_s + day * DAY_S for day in range(floor(periods.span_s / DAY_S + ROUNDING) + 1)]
-    demands = [
-        sum(work.needs[job] * work.run_s[job] for job in jobs if not work.details_of(job).carried)
-        for jobs in split(work, edges_s)[:-1]
-    ]
-    variances = [
-        fmean((earlier - later) ** 2 for earlier, later in zip(demands, demands[lag:], strict=False)) / 2
-        for lag in (1, WEEK_DAYS)
-        if len(demands) - lag >= PAIRS_MIN
-    ]
-    return sqrt(min(variances)) / fmean(demands) if variances and any(demands) else 0.0
+class MarginRow(msgspec.Struct, frozen=True):
+    """The errors for one length of history."""
+
+    weeks: int
+    sites: int
+    ratios: Sequence[float]
+    """The capacity ratio that sufficed with each of the table's chances."""
+
+
+class MarginTable(msgspec.Struct, frozen=True):
+    """Converts between capacity ratios and chances of success. Its chances and rows are in ascending order."""
+
+    horizon_weeks: int
+    logs: int
+    chances: Sequence[float]
+    rows: Sequence[MarginRow]
+
+    def ratio(self, weeks: float, chance: float) -> float:
+        """Return the capacity ratio that suffices with a given chance."""
+        return _interpolate(chance, self.chances, self._ratios(weeks))
+
+    def chance(self, weeks: float, ratio: float) -> float:
+        """Return the chance that a capacity ratio suffices. Outside the measured ratios, it is a lower bound."""
+        ratios = self._ratios(weeks)
+        return 0.0 if ratio < ratios[0] else _interpolate(ratio, ratios, self.chances)
+
+    def _ratios(self, weeks: float) -> list[float]:
+        lengths = [log(row.weeks) for row in self.rows]
+        columns = zip(*(row.ratios for row in self.rows), strict=True)
+        return [_interpolate(log(max(1.0, weeks)), lengths, column) for column in columns]
+
+
+def load_table() -> MarginTable:
+    return msgspec.json.decode(TABLE_PATH.read_bytes(), type=MarginTable)
+
+
+def _interpolate(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
+    """Interpolate linearly between points, and never extrapolate."""
+    right = bisect_right(xs, x)
+    if right == 0:
+        return ys[0]
+    if right == len(xs):
+        return ys[-1]
+    left = right - 1
+    return ys[left] + (ys[right] - ys[left]) * (x - xs[left]) / (xs[right] - xs[left])

@@ -12,9 +12,13 @@ from math import floor
 from typing import NamedTuple
 
 from sim.purchase.demand import covered_s
+from sim.purchase.request import WaitTarget
 from sim.replay.workload import DAY_S, Workload
 
-WEEK_DAYS, WEEKS_MAX = 7, 4
+WEEK_DAYS = 7
+WEEK_S = WEEK_DAYS * DAY_S
+WEEKS_MAX = 2
+SAMPLED_PERIODS_MIN = 5
 PERIODS_WANTED = 3
 PERIOD_JOBS_MAX = 25_000
 """A busy cluster has shorter periods, which still contain enough jobs."""
@@ -31,6 +35,12 @@ class Periods(NamedTuple):
     """The length of a period. It is 0 if the history is shorter than two days."""
     parts: int
     """The number of equal parts of the history, each of which has about that length."""
+    representatives: Sequence[int] = ()
+    """For each part, the part that is replayed in its place. The list is empty if all parts are replayed."""
+
+    @property
+    def weeks(self) -> float:
+        return self.span_s / WEEK_S
 
     @property
     def edges_s(self) -> list[float]:
@@ -39,7 +49,7 @@ class Periods(NamedTuple):
 
 
 def periods_of(work: Workload) -> Periods:
-    """Return periods of one to four weeks. A history of less than two weeks is a single period."""
+    """Return periods of one or two weeks. A history of less than two weeks is a single period."""
     if skipped := _quiet_start(work):
         return periods_of(work.select(range(skipped, len(work))))
     span_s = covered_s(work)
@@ -51,6 +61,29 @@ def periods_of(work: Workload) -> Periods:
         length = max(1, min(WEEKS_MAX, floor(weeks / PERIODS_WANTED), floor(weeks * PERIOD_JOBS_MAX / len(work))))
         days, parts = length * WEEK_DAYS, round(weeks / length)
     return Periods(first_s, span_s, days, parts)
+
+
+def with_sample(periods: Periods, work: Workload, metrics: Sequence[WaitTarget], share: float) -> Periods:
+    """Choose about a share of the periods to represent all of them, unless that saves less than half.
+
+    The periods are ranked by their demand and their recorded waits, and are divided into groups of increasing size.
+    The busiest periods decide a purchase, so they represent only themselves.
+    """
+    count = max(SAMPLED_PERIODS_MIN, round(share * periods.parts))
+    if 2 * count > periods.parts:
+        return periods
+    parts = split(work, periods.edges_s)
+    signals = [[sum(work.needs[job] * work.run_s[job] for job in jobs) for jobs in parts]]
+    for metric in metrics if work.recorded_waits_s else ():
+        waits_s = ({job: work.recorded_waits_s[job] or 0.0 for job in jobs} for jobs in parts)
+        signals.append([metric.measure(work, part_s) for part_s in waits_s])
+    ranked = sorted(range(len(parts)), key=lambda part: -sum(sorted(row).index(row[part]) for row in signals))
+    representatives: dict[int, int] = {}
+    for group in range(1, count + 1):
+        begin = len(representatives)
+        members = ranked[begin : max(begin + 1, round(len(parts) * (group / count) ** 3))]
+        representatives.update(dict.fromkeys(members, members[(len(members) - 1) // 2]))
+    return periods._replace(representatives=[representatives[part] for part in range(len(parts))])
 
 
 def _quiet_start(work: Workload) -> int:

@@ -100,6 +100,11 @@ class PurchaseRequest(Record):
     seed: int = 0
     """Selects the added jobs and the failures with which the recommendation is checked."""
 
+    def cost(self, fleet: Sequence[int]) -> float:
+        """Return the cost of a number of nodes of each offer, including spares and running costs."""
+        bought = zip(self.offers, fleet, strict=True)
+        return sum(offer.cost(self.years) * (count + self.spare) for offer, count in bought if count)
+
     def check(self, work: Workload) -> None:
         """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""
         names = [each.node.name for each in self.offers]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
@@ -13,7 +12,9 @@ from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.doubts import Doubt
 from sim.purchase.hidden_rules import HiddenRules
-from sim.purchase.options import SPREADSHEET
+from sim.purchase.history import WeeklyDemand
+from sim.purchase.margin import MarginTable
+from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
 from sim.records import Record
@@ -47,27 +48,24 @@ class Option(NamedTuple):
     """The share of the simulated periods that miss a target."""
     risk_with_more_demand: float | None
     """The same share with the margin of the plan, or with 10% more demand if it has none."""
+    chance: float | None = None
+    """The probability of meeting the targets, if the plan has chances."""
+    is_wrong_type: bool = False
+    """Whether the jobs that lack the most capacity can use none of the purchased nodes."""
 
-    def bounded_by(self, other: Option) -> Option:
-        """Return the option with results that are no worse than a smaller one's, and no better than a larger one's.
 
-        More nodes can lengthen a wait in one replay, but only by the chance of packing.
-        """
-        own = Counter(self.purchase.add)
-        others = Counter(other.purchase.add)
-        forecast = self.purchase.forecast
-        bound = other.purchase.forecast
-        if not (own < others or own > others) or forecast.score.unrunnable or bound.score.unrunnable:
-            return self
-        pick = min if own > others else max
-        waits_s = tuple(pick(pair) for pair in zip(forecast.waits_s, bound.waits_s, strict=True))
-        misses = pick(not forecast.score.met, not bound.score.met)
-        forecast = forecast._replace(waits_s=waits_s, score=forecast.score._replace(met=not misses))
-        risk, higher_risk = (
-            None if share is None or limit is None else pick(share, limit)
-            for share, limit in ((self.risk, other.risk), (self.risk_with_more_demand, other.risk_with_more_demand))
-        )
-        return Option(self.purchase._replace(forecast=forecast), self.load, risk, higher_risk)
+class Chances(NamedTuple):
+    """The probabilities of meeting the targets, from the errors that were measured on public logs."""
+
+    table: MarginTable
+    weeks: float
+    """The length of the history."""
+    purchases: Mapping[float, Option]
+    """The purchases for a chance of 50%, 80% and 90%."""
+    curve: Sequence[tuple[float, float]]
+    """The cost and the chance of increasing purchases, starting with no purchase."""
+    saving: float
+    """The amount by which the recommendation would be cheaper with the margin of a full history."""
 
 
 class Recorded(NamedTuple):
@@ -191,6 +189,19 @@ class PurchasePlan(Record):
     """The cheaper, recommended and safer purchases, and the one that grows capacity in proportion to demand."""
     shortage: Shortage | None = None
     """The shortage that prevents the targets, if the offered nodes do not remove it."""
+    chances: Chances | None = None
+    no_chance_reason: str = ""
+    """Why the measured errors do not apply to a plan that meets its targets."""
+    demand: WeeklyDemand = field(default_factory=WeeklyDemand)
+    robust_alternatives: Sequence[str] = ()
+    """The keys of `alternatives` that also meet the targets with the margin."""
+    begin_unix_s: float = 0.0
+    """The time from which the trace's times count, or 0 if it has no dates."""
+
+    @property
+    def chance(self) -> float | None:
+        """The probability that the recommendation meets the targets, or None if it is unknown."""
+        return self.options[RECOMMENDED].chance if self.chances else None
 
     def meets(self, waits_s: Sequence[float]) -> bool:
         """Return whether one value for each metric meets all targets."""
@@ -209,7 +220,7 @@ class PurchasePlan(Record):
     @property
     def verdict(self) -> str:
         """The headline. Choosing a model overrides the doubts, which then remain as cautions."""
-        if self.doubts and self.request.model == AUTO:
+        if any(doubt.prevents_answer for doubt in self.doubts) and self.request.model == AUTO:
             return CANNOT_TELL
         if not self.is_feasible:
             return TARGETS_MISSED
@@ -228,6 +239,8 @@ class PurchasePlan(Record):
         if SPREADSHEET not in self.options or self.verdict == CANNOT_TELL:
             return None
         proportional = self.options[SPREADSHEET].purchase
+        if self.options[SPREADSHEET].is_wrong_type and proportional.add != self.recommendation.add:
+            return "The jobs that lack the most capacity do not fit on those nodes."
         if not self.meets_targets and not proportional.forecast.score.met:
             return "That misses the targets."
         if proportional.add == self.recommendation.add:
@@ -245,11 +258,10 @@ class PurchasePlan(Record):
     def _shortfall(self, proportional: Forecast) -> str:
         if proportional.score.unrunnable:
             return "some jobs or replicas would not fit on those nodes"
-        if not all(forecast.score.met for forecast in (self.today, *self.today.periods)):
-            when = " in busy periods" if self.today.score.met else ""
-            return f"today's cluster already misses the targets{when}"
-        if all(period.score.met for period in proportional.periods) and self.margin:
-            return "those nodes leave too little margin for a busier period than any in the history"
+        if not self.today.score.met:
+            return "today's cluster already misses the targets"
+        if (self.options[SPREADSHEET].risk or 0.0) <= 1 - self.request.confidence and self.margin:
+            return "those nodes leave too little margin for the error of the forecast"
         return "those nodes would miss the targets too often in busy periods"
 
     @property
@@ -315,6 +327,7 @@ class PurchasePlan(Record):
             "recommendation": {
                 **self._purchase(self.recommendation),
                 "meets_targets": self.meets_targets if self.has_goal else None,
+                "chance": self.chance,
                 "intervals": dict(zip(keys, map(list, self.confidence.intervals_s), strict=False)),
                 "confidence": {
                     "requested": self.request.confidence,
@@ -332,6 +345,12 @@ class PurchasePlan(Record):
             },
             "recorded": self.recorded and self._recorded(self.recorded),
             "options": {name: self._option(option) for name, option in self.options.items()},
+            "chances": self.chances and self._chances(self.chances),
+            "demand": {
+                "weekly_cores": list(self.demand.cores),
+                "growth": self.demand.growth,
+                "contradicting_trend": self.demand.contradicting_trend(self.request.months),
+            },
             "spreadsheet_difference": self.spreadsheet_difference,
             "basis": self.basis._asdict(),
             "validation": self.validation.document(),
@@ -382,9 +401,19 @@ class PurchasePlan(Record):
             **recorded.rules.document(),
         }
 
+    def _chances(self, chances: Chances) -> dict[str, Any]:
+        return {
+            "purchases": [{"level": level, **self._option(option)} for level, option in chances.purchases.items()],
+            "curve": [{"cost": cost, "chance": chance} for cost, chance in chances.curve],
+            "history_weeks": chances.weeks,
+            "horizon_weeks": chances.table.horizon_weeks,
+            "saving_with_full_history": chances.saving,
+        }
+
     def _option(self, option: Option) -> dict[str, Any]:
         return {
             **self._purchase(option.purchase),
+            "chance": option.chance,
             "load": option.load,
             "risk": option.risk,
             "risk_with_more_demand": option.risk_with_more_demand,

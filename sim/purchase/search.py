@@ -12,13 +12,14 @@ from typing import NamedTuple
 
 from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.purchase.forecasts import Forecaster, Trial
-from sim.purchase.goal import Criterion, Goal, Step
 from sim.purchase.options import slightly_smaller
 from sim.purchase.outlook import Outlook
 from sim.purchase.request import PurchaseRequest
 
 FIRST_GUESS = 0.5
 """The size of the first purchase that is tried, as a share of today's cores."""
+
+Criterion = Callable[[Outlook], Score]
 
 
 class Choice(NamedTuple):
@@ -60,18 +61,13 @@ class PurchaseSearch:
         cpu_milli = max(1, cores) * 1000 * FIRST_GUESS / len(request.offers)
         self.first_guess = tuple(ceil(cpu_milli / offer.node.cpu_milli) for offer in request.offers)
 
-    def choose(self, trial: Trial, full_goal: Goal, *, has_goal: bool) -> Choice:
-        """Return the best purchase. If none suffices, the margin is dropped, and then the confidence."""
+    def choose(self, trial: Trial, *, has_goal: bool) -> Choice:
+        """Return the best purchase. If none suffices, the confidence is dropped."""
         budget = self._request.budget
         fleet = closest = None
-        goals = [full_goal, Goal([trial], with_confidence), Goal([trial], on_whole_history)]
-        for goal in goals if has_goal else ():
-            search = self._search_for(goal)
+        for criterion in (with_confidence, on_whole_history) if has_goal else ():
+            search = self._search_for(trial, criterion)
             fleet = self._lowest(search)
-            if fleet is not None and not goal.criterion(self._forecaster.get(trial, fleet)).met:
-                # By chance, the higher demand was packed better than the expected one, which must pass in any case.
-                search = self._search_for(goal._replace(path=[Step(True, [trial]), *goal.path]))
-                fleet = self._lowest(search)
             if fleet is None:
                 continue
             if not self._forecaster.get(trial, fleet).forecast.score.met:
@@ -80,7 +76,7 @@ class PurchaseSearch:
                 break
             if budget is None or search.cost(fleet) <= budget:
                 return Choice(fleet, search.exhaustive)
-            search = self._search(goal.trials[0], goal.criterion)
+            search = self._search(trial, criterion)
             best = search.best_within(budget)
             if self._forecaster.get(trial, best).forecast.score.met:
                 return Choice(best, search.exhaustive, fleet)
@@ -95,7 +91,7 @@ class PurchaseSearch:
 
     def cheapest(self, trial: Trial) -> Fleet | None:
         """Return the cheapest purchase that meets the targets on the history as a whole."""
-        return self._cheapest(self._search_for(Goal([trial], on_whole_history)))
+        return self._cheapest(self._search_for(trial, on_whole_history))
 
     def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
         """Return a small purchase that meets the targets in one period. The search begins with the candidates."""
@@ -136,14 +132,13 @@ class PurchaseSearch:
 
         return self._search(trial, is_as_good).trim(fleet)
 
-    def _search_for(self, goal: Goal) -> FleetSearch:
+    def _search_for(self, trial: Trial, criterion: Criterion) -> FleetSearch:
         """Return a search that does not replay overloaded clusters."""
         forecaster = self._forecaster
-        trial = goal.trials[0]
 
         def evaluate(fleets: Sequence[Fleet]) -> list[Score]:
             forecaster.all((trial, fleet) for fleet in fleets if forecaster.exclusion(trial, fleet) is None)
-            return [goal.score(forecaster, fleet) for fleet in fleets]
+            return [forecaster.exclusion(trial, fleet) or criterion(forecaster.get(trial, fleet)) for fleet in fleets]
 
         return self._fleet_search(evaluate)
 

@@ -298,7 +298,7 @@ def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
 def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
     fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sim.purchase.planner.FAST_JOBS_MIN", 8)
+    monkeypatch.setattr("sim.purchase.study.FAST_JOBS_MIN", 8)
     fast, exact = planned(fofoca, *TARGET), planned(fofoca, *TARGET, "--exact")
     assert fast["recommendation"] == exact["recommendation"]
     assert ["--exact" in str(each["assumed"]) for each in (fast, exact)] == [True, False]

@@ -9,7 +9,6 @@ import pytest
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import WaitModel
 from sim.purchase.growth import grow, pattern_share
-from sim.purchase.margin import demand_margin
 from sim.purchase.periods import periods_of
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import Outage
@@ -33,11 +32,6 @@ def on_peak_days(work: Workload) -> int:
 def test_growth_doubles_a_weekly_peak():
     work = history(10)
     assert on_peak_days(grow(work, {"": 1.0})) > 1.9 * on_peak_days(work)
-
-
-def test_weekly_peak_needs_no_larger_margin_than_random_days():
-    peaked, even = (demand_margin(work, periods_of(work), 0.9) for work in (history(10), history(1)))
-    assert 0 < peaked <= even
 
 
 def test_independent_arrivals_have_no_pattern():

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 import sim
-from sim.purchase.goal import growths_on_path
 from sim.purchase.hidden_limits import Limit
 from sim.purchase.hidden_rules import infer_rules
 from sim.purchase.summary import summary
@@ -85,14 +84,6 @@ def test_seed_does_not_change_the_purchase():
     assert first == second != {}
 
 
-def test_any_two_growths_share_a_step_that_orders_them():
-    for percent in range(-99, 1000):
-        lower = percent / 100
-        higher = (percent + 1) / 100
-        shorter, longer = sorted(([*growths_on_path(growth), growth] for growth in (lower, higher)), key=len)
-        assert longer[: len(shorter)] == shorter
-
-
 def test_downtime_is_found_with_its_times():
     rules = rules_of(site("downtime", 1))
     [downtime] = rules.downtime
@@ -135,6 +126,6 @@ def test_options_trade_cost_against_load_and_risk():
     cheaper, recommended, safer, spreadsheet = document["options"].values()
     assert cheaper["cost"] < recommended["cost"] < safer["cost"]
     assert cheaper["load"] > recommended["load"] > safer["load"]
-    assert cheaper["risk_with_more_demand"] > 0.1 >= recommended["risk_with_more_demand"]
+    assert 0.5 <= cheaper["chance"] < 0.8 <= recommended["chance"] < 0.9 <= safer["chance"]
     assert spreadsheet["add"] == {"new": NODES // 2}
     assert "today's cluster already misses" in document["spreadsheet_difference"]
