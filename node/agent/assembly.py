@@ -229,7 +229,7 @@ class Assembly:
             instance_volumes=instance_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
-            grants=self._grants(gossip.key_ring, volumes, instance_volumes),
+            grants=self._grants(gossip.key_ring, volumes, instance_volumes, mounts="volumes" in runtime.features),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=HighAvailability(
@@ -305,10 +305,14 @@ class Assembly:
             return None
         return KeyRotation(self._keys, ring, path, peers, members.alive)
 
-    def _grants(self, ring: KeyRing | None, volumes: UserVolumes, instance_volumes: InstanceVolumes) -> Grants:
+    def _grants(
+        self, ring: KeyRing | None, volumes: UserVolumes, instance_volumes: InstanceVolumes, *, mounts: bool
+    ) -> Grants:
         allowances = read_allowances(
             self._config.files, self._config.security, self._directory.root, self._directory.user_volumes
         )
+        if mounts:
+            allowances = allowances.without_unmappable_volumes()
         files = SecretFiles(self._directory.root / "secrets")
         return Grants(allowances, JobSecrets(ring), files, volumes.prepare, volumes.mark_created, instance_volumes.add)
 

@@ -5,18 +5,16 @@ from __future__ import annotations
 import ctypes
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 from cluster.replication.model import VERSION_MIN, format_version
 from node.agent.data_directory import DataDirectory
 from node.agent.network import settings_of
 from node.base.config.agent import AgentConfig
-from node.base.host.durable_file import closing_fd
-from node.base.host.mounts import mount_calls
-from node.base.host.mounts.idmap import IdMaps, MountError, range_mapping
+from node.base.host.mounts.idmap import MountError, idmap_error
+from node.base.host.mounts.volumes import VolumeRoot, read_roots
 from node.base.host.preflight.checks import Finding, Severity, finding
 from node.base.host.preflight.host_view import HostView
 from node.ledger.managed_etcd import etcd_program
@@ -30,7 +28,7 @@ CLONE_NEWNET = 0x40000000
 def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
     if host.can_probe:
         yield try_network_rules(config)
-        yield try_volume(host)
+        yield try_volume(host, read_roots(config.files.volumes).values())
     if config.is_diskless():
         meaning = "a reboot erases this node's volumes and logs, and without high availability also its job records"
         fix = "enable high availability with three hosts that have disks, or put node.data_dir on a disk"
@@ -75,25 +73,15 @@ def _load_rules_in_new_namespace(settings: NetworkSettings) -> None:
         ContainerNetwork(settings, Path(directory), Nftables()).recover(())
 
 
-def try_volume(host: HostView) -> Finding:
-    """Mount the directories of uploads and volumes with a container's IDs, as the start of a task does."""
-    data = DataDirectory(Path(host.data_directory))
-    for directory in sorted({host.nearest_existing(str(path)) for path in (data.root, data.user_volumes)}):
-        try:
-            _mount_with_ids(directory, host.first_user_id)
-        except (MountError, OSError) as error:
-            meaning = "jobs with volumes, uploads or artifacts fail on this node"
-            fix = f"use a kernel with idmapped mounts, and put {directory} on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
-            return Finding("test volume", Severity.WARNING, str(error), meaning, fix)
-    return Finding("test volume", Severity.OK, "mounts")
-
-
-def _mount_with_ids(directory: Path, first_id: int) -> None:
-    # TemporaryDirectory would delete the node's data through a mount that could not be detached.
-    target = Path(tempfile.mkdtemp(prefix="fofoca-trial-"))
+def try_volume(host: HostView, configured: Iterable[VolumeRoot] = ()) -> Finding:
+    """Check that user volumes and the configured ones can be mounted with a container's IDs."""
+    user_volumes = DataDirectory(Path(host.data_directory)).user_volumes
+    errors = [root.unavailable_reason() or root.mapping_error() for root in configured]
     try:
-        with closing(IdMaps()) as maps, closing_fd(os.open(directory, os.O_PATH | os.O_CLOEXEC)) as source:
-            maps.attach(source, str(directory), target, mount_calls.RDONLY, range_mapping(first_id, 1))
-    finally:
-        mount_calls.detach(target)
-        target.rmdir()
+        errors.append(idmap_error(host.nearest_existing(str(user_volumes))))
+    except (MountError, OSError) as error:
+        errors.append(str(error))
+    state = "; ".join(filter(None, errors))
+    meaning = "this node does not offer the volumes there, so their jobs need another node"
+    fix = "use a kernel with idmapped mounts, and a directory on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
+    return finding("test volume", state or "mounts", not state, Severity.WARNING, meaning, fix)

@@ -58,6 +58,7 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
         alive=HaStatusTable(gossip).alive,
         pools=pools,
         local_pool=config.runtime.address_pool,
+        pool_range=config.runtime.address_pool_range,
         routed=config.network.mode == "routed",
         dedicated_cores=bool(config.limits.dedicated_cores),
         login_profile=config.host.is_login,

@@ -185,6 +185,7 @@ def build_host_view(settings: AgentConfig) -> HostView:
     return HostView(
         data_directory=str(settings.data_dir),
         first_user_id=runtime.first_user_id,
+        selinux_context=settings.security.selinux_context,
         bridge=runtime.bridge,
         nodes_network=network,
         nodes_link=link,

@@ -287,7 +287,7 @@ def _configure_member(
     if config.cluster.seeds:
         raise host_setup.already_member(path, config)
     if network:
-        welcome = msgspec.structs.replace(welcome, address_pool=network)
+        welcome = msgspec.structs.replace(welcome, address_pool=network, address_pool_range=None)
     host_setup.write(path, config, name, address, welcome)
     return True
 

@@ -25,6 +25,7 @@ from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pa
 from fofoca.environment_builder import PACKAGES
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
+from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
@@ -75,15 +76,19 @@ class WorkDirectories:
         inputs = list(dict.fromkeys(inputs))  # An array and its rerun both provide the repeated tasks.
         inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
         await self.remove(name)  # left by an agent that exited during this setup
+        self._root.mkdir(mode=0o700, exist_ok=True)
+        is_unmapped = self._mounted and await trio.to_thread.run_sync(idmap_error, self._root) is not None
         if requested.contents:
-            self._contents[name] = [await self._content_mount(name, owner, each) for each in requested.contents]
+            root_id = host_ids[0] - ids[0] if is_unmapped else 0
+            self._contents[name] = [
+                await self._content_mount(name, owner, each, root_id) for each in requested.contents
+            ]
         if not requested.has_work_directory:
             return
         shared_count = await self._count_shared(owner, requested.uploads)
-        # An overlay cannot be idmapped, so its files need the owner that they have on the host.
-        file_ids = (host_ids if shared_count else ids) if self._mounted else None
+        # Overlays and some file systems cannot be idmapped, so their files need the owner on the host.
+        file_ids = (host_ids if shared_count or is_unmapped else ids) if self._mounted else None
         directory = self._root / name
-        self._root.mkdir(mode=0o700, exist_ok=True)
         _create(directory, file_ids)
         if shared_count:
             await self._add_layers(allocation, requested.uploads[:shared_count], file_ids)
@@ -108,9 +113,9 @@ class WorkDirectories:
         layer = await self._cache.acquire(container, key, partial(self._extract, key))
         return await trio.to_thread.run_sync(_link_sole_entry, layer, self._root / container)
 
-    async def _content_mount(self, container: str, owner: str, content: Content) -> VolumeMount:
+    async def _content_mount(self, container: str, owner: str, content: Content, root_id: int) -> VolumeMount:
         """Extract an upload unless the node has done so, and return its read-only mount. It belongs to root."""
-        key = LayerKey(owner, content.digest, (0, 0))
+        key = LayerKey(owner, content.digest, (root_id, root_id))
 
         async def extract_readable(directory: Path) -> None:
             directory.parent.mkdir(mode=0o700, exist_ok=True)

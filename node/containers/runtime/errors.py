@@ -36,6 +36,7 @@ FEATURE_DESCRIPTIONS = {
     "reuse": "container reuse",
     "sysctls": "sysctls",
     "systemd": "running systemd",
+    "root_volume": "a volume at /",
 }
 """How error messages describe each runtime feature to a user."""
 

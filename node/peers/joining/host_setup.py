@@ -170,13 +170,14 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
     """Write the configuration file and the key file. Raises OSError on failure."""
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     key_file = path.parent / KEY_NAME
+    pool_range = existing.runtime.address_pool_range or welcome.address_pool_range
     config = replace(
         existing,
         node=replace(existing.node, name=name or existing.node.name, address=address),
         cluster=replace(existing.cluster, name=welcome.cluster, key_file=str(key_file), seeds=welcome.seeds),
         gossip=replace(existing.gossip, host=address, port=welcome.gossip_port),
         api=replace(existing.api, host=address, port=welcome.api_port),
-        runtime=replace(existing.runtime, address_pool=welcome.address_pool),
+        runtime=replace(existing.runtime, address_pool=welcome.address_pool, address_pool_range=pool_range),
         network=replace(existing.network, mode="routed" if welcome.routed else "nat"),
     )
     if welcome.dedicated_cores and existing.limits.dedicated_cores is None:

@@ -48,6 +48,8 @@ class Welcome(msgspec.Struct, frozen=True):
     dedicated_cores: bool = False
     login_profile: bool = False
     strict_defaults: bool = False
+    address_pool_range: str | None = None
+    """If this is set, the host derives its pool from its address, and `address_pool` gives only the size."""
 
 
 Message = TypeVar("Message", Newcomer, Welcome)

@@ -36,6 +36,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     """
     pools: Callable[[], Iterable[str]]
     local_pool: str
+    pool_range: str | None = None
     routed: bool
     dedicated_cores: bool = False
     login_profile: bool = False
@@ -139,7 +140,7 @@ class Invitations:
         port = int(members[0]["port"])
         facts = self._facts
         features = facts.routed, facts.dedicated_cores, facts.login_profile, facts.strict_defaults
-        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features)
+        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features, facts.pool_range)
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """Return a pool near this node's and of the same size that overlaps no pool, no host and no `networks`."""

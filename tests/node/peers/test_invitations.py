@@ -5,6 +5,7 @@ use.
 import pytest
 
 from node.base.errors import Busy, InvalidValue, NotPermitted
+from node.peers.joining import host_setup
 from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 from node.peers.joining.invitations import ClusterFacts, Invitations
 
@@ -35,6 +36,20 @@ def invitations(clock=None, pools=(), own_pool="10.77.1.0/24", more=()):
 def request_join(issuer, invitation, name="n9", networks=()):
     parsed = Invitation.parse(str(invitation))
     return parsed.decrypt(issuer.handle_join(parsed.encrypt(Newcomer(name, "192.168.1.9", networks))), Welcome)
+
+
+def test_invited_host_takes_no_other_hosts_part_of_the_pool_range(tmp_path):
+    facts = ClusterFacts(
+        name="main", keys=lambda: KEYS, members=lambda: [{"name": "n1", "host": "192.168.1.1", "port": 7946}],
+        alive=lambda: {"n1"}, pools=list, local_pool="10.129.1.0/24", pool_range="10.128.0.0/14", routed=True,
+        api_port=8642,
+    )  # fmt: skip
+    issuer = Invitations(facts)
+    welcome = request_join(issuer, issuer.create(1, 60)[0])
+    path = tmp_path / "agent.toml"
+    host_setup.write(path, host_setup.current_config(path), "n9", "192.168.1.9", welcome)
+    runtime = host_setup.current_config(path).runtime
+    assert (runtime.address_pool, runtime.address_pool_range) == ("10.129.9.0/24", "10.128.0.0/14")
 
 
 def test_invited_host_receives_keys_and_seeds():

@@ -70,11 +70,24 @@ def reclaim_to_fit(group: Path, size_bytes: int) -> None:
     excess = read_number(group / "memory.current") - size_bytes
     if excess <= 0:
         return
-    with suppress(OSError):  # fails if only a part was reclaimed
-        write(group / "memory.reclaim", str(excess))
+    if (group / "memory.reclaim").exists():
+        with suppress(OSError):  # fails if only a part was reclaimed
+            write(group / "memory.reclaim", str(excess))
+    else:
+        _reclaim_by_throttling(group, size_bytes)
     used = read_number(group / "memory.current")
     if used > size_bytes:
         raise CgroupError(f"cannot set {MEMORY_V2}={size_bytes}: {used} bytes are in use")
+
+
+def _reclaim_by_throttling(group: Path, size_bytes: int) -> None:
+    """Reclaim memory before Linux 5.19. A write to memory.high reclaims the excess, and never kills a process."""
+    file = group / "memory.high"
+    previous = read(file)
+    try:
+        write(file, str(size_bytes))
+    finally:
+        write(file, previous)
 
 
 def usage_suffix(group: Path) -> str:

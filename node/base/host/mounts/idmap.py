@@ -23,7 +23,17 @@ from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.mount_calls import MountError
 
-__all__ = ["IdMap", "IdMapping", "IdMaps", "IdmappedMounts", "MountError", "is_mounted", "range_mapping", "write_maps"]
+__all__ = [
+    "IdMap",
+    "IdMapping",
+    "IdMaps",
+    "IdmappedMounts",
+    "MountError",
+    "idmap_error",
+    "is_mounted",
+    "range_mapping",
+    "write_maps",
+]
 
 CACHE_SIZE_MAX = 64
 NOBODY = 65_534
@@ -200,6 +210,24 @@ class IdmappedMounts:
             _remove(target)
         with suppress(OSError):
             self._directory.rmdir()
+
+
+def idmap_error(directory: Path) -> str | None:
+    """Return why the file system of a directory cannot be idmapped, or None if it can.
+
+    The first call for a directory blocks for a few milliseconds. Raises OSError or MountError if it cannot try.
+    """
+    return _idmap_error(directory.stat().st_dev, directory)
+
+
+@lru_cache(maxsize=CACHE_SIZE_MAX)
+def _idmap_error(_device: int, directory: Path) -> str | None:
+    with closing_fd(_user_namespace(range_mapping(NOBODY, 1))) as namespace:
+        try:
+            mount_calls.require_idmap(directory, namespace)
+        except MountError as error:
+            return str(error)
+    return None
 
 
 def is_mounted(target: Path, source: Path) -> bool:

@@ -88,6 +88,14 @@ def attach(
         _checked("attach", label, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
+def require_idmap(directory: Path, namespace: int) -> None:
+    """Raise MountError unless a directory can be idmapped. The trial mount is never attached."""
+    label = str(directory)
+    flags = _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
+    with closing_fd(_checked("open", label, _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), flags)) as tree:
+        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, _mount_attr(IDMAP, 0, namespace), 32)
+
+
 def isolate(directory: Path) -> None:
     """Make a directory a mount whose submounts appear in no other namespace and in no copy of its parents.
 

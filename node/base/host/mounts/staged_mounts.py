@@ -52,7 +52,7 @@ class StagedMounts:
         owner: str,
         directory: str,
         writable: bool,
-        ids: IdMapping,
+        ids: IdMapping | None,
         owner_ids: tuple[int, int] = (0, 0),
     ) -> Path:
         """Mount a volume directory with the mapping `ids`. Raises VolumeError or MountError."""
@@ -69,17 +69,27 @@ class StagedMounts:
             return self._attach_volume(descriptor, root, mount_point, True, ids, mount_calls.NOSYMFOLLOW)
 
     def volume_file(
-        self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping
+        self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping | None
     ) -> Path:
         """Mount a single file of a volume with the mapping `ids`. Raises VolumeError or MountError."""
         with closing_fd(open_file(root, owner, path)) as descriptor:
             return self._attach_volume(descriptor, root, self._new_mount_point(container, is_file=True), writable, ids)
 
     def _attach_volume(
-        self, descriptor: int, root: VolumeRoot, mount_point: Path, writable: bool, ids: IdMapping, attributes: int = 0
+        self,
+        descriptor: int,
+        root: VolumeRoot,
+        mount_point: Path,
+        writable: bool,
+        ids: IdMapping | None,
+        attributes: int = 0,
     ) -> Path:
         attributes |= mount_calls.NOSUID | mount_calls.NODEV | (0 if writable else mount_calls.RDONLY)
-        self._maps.attach(descriptor, f"volume {root.name}", mount_point, attributes, ids)
+        label = f"volume {root.name}"
+        if ids is None:
+            mount_calls.attach(descriptor, label, mount_point, attributes)
+        else:
+            self._maps.attach(descriptor, label, mount_point, attributes, ids)
         return mount_point
 
     def memory(

@@ -21,7 +21,7 @@ from node.base.errors import InvalidConfig
 from node.base.host.durable_file import closing_fd
 from node.base.host.errors import HostError
 from node.base.host.mounts import remote_mounts
-from node.base.host.mounts.idmap import IdMapping
+from node.base.host.mounts.idmap import IdMapping, MountError, idmap_error
 from node.base.host.mounts.mount_calls import mount_types, open_beneath
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 
@@ -121,6 +121,17 @@ class VolumeRoot(msgspec.Struct, frozen=True):
 
     def _unresponsive_reason(self) -> str:
         return remote_mounts.unavailable((str(self.path),), mount_types()).get(str(self.path), "")
+
+    def mapping_error(self) -> str | None:
+        """Return why no container can mount a directory of this root, or None. This call blocks and needs root."""
+        below = os.path.join(self.path.resolve(), "")
+        mounts = mount_types()
+        if mounts.get(str(self.path)) == "autofs" or any(point.startswith(below) for point in mounts):
+            return None  # Its directories may be on other file systems.
+        try:
+            return idmap_error(self.path)
+        except (OSError, MountError) as error:
+            return str(error)
 
     def unavailable_reason(self) -> str | None:
         """Return the reason why this root cannot be offered, worded for an operator, or None if it can."""

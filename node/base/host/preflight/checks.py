@@ -142,7 +142,10 @@ def _layers(host: HostView) -> Finding:
             "mount ext4, xfs or btrfs there, or set node.data_dir (and host.socket) in agent.toml",
         )
     error = host.overlay_error(idmapped=True)
-    meaning = "images are copied for each owner, which uses more disk space and delays first starts by seconds"
+    meaning = (
+        "images are copied for each owner, which uses more disk space and delays first starts by seconds, "
+        "and system containers need another node"
+    )
     fix = f"install Linux 5.19 or newer, and put {data_directory} on ext4, xfs or btrfs"
     return finding(name, error or "shared by all owners", error is None, Severity.WARNING, meaning, fix)
 
@@ -191,32 +194,41 @@ def _layout(host: HostView) -> tuple[str, set[str]]:
 
 def _confinement(host: HostView) -> Iterator[Finding]:
     apparmor = host.text("/sys/module/apparmor/parameters/enabled") == "Y"
-    selinux = host.text("/sys/fs/selinux/enforce")
-    state = "AppArmor" if apparmor else "SELinux" if selinux is not None else "none"
-    meaning = "containers are isolated only by namespaces, seccomp and capabilities, which is one layer of defence less"
-    fix = "use a kernel with AppArmor or SELinux"
-    if host.exists("/sys/module/apparmor"):
-        fix = "add apparmor=1 security=apparmor to the kernel command line, and run apt-get install apparmor"
-    yield finding("mandatory access control", state, state != "none", Severity.NOTE, meaning, fix)
+    yield _access_control(host, apparmor=apparmor)
     if apparmor:
         present = host.has_program("apparmor_parser")
         meaning = "the agent cannot load its profile, so AppArmor does not confine containers"
         yield finding(
-            "apparmor_parser", _presence(present), present, Severity.WARNING, meaning, "apt-get install apparmor"
+            "apparmor_parser", _presence(present), present, Severity.WARNING, meaning, _install(host, "apparmor")
         )
         if host.text("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
             has_rule = present and host.exists("/etc/apparmor.d/abi/4.0")
             meaning = "only an AppArmor 4 profile can allow them, so nested containers and Dockerfile builds fail"
             fix = "install AppArmor 4, or run sysctl kernel.apparmor_restrict_unprivileged_userns=0"
             yield finding("nested user namespaces", "restricted by AppArmor", has_rule, Severity.WARNING, meaning, fix)
-    if selinux == "0":
-        yield Finding(
-            "SELinux mode",
-            Severity.NOTE,
-            "permissive",
-            "SELinux logs violations but does not prevent them",
-            "setenforce 1",
-        )
+
+
+def _access_control(host: HostView, *, apparmor: bool) -> Finding:
+    """Check that a security module confines containers. SELinux does not, unless the operator supplies a context."""
+    name = "mandatory access control"
+    enforce = host.text("/sys/fs/selinux/enforce")
+    if apparmor:
+        return Finding(name, Severity.OK, "AppArmor")
+    if enforce is None:
+        state = "none"
+        fix = "use a kernel with AppArmor or SELinux"
+        if host.exists("/sys/module/apparmor"):
+            fix = f"add apparmor=1 security=apparmor to the kernel command line, and run {_install(host, 'apparmor')}"
+    elif not host.selinux_context:
+        state = "SELinux, without a context for containers"
+        fix = "install a policy for containers, and set security.selinux_context in agent.toml"
+    elif enforce == "0":
+        state = "SELinux in permissive mode"
+        fix = "setenforce 1"
+    else:
+        return Finding(name, Severity.OK, f"SELinux, as {host.selinux_context}")
+    meaning = "containers are isolated only by namespaces, seccomp and capabilities, which is one layer of defence less"
+    return Finding(name, Severity.NOTE, state, meaning, fix)
 
 
 def _sub_ids(host: HostView) -> Finding:
@@ -255,6 +267,12 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
             host.has_program("nft"),
             "ports cannot be published, and owners cannot be isolated from each other on the bridge",
             _install(host, "nftables"),
+        ),
+        (
+            "tc",
+            host.has_program("tc"),
+            "jobs with network rate limits need another node",
+            _install(host, "iproute-tc" if _uses_dnf(host) else "iproute2"),
         ),
         (
             "mkfs.ext4",
@@ -304,7 +322,7 @@ def _memory(host: HostView) -> Iterator[Finding]:
     meaning = "containers can use unlimited swap, because the kernel does not account for it"
     fix = "add swapaccount=1 to the kernel command line, or run swapoff -a"
     yield finding("swap", "yes" if swap else "none", not swap or accounted, Severity.WARNING, meaning, fix)
-    pressure = host.exists("/proc/pressure/memory")
+    pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
         "pressure (PSI)", _presence(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel command line"
@@ -325,7 +343,7 @@ def _crash_dumps(host: HostView) -> Finding:
     loaded = host.text("/sys/kernel/kexec_crash_loaded") == "1"
     meaning = "a kernel crash cannot be diagnosed, and running many containers can expose rare kernel bugs"
     fix = (
-        "apt-get install kdump-tools makedumpfile linux-image-$(uname -r)-dbg; "
+        "apt-get install kdump-tools makedumpfile; "
         "add crashkernel=256M to the kernel's command line; reboot; kdump-config show"
     )
     if _uses_dnf(host):

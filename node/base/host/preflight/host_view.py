@@ -40,6 +40,7 @@ class HostView:
     """The LXC version. If it is None, LXC is queried."""
     data_directory: str = "/var/lib/fofoca"
     first_user_id: int = 100_000
+    selinux_context: str | None = None
     bridge: str = "fofoca0"
     """The bridge that containers are attached to."""
     nodes_network: str = ""

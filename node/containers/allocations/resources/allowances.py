@@ -119,6 +119,16 @@ class Allowances(msgspec.Struct, frozen=True):
         }
         return {label: text for label, names in supported.items() if (text := ",".join(sorted(names)))}
 
+    def without_unmappable_volumes(self) -> Allowances:
+        """Omit the volumes that containers cannot mount here, so that their jobs go to other nodes."""
+        usable = {}
+        for name, root in self.volumes.items():
+            if reason := root.mapping_error():
+                log.warning("this node does not offer a volume; run `fofoca node check`", volume=name, why=reason)
+            else:
+                usable[name] = root
+        return msgspec.structs.replace(self, volumes=usable)
+
     def _root(self, name: str, owner: str, writable: bool) -> VolumeRoot:
         root = self.volumes.get(name)
         if root is None or (root.owners is not None and owner not in root.owners):
@@ -208,6 +218,7 @@ def _file_abilities(features: frozenset[Feature]) -> Iterator[str]:
     if "volumes" in features:
         yield "nested"
         yield "volume-files"
+    if "root_volume" in features:
         yield "root-volume"
     if "secrets" in features:
         yield "secrets"

@@ -17,6 +17,7 @@ from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.devices.cdi import HostFile
 from node.base.host.mounts import new_volumes
 from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
+from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.layered_directory import mount_layers
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
@@ -70,6 +71,10 @@ class ContainerFilesystems:
         self._cgroups = cgroups
         self._shared = shared
 
+    @property
+    def has_idmapped_layers(self) -> bool:
+        return not isinstance(self.images, ShiftedCopies)
+
     def make(self, spec: ContainerSpec, *, joins: bool) -> LxcPaths:
         """Create a container's missing files and mounts, and return their paths. Its cgroups must already exist.
 
@@ -107,7 +112,7 @@ class ContainerFilesystems:
         """
         if (volume := spec.files.root_volume) is None:
             return None
-        if isinstance(self.images, ShiftedCopies):
+        if not self.has_idmapped_layers:
             raise StartError(spec.name, "a volume at / needs overlayfs on idmapped mounts (Linux 5.19 or later)")
         with self._mounting:
             new_volumes.initialize_volume(volume.root, volume.owner, volume.folder, (), (0, 0))
@@ -294,7 +299,9 @@ class ContainerFilesystems:
         if volume.layers:
             merged = mount_layers(volume.root.path / volume.folder, volume.layers)
             return self.staging.host_directory(spec.name, str(merged))
-        ids = volume.root.mapping(spec.ids, spec.command_ids)
+        # The agent's own directories have no owner. If they cannot be idmapped, their files already have host ids.
+        is_unmapped = not volume.owner and idmap_error(volume.root.path) is not None
+        ids = None if is_unmapped else volume.root.mapping(spec.ids, spec.command_ids)
         arguments = (spec.name, volume.root, volume.owner, volume.folder, volume.writable, ids)
         if volume.is_file:
             return self.staging.volume_file(*arguments)

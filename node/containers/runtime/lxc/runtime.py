@@ -141,6 +141,7 @@ class LxcRuntime(Runtime):
         missing = set() if has_launcher else {"session", "host_folders"}
         missing |= set() if self._files.can_set_groups else {"groups", "reuse"}
         missing |= set() if self._joiner.has_library and self._cgroups.layout.unified else {"systemd"}
+        missing |= set() if self._filesystems.has_idmapped_layers else {"root_volume"}
         return FEATURES - missing
 
     @property

@@ -10,8 +10,6 @@ programs with a fallback continue. ENOSYS makes C libraries use the older equiva
 
 from __future__ import annotations
 
-import re
-
 HOST = (
     "acct",
     "adjtimex",
@@ -105,13 +103,7 @@ NO_SUCH_FAMILY = 97
 
 
 TRACING = frozenset({"process_vm_readv", "process_vm_writev", "ptrace"})
-"""Calls that debuggers, sanitizers and MPI need.
-
-They cannot reach processes outside the container. Before Linux 4.8, however, a traced process could bypass its filter
-(see the notes in seccomp(2)).
-"""
-TRACING_SINCE = (4, 8)
-
+"""Calls that debuggers, sanitizers and MPI need. They cannot reach processes outside the container."""
 
 MEMORY_POLICY = frozenset({"get_mempolicy", "mbind", "set_mempolicy"})
 """Calls with which CUDA, NCCL and ROCm place a process's own memory near its GPU."""
@@ -121,11 +113,6 @@ HOST_USER_CALLS = frozenset({*MEMORY_POLICY, "migrate_pages", "move_pages", *TRA
 
 They reach only processes of the same user, never the container's root.
 """
-
-
-def allowed_tracing_calls(release: str) -> frozenset[str]:
-    version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
-    return TRACING if version >= TRACING_SINCE else frozenset()
 
 
 def profile(allowed: frozenset[str] = frozenset()) -> str:

@@ -6,7 +6,6 @@ This module also chooses between idmapped mounts and copies for images, dependin
 from __future__ import annotations
 
 import errno
-import os
 import shutil
 from pathlib import Path
 
@@ -36,13 +35,13 @@ class SharedFiles:
 
     def __init__(self, root: Path, supervisor_denied: frozenset[str]) -> None:
         """`supervisor_denied` lists the system calls that the supervisor itself blocks on request."""
-        tracing = seccomp.allowed_tracing_calls(os.uname().release)
+        allowed = supervisor_denied | seccomp.TRACING
         self.seccomp = root / SHARED_FILTER
         ensure_content(self.seccomp, seccomp.profile())
         self.seccomp_supervised = root / "seccomp.beside"
-        ensure_content(self.seccomp_supervised, seccomp.profile(supervisor_denied | tracing))
+        ensure_content(self.seccomp_supervised, seccomp.profile(allowed))
         self.seccomp_devices = root / "seccomp.devices"
-        ensure_content(self.seccomp_devices, seccomp.profile(supervisor_denied | tracing | seccomp.MEMORY_POLICY))
+        ensure_content(self.seccomp_devices, seccomp.profile(allowed | seccomp.MEMORY_POLICY))
         self.seccomp_host_users = root / "seccomp.users"
         ensure_content(self.seccomp_host_users, seccomp.profile(seccomp.HOST_USER_CALLS))
         self.seccomp_nesting = root / "seccomp.nesting"

@@ -13,7 +13,7 @@ from node.base.host.preflight import checks, lxc_release, sysctls
 from node.base.host.preflight.checks import Finding, Severity
 from node.base.host.preflight.host_view import HostView
 
-PROGRAMS = frozenset({"lxc-execute", "ip", "unshare", "nft", "mkfs.ext4", "cc"})
+PROGRAMS = frozenset({"lxc-execute", "ip", "unshare", "nft", "tc", "mkfs.ext4", "cc"})
 FILES = {
     "proc/self/ns/user": "",
     "proc/sys/kernel/seccomp/actions_avail": "kill errno",
@@ -41,7 +41,7 @@ def host(tmp_path: Path) -> HostView:
         path = tmp_path / "proc/sys" / setting.name.replace(".", "/")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(setting.recommended + "\n")
-    return HostView(tmp_path, PROGRAMS, is_root=True, release="6.1.0-13-amd64", lxc="5.0.2")
+    return HostView(tmp_path, PROGRAMS, is_root=True, release="6.1.0-13-amd64", lxc="5.0.2", selinux_context="u:r:t:s0")
 
 
 def findings_of(host: HostView) -> dict[str, Finding]:
@@ -184,7 +184,15 @@ def test_controller_may_be_in_either_hierarchy(host: HostView) -> None:
 def test_fixes_use_the_package_manager_of_the_host(tmp_path: Path) -> None:
     findings = findings_of(HostView(tmp_path, frozenset({"dnf"}), is_root=False, release="5.14.0"))
     assert findings["ip"].fix == "dnf install iproute"
+    assert findings["tc"].fix == "dnf install iproute-tc"
     assert not any("apt-get" in finding.fix for finding in findings.values())
+
+
+def test_selinux_confines_only_with_an_enforced_context(host: HostView) -> None:
+    name = "mandatory access control"
+    assert "security.selinux_context" in findings_of(replace(host, selinux_context=None))[name].fix
+    (host.root / "sys/fs/selinux/enforce").write_text("0")
+    assert findings_of(host)[name].fix == "setenforce 1"
 
 
 def test_restricted_user_namespaces_need_apparmor_4(host: HostView) -> None:

@@ -16,6 +16,7 @@ from node.api.schema.job_schema import read_submission
 from node.base.config.sections import FilesSection as FilesSettings
 from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, InvalidValue
+from node.base.host.mounts import mount_calls
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets, SecretUnreadable
 from node.containers.allocations.faults import is_node_fault
@@ -217,6 +218,24 @@ def test_insufficient_free_disk_is_node_fault_so_other_nodes_are_tried(tmp_path:
     with pytest.raises(DiskFull, match="the job requests 1P") as refused:
         allowances.check_free(1 << 50)
     assert is_node_fault(refused.value)
+
+
+@pytest.mark.root
+def test_volume_without_idmapped_mounts_is_not_offered(tmp_path: Path) -> None:
+    memory, disk = tmp_path / "memory", tmp_path / "disk"
+    memory.mkdir()
+    disk.mkdir()
+    mount_calls.mount("ramfs", memory)
+    try:
+        allowances = make_allowances(tmp_path, memory=str(memory), disk=str(disk)).without_unmappable_volumes()
+    finally:
+        mount_calls.detach(memory)
+    assert allowances.labels(ALL_FEATURES)["volumes"] == "disk"
+
+
+def test_system_containers_are_offered_only_with_idmapped_layers() -> None:
+    assert "root-volume" in Allowances().labels(ALL_FEATURES)["files"]
+    assert "root-volume" not in Allowances().labels(ALL_FEATURES - {"root_volume"})["files"]
 
 
 def test_scratch_is_offered_only_if_host_supports_it(monkeypatch: pytest.MonkeyPatch) -> None:
