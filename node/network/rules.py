@@ -279,8 +279,8 @@ INET = """
     NAMES_ELSEWHERE
     NAMES_STAY
     iifname @bridges SERVICE_IP daddr vmap @addresses
-    fib daddr type local dnat ip to meta l4proto . th dport map @published4
-    fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    fib daddr type local meta l4proto { tcp, udp } dnat ip addr . port to meta l4proto . th dport map @published4
+    fib daddr type local meta l4proto { tcp, udp } dnat ip6 addr . port to meta l4proto . th dport map @published6
     fib daddr type local meta l4proto . th dport vmap @services
   }
   chain hairpin {
@@ -294,8 +294,8 @@ INET = """
     oifname "lo" ip daddr 127.0.0.0/8 accept
     ip6 daddr ::1 accept
     NAMES_STAY
-    fib daddr type local dnat ip to meta l4proto . th dport map @published4
-    fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    fib daddr type local meta l4proto { tcp, udp } dnat ip addr . port to meta l4proto . th dport map @published4
+    fib daddr type local meta l4proto { tcp, udp } dnat ip6 addr . port to meta l4proto . th dport map @published6
     fib daddr type local meta l4proto . th dport vmap @services
   }
   chain asked {

@@ -113,6 +113,7 @@ def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -
     if has_syn_timeout:
         yield syn_timeout_rule(family)
     for (protocol, port), targets in route.ports:
-        yield f"{protocol} dport {port} dnat {family} to {round_robin(f'{host} . {at}' for host, at in targets)}"
+        choice = round_robin(f"{host} . {at}" for host, at in targets)
+        yield f"{protocol} dport {port} dnat {family} addr . port to {choice}"
     if route.instances:
         yield f"dnat {family} to {round_robin(route.instances)}"

@@ -111,7 +111,7 @@ def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout
                 if has_syn_timeout and key[0] == "tcp":
                     yield syn_timeout_rule(family)
                 targets = round_robin(f"{address} . {target_port}" for address, target_port in backends)
-                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} to {targets}"
+                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} addr . port to {targets}"
 
     lines = [*chains_changed(table, "services", before, after, rules)]
     remote = {backend for route in after.values() for backend in route.remote}
