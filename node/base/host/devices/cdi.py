@@ -6,7 +6,6 @@ emulated with bind mounts. Every edit that has no equivalent is reported in the 
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import stat
@@ -18,6 +17,7 @@ import msgspec
 
 from node.base import logs
 from node.base.host.devices.device_files import identifying, is_slice, whole_device
+from scheduler.text_encoding import decode_text, parse_json
 
 SPEC_DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
 """The directories that hold CDI files. The second takes precedence, because it is regenerated at every boot."""
@@ -175,9 +175,9 @@ def _load_spec(path: Path) -> Any:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     if path.stat().st_uid != 0 and os.geteuid() == 0:
         raise ValueError("the file is not owned by root")
-    text = path.read_text()
+    text = decode_text(path.read_bytes())
     if path.suffix == ".json":
-        return json.loads(text)
+        return parse_json(text)
     import yaml  # rarely needed
 
     try:
@@ -189,6 +189,8 @@ def _load_spec(path: Path) -> Any:
 def _kind(path: Path, directory_index: int, skipped: set[str]) -> tuple[str, DeviceKind]:
     """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
     document = _load_spec(path)
+    if not isinstance(document, dict) or not document.keys() >= {"kind", "devices"}:
+        raise ValueError("the file lacks the field `kind` or `devices`; generate it again")
     name = document["kind"]
     if re.fullmatch(KIND, name, re.ASCII) is None:
         raise ValueError(f"invalid kind {name!r}")

@@ -259,3 +259,9 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
     assert [each.target for each in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
     spec.unlink()
     assert await changes.receive() == {}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_cdi_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "fpga.json").write_text('{"kind": "example.com/fpga", "devices": [{"name": "0"}]}', encoding)
+    assert list(read_kinds([tmp_path])["example.com/fpga"].devices) == ["0"]
