@@ -51,7 +51,7 @@ LINE_BYTES_MAX = 1 << 20
 BUFFER_BYTES = 1 << 16
 TIME_S_MAX = 1e11
 SMALL_BYTES_MAX = 16 << 20
-JSON_RECORD = re.compile(r'\s*\{[^{\n]*"job_number" *:')
+JSON_RECORD = re.compile(r'\s*\{.*"job_number" *:')
 """The start of a line in Grid Engine's accounting file, which is a log and not one JSON document."""
 _JSON = re.compile(r"\s*(?:\{|\[\s*\{)")
 

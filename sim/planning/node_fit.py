@@ -28,6 +28,13 @@ def oversized_jobs(source: BatchTrace, types: Sequence[NodeType]) -> list[int]:
     return [job for job in range(len(source.workload)) if _shortages(source, job, sizes)]
 
 
+def needs_larger_nodes(source: BatchTrace, types: Sequence[NodeType]) -> bool:
+    """Return whether a job that cannot be split has more cores than one of the types. A processor pool hides that."""
+    work = source.workload
+    cores = min(kind.cpu_milli // 1000 for kind in types)
+    return any(details.nodes == 1 and need > cores for details, need in zip(work.details, work.needs, strict=False))
+
+
 def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
     work, gpus = source.workload, any(each.gpus for each in types)

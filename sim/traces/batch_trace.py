@@ -93,6 +93,7 @@ class RowBuilder:
 
     def __init__(self) -> None:
         self._users: dict[str, int] = {}
+        self._details: dict[Details, Details] = {}
         self._count = 0
 
     def make(
@@ -103,6 +104,7 @@ class RowBuilder:
 
         The estimate is `limit_s` (0 if there is no limit) or the run time, whichever is longer.
         """
+        details = self._details.setdefault(details, details)  # Equal jobs share one object, which saves memory.
         self._count += 1
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)

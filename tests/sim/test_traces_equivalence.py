@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from node.cli.sim.plan import plan
 from node.cli.sim.run import run
 from node.cli.sim.site import site
+from node.cli.sim.size import size
 from node.cli.sim.sweep import sweep
 from sim.errors import BadTrace
 from sim.traces.batch import SlurmRules, read_batch
@@ -165,6 +166,12 @@ def test_parallel_environment_decides_whether_a_job_can_span_nodes(write, name, 
 def test_allocation_rule_of_a_job_replaces_that_of_its_environment(rule, nodes):
     trace = read(grid_engine_json([ONE_RUN], category=f"-scope global -par {rule} -pe smp 4"))
     assert trace.workload.details[0].nodes == nodes
+
+
+def test_small_nodes_are_not_recommended_for_a_wider_smp_job():
+    read(grid_engine([ONE_RUN]))
+    result = CliRunner().invoke(size, ["log", "--node-type", "small:cpu=2,memory=8G", "--target", "p95_wait<2h"])
+    assert "job 1 needs 4 cores" in result.output + str(result.exception)
 
 
 def test_grid_engine_logs_from_before_and_after_an_upgrade_can_be_concatenated():

@@ -104,12 +104,14 @@ def size(
     extra: dict[str, Any] = {}
     rules = read_settings(settings, [policy or "fofoca"])
     if trace is not None:
+        from sim.planning.node_fit import needs_larger_nodes
         from sim.planning.scenario import Scenario, default_policy
         from sim.traces.batch import read_batch
 
         # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
-        policy = policy or ("fofoca" if rules else default_policy(source, on_nodes=bool(type_texts)))
+        needs_nodes = bool(type_texts) and needs_larger_nodes(source, types)
+        policy = policy or ("fofoca" if rules or needs_nodes else default_policy(source, on_nodes=bool(type_texts)))
         judge, start, unfit = _batch(source, policy, rules, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
         extra["validation"] = validate_recorded_cluster(Scenario(source, policy="easy")).document()
