@@ -13,7 +13,7 @@ Start reading at `control.py`.
 - `network.py`: namespaces, links and partitions.
 - `relay.py`: access to the nodes from this machine's shell and browser.
 - `node_ports.py` and `forwarding.py`: the ports that the relay finds, and its connections.
-- `uplink.py`: the outside access of an online lab.
+- `uplink.py` and `dns_relay.py`: the outside access of an online lab.
 - `host_process.py`: the first process of a node.
 - `fork_server.py`: the fast start of a large lab's agents.
 - `blackhole.py`: the silent replacement for a node that is powered off.

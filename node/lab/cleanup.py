@@ -68,7 +68,7 @@ def leftovers() -> Iterator[str]:
 
 
 # The last name is the host process's module in the released version, whose labs may still be running.
-HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.keeper"}
+HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.dns_relay", b"node.lab.keeper"}
 
 
 def host_process_pids(directory: str = "") -> list[int]:

@@ -99,6 +99,14 @@ def start_relay(lab: Lab) -> Lab:
     return lab._replace(nodes=tuple(node._replace(loopback=f"{prefix}.{node.number}") for node in lab.nodes))
 
 
+def start_dns_relay() -> None:
+    """Start the DNS forwarder of an online lab. Raises LabFailure."""
+    command = [*RUN_MODULE, "node.lab.dns_relay", f"{layout.data_directory()}/"]
+    done = _run_detached(command, cgroups.detect().hierarchies)
+    if done.returncode != 0:
+        raise LabFailure("Cannot start the DNS relay, which --online needs. Its output is:", done.stderr.splitlines())
+
+
 def switch_on(node: LabNode) -> LabNode:
     """Start a node's host process, which starts the agent."""
     return _with_host_process(node, _start_host_process(node, configuration.agent_command(node)))

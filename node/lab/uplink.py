@@ -20,8 +20,6 @@ from node.network.services.service_addresses import POOL
 
 INTERFACE = "out0"
 SUBNET = "10.78.1.0/24"
-DNS_ADDRESS = "10.78.1.3"
-"""slirp4netns forwards queries for this address to the machine's DNS server, even if that is on loopback."""
 NOT_FORWARDED = ("10.77.0.0/16", "10.78.0.0/23", POOL, "169.254.0.0/16")
 """The lab's own addresses, and the link-local ones, at which clouds serve a machine's credentials."""
 MACHINE_RESOLV_CONF = Path("/etc/resolv.conf")
@@ -29,7 +27,6 @@ RULES = f"""
 table ip fofoca {{
   chain forward {{
     type filter hook forward priority 0; policy accept;
-    ip daddr {DNS_ADDRESS} meta l4proto {{ tcp, udp }} th dport 53 accept
     oifname "{INTERFACE}" ip daddr {{ {", ".join(NOT_FORWARDED)} }} reject
   }}
   chain postrouting {{
@@ -46,6 +43,7 @@ def connect() -> None:
             raise LabMisuse(f"--online needs {program}. Install the {package} package, or run `make setup`.")
     network.make_router(RULES)
     _start_slirp()
+    hosts.start_dns_relay()
     path = layout.resolv_conf()
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(resolv_conf(read_text_or_empty(MACHINE_RESOLV_CONF)))
@@ -55,14 +53,12 @@ def connect() -> None:
 def resolv_conf(machine_text: str) -> str:
     """Return the nodes' resolv.conf, which has the search domains and options of the machine's."""
     inherited = [line for line in machine_text.splitlines() if line.startswith(("search", "domain", "options"))]
-    return "\n".join([f"nameserver {DNS_ADDRESS}", *inherited, ""])
+    return "\n".join([f"nameserver {layout.ROUTER_ADDRESS}", *inherited, ""])
 
 
 def _slirp_command(ready_fd: int) -> list[str]:
     options = ["--configure", f"--cidr={SUBNET}", "--disable-host-loopback", "--enable-seccomp"]
-    # The sandbox contains only /etc and /run. On WSL, for example, resolv.conf is a link to another directory.
-    if MACHINE_RESOLV_CONF.resolve().parts[1] in ("etc", "run"):
-        options.append("--enable-sandbox")
+    options += ["--disable-dns", "--enable-sandbox"]
     target = ["--netns-type=path", str(layout.NETNS_DIRECTORY / layout.fabric()), INTERFACE]
     # The sandbox's mounts and unmounts must not propagate to the machine.
     own_mounts = ["unshare", "--mount", "--propagation=slave"]

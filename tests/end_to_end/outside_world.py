@@ -105,6 +105,9 @@ class OutsideWorld:
         assert done.returncode == 0, f"{words}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
+    def use_name_servers(self, *addresses: str) -> None:
+        (self._directory / "resolv.conf").write_text("".join(f"nameserver {address}\n" for address in addresses))
+
     def add_image(self, reference: str, rootfs_tar: bytes, **config: object) -> None:
         name, _, tag = reference.partition(":")
         repository = name if "/" in name else f"library/{name}"
@@ -190,7 +193,7 @@ class OutsideWorld:
         records = [f"--host-record={name},{address}" for name, address in NAMES.items()]
         for namespace, address, options in (
             (self.internet, DNS_ADDRESS, [*records, "--local=/#/"]),
-            (self.machine, STUB_ADDRESS, [f"--server={DNS_ADDRESS}"]),
+            (self.machine, STUB_ADDRESS, [f"--server={DNS_ADDRESS}", "--listen-address=::1"]),
         ):
             self._start_server(namespace, address, 53, *dnsmasq, f"--listen-address={address}", *options)
 
@@ -222,7 +225,7 @@ class OutsideWorld:
 
     def _start_machine(self) -> int:
         """Start the process that holds the machine's private mount namespace, and return its PID."""
-        (self._directory / "resolv.conf").write_text(f"nameserver {STUB_ADDRESS}\n")
+        self.use_name_servers(STUB_ADDRESS)
         (self._directory / "hosts").write_text("127.0.0.1 localhost\n")
         (self._directory / "empty").touch()
         words = ("unshare", "--mount", "--propagation=private", "sh", "-ec", MOUNT_FILES, self._directory)

@@ -22,6 +22,7 @@ from tests.end_to_end.outside_world import (
     MACHINE_ADDRESS,
     PAGE,
     PROGRAMS,
+    STUB_ADDRESS,
     inside,
     outside_world,
 )
@@ -104,6 +105,18 @@ class TestOnlineLab:
         script = f"for at in {targets}; do timeout 10 wget -qO /dev/null http://$at/ && echo $at; done; true"
         assert world.output(FOFOCA, "run", "--", "sh", "-c", script).split() == targets.split()[:2]
         assert world.output(FOFOCA, "run", "--internal", "--", "sh", "-c", script) == ""
+
+    @pytest.mark.parametrize("servers", [(MACHINE_ADDRESS, STUB_ADDRESS), ("::1",)], ids=["first-is-dead", "ipv6"])
+    def test_names_resolve_with_any_server_of_the_machine(self, world, servers):
+        with inside(world.machine):
+            silent = socket.socket(type=socket.SOCK_DGRAM)
+        with silent:
+            silent.bind((MACHINE_ADDRESS, 53))
+            world.use_name_servers(*servers)
+            try:
+                assert INDEX_ADDRESS in world.output(FOFOCA, "run", "--", "nslookup", "-type=a", INDEX_NAME)
+            finally:
+                world.use_name_servers(STUB_ADDRESS)
 
     def test_warm_executor_installs_packages(self, world):
         assert world.output(sys.executable, "-c", WARM_EXECUTOR) == "42 True\n"

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import socket
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
@@ -56,7 +57,82 @@ PIPELINED_MAX = 4
 STREAM_BYTES_MAX = 65_535
 
 
-class Resolver:
+class DnsServer(ABC):
+    """Receives queries over UDP and TCP."""
+
+    @abstractmethod
+    async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
+        """Return the response to a query, or None to drop it."""
+
+    def serve(self, sockets: Iterable[socket.socket], listeners: trio.Nursery, queries: trio.Nursery) -> None:
+        """Receive queries in the nursery `listeners`, and process them in `queries`. The caller closes the sockets."""
+        for bound in sockets:
+            if bound.type == socket.SOCK_DGRAM:
+                listeners.start_soon(self._serve_datagrams, trio.socket.from_stdlib_socket(bound), queries)
+            else:
+                listeners.start_soon(self._serve_streams, bound, queries)
+
+    async def _serve_datagrams(self, datagrams: trio.socket.SocketType, nursery: trio.Nursery) -> None:
+        async def reply(message: bytes, source: tuple[str, int]) -> None:
+            resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
+            if resolve is not None:
+                with suppress(OSError):
+                    await datagrams.sendto(resolve, source)
+
+        while True:
+            try:
+                message, source = await datagrams.recvfrom(4096)
+            except OSError:
+                continue  # an earlier response was undeliverable
+            nursery.start_soon(reply, message, source)
+
+    async def _serve_streams(self, bound: socket.socket, nursery: trio.Nursery) -> None:
+        async def handle(stream: trio.SocketStream) -> None:
+            async with stream:
+                # the client may have disconnected
+                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+                    await self._handle_stream(stream, stream.socket.getpeername()[0])
+
+        # `trio.serve_listeners` would close the socket, which the standby must hand over.
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
+        while True:
+            try:
+                nursery.start_soon(handle, await listener.accept())
+            except OSError as error:
+                if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS):
+                    raise
+                await trio.sleep(POLL_S)
+
+    async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
+        """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
+        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
+
+        async def reply(message: bytes) -> None:
+            response = await self.resolve(message, source, STREAM_BYTES_MAX)
+            if response is None:
+                nursery.cancel_scope.cancel()
+                return
+            try:
+                async with sending:
+                    await send_message(stream, response)
+            except trio.BrokenResourceError:  # The client has disconnected.
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.cancel_scope.deadline = trio.current_time() + STREAM_TIMEOUT_S
+                await slots.acquire()
+                try:
+                    message = await receive_message(stream)
+                except trio.BrokenResourceError:
+                    break
+                if not message:
+                    break
+                nursery.start_soon(reply, message)
+
+
+class Resolver(DnsServer):
     """The DNS server for this node's containers.
 
     `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
@@ -82,14 +158,6 @@ class Resolver:
         self._queries = FairSlots(QUERIES_MAX, QUERIES_PER_CONTAINER_MAX)
         self._streams = FairSlots(STREAMS_MAX, STREAMS_PER_CONTAINER_MAX)
         self._forwarder = Forwarder()
-
-    def serve(self, sockets: Iterable[socket.socket], listeners: trio.Nursery, queries: trio.Nursery) -> None:
-        """Receive queries in the nursery `listeners`, and process them in `queries`. The caller closes the sockets."""
-        for bound in sockets:
-            if bound.type == socket.SOCK_DGRAM:
-                listeners.start_soon(self._serve_datagrams, trio.socket.from_stdlib_socket(bound), queries)
-            else:
-                listeners.start_soon(self._serve_streams, bound, queries)
 
     async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
         """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
@@ -174,37 +242,6 @@ class Resolver:
         code = messages.SERVER_FAILED if upstream else messages.REFUSED
         return response or messages.build_response(question, code)
 
-    async def _serve_datagrams(self, datagrams: trio.socket.SocketType, nursery: trio.Nursery) -> None:
-        async def reply(message: bytes, source: tuple[str, int]) -> None:
-            resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
-            if resolve is not None:
-                with suppress(OSError):
-                    await datagrams.sendto(resolve, source)
-
-        while True:
-            try:
-                message, source = await datagrams.recvfrom(4096)
-            except OSError:
-                continue  # an earlier response was undeliverable
-            nursery.start_soon(reply, message, source)
-
-    async def _serve_streams(self, bound: socket.socket, nursery: trio.Nursery) -> None:
-        async def handle(stream: trio.SocketStream) -> None:
-            async with stream:
-                # the client may have disconnected
-                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-                    await self._handle_stream(stream, stream.socket.getpeername()[0])
-
-        # `trio.serve_listeners` would close the socket, which the standby must hand over.
-        listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
-        while True:
-            try:
-                nursery.start_soon(handle, await listener.accept())
-            except OSError as error:
-                if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS):
-                    raise
-                await trio.sleep(POLL_S)
-
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         requester, scope = self._requester_at(source), trio.CancelScope()
         slot = self._streams.acquire(requester.owner, source, scope.cancel) if requester is not None else None
@@ -212,37 +249,9 @@ class Resolver:
             return
         try:
             with scope:
-                await self._answer_pipelined(stream, source)
+                await super()._handle_stream(stream, source)
         finally:
             self._streams.release(slot)
-
-    async def _answer_pipelined(self, stream: trio.SocketStream, source: str) -> None:
-        """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
-        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
-
-        async def reply(message: bytes) -> None:
-            response = await self.resolve(message, source, STREAM_BYTES_MAX)
-            if response is None:
-                nursery.cancel_scope.cancel()
-                return
-            try:
-                async with sending:
-                    await send_message(stream, response)
-            except trio.BrokenResourceError:  # The client has disconnected.
-                nursery.cancel_scope.cancel()
-            slots.release()
-
-        async with trio.open_nursery() as nursery:
-            while True:
-                nursery.cancel_scope.deadline = trio.current_time() + STREAM_TIMEOUT_S
-                await slots.acquire()
-                try:
-                    message = await receive_message(stream)
-                except trio.BrokenResourceError:
-                    break
-                if not message:
-                    break
-                nursery.start_soon(reply, message)
 
 
 def open_sockets(addresses: Sequence[str]) -> list[socket.socket]:
