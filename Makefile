@@ -5,7 +5,8 @@
 # make test-PART   run one of the CI_PARTS or RELEASE_PARTS below, such as make test-browsers
 # make test-long   run all of pytest's long tests that need no emulated host
 # make test-hosts-short   install the package on one emulated host, use it, and reboot the host (needs root)
-# make test-hosts [DEBIAN=12] [SUITE=two_hosts|three_hosts|checkout]   test the package on emulated hosts that boot systemd (needs root)
+# make test-hosts [DEBIAN=12] [SUITE=two_hosts|three_hosts|ansible|checkout]   test the package on emulated hosts that boot systemd (needs root)
+# make packages [FORMATS='deb rpm tarball sources'] [FAST=1]   build the packages in dist/ (see packaging/README.md)
 # make docs   build the manual as a searchable site in site/, and check its links
 # make test-fast   run make test without its lab
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
@@ -35,11 +36,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # tests/suites.py assigns the tests to parts.
 CI_PARTS := test-simulations test-real-paths
 LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
-HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-checkout
+HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-ansible test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
-.PHONY: setup demo simulate bench check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo simulate bench check docs requirements packages package-pins packaging-tools deb check-debian-upgrade clean
 .PHONY: test test-fast quick-tests test-ci test-release $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
 .PHONY: packages-for-tests host-for-tests host-images test-hosts test-hosts-short
@@ -79,6 +80,11 @@ test-simulations test-models: setup
 test-real-paths: packages-for-tests
 	@$(RUN_PART)
 
+test-packages: packaging-tools
+
+packaging-tools: setup
+	@tools/prepare-host packages
+
 $(LAB_PARTS): host-for-tests
 	@$(RUN_PART)
 
@@ -117,7 +123,7 @@ test-hosts: host-images
 test-hosts-short: host-images
 	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_one_host.py -m short
 
-host-images: setup
+host-images: packaging-tools
 	@tools/prepare-host hosts
 	@$(BIN)/python -m tests.hosts build --debian $(DEBIAN)
 
@@ -168,7 +174,13 @@ $(VENV)/.docs: requirements/docs.txt $(STAMP)
 requirements: setup
 	@tools/pin-requirements
 
-# Build a package for the running Debian or Ubuntu release, in dist/.
+packages: packaging-tools
+	@$(BIN)/python -m tools.packages $(FORMATS:%=--format=%) $(if $(FAST),--fast)
+
+package-pins: setup
+	@$(BIN)/python -m tools.packages --update-pins
+
+# Where the programs cannot be bundled, this builds a package for the running Debian or Ubuntu release.
 deb: setup
 	@tools/make-deb
 

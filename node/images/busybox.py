@@ -11,6 +11,7 @@ import struct
 import subprocess
 from pathlib import Path
 
+from node.base.host import bundled_programs
 from node.base.host.errors import HostError
 
 BUSYBOX_PATHS = (Path("/bin/busybox"), Path("/usr/bin/busybox"), Path("/usr/lib/busybox/busybox"))
@@ -41,7 +42,8 @@ def build_busybox_rootfs(dest: Path) -> None:
     _copy_program(busybox, dest / "bin/busybox")
     for command in listed.stdout.split():
         _link_command(dest, command)
-    if INIT_LXC_PATH.exists():
+    # The bundled busybox gives the same image on every host, whether or not the host has LXC.
+    if busybox in BUSYBOX_PATHS and INIT_LXC_PATH.exists():
         _copy_program(INIT_LXC_PATH, dest / "sbin/init.lxc.static")
     for name, text in _ETC_FILES.items():
         (dest / "etc" / name).write_text(text)
@@ -49,7 +51,8 @@ def build_busybox_rootfs(dest: Path) -> None:
 
 
 def _find_static_busybox() -> Path:
-    paths = [path for path in BUSYBOX_PATHS if path.exists()]
+    bundled = [directory / "busybox" for directory in bundled_programs.DIRECTORIES]
+    paths = [path for path in (*bundled, *BUSYBOX_PATHS) if path.exists()]
     for path in paths:
         if _is_static(path):
             return path

@@ -13,13 +13,12 @@ from typing import NamedTuple
 import pytest
 
 from node.base.version import version
-from tests.end_to_end.booted_copy import SYSTEMD, BootedCopy
-from tests.end_to_end.debian_package import built_package
+from tests.end_to_end.booted_copy import BootedCopy
+from tests.end_to_end.built_packages import MARKS, built_deb, unbundled_deb
 from tests.style.test_released_links import released_installed_pages
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY
-NEEDED = ("dpkg-deb", "lxc-start", "busybox")
 START_AGENT_MANUALLY = """
 mkdir -p /tmp/own
 cat >/tmp/own/agent.toml <<END
@@ -41,14 +40,7 @@ printf '[Service]\\nExecStart=/bin/sleep infinity\\n[Install]\\nWantedBy=multi-u
 systemctl daemon-reload; systemctl enable --now --quiet etcd
 """
 ETCD_STATE = "systemctl is-enabled etcd; systemctl is-active etcd"
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(
-        not (SYSTEMD.exists() and all(map(shutil.which, NEEDED))), reason="needs Debian, LXC and systemd"
-    ),
-]
+pytestmark = MARKS
 
 
 class Packages(NamedTuple):
@@ -90,7 +82,7 @@ def with_released_scripts(tree: Path) -> None:
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the package and return its unpacked contents."""
     directory = tmp_path_factory.mktemp("package")
-    package = built_package(tmp_path_factory)
+    package = built_deb(tmp_path_factory)
     subprocess.run(["dpkg-deb", "--raw-extract", package, directory / "tree"], check=True)
     return directory / "tree"
 
@@ -131,11 +123,19 @@ def state(host: BootedCopy) -> str:
     return " ".join(host("systemctl is-enabled fofoca; systemctl is-active fofoca").text.split())
 
 
-def test_install_leaves_existing_etcd_service_unchanged(host: BootedCopy, packages: Packages) -> None:
+@pytest.fixture
+def unbundled(host: BootedCopy, packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the name of the package that depends on the distribution's programs, and purge it afterwards."""
+    shutil.copy(unbundled_deb(tmp_path_factory), packages.directory / "unbundled.deb")
+    yield "unbundled"
+    host.ok("dpkg --purge fofoca")
+
+
+def test_install_leaves_existing_etcd_service_unchanged(host: BootedCopy, unbundled: str) -> None:
     """A marker from an interrupted earlier installation must not disable it either."""
     host.ok("systemctl enable --now --quiet etcd; touch /run/fofoca.etcd-came-along")
     before = host(ETCD_STATE).text
-    install(host, packages.present)
+    install(host, unbundled)
     assert host(ETCD_STATE).text == before
 
 
@@ -150,11 +150,9 @@ def etcd_package(host: BootedCopy, version: int) -> str:
     return f"/tmp/etcd{version}.deb"
 
 
-def test_only_an_etcd_service_that_the_installation_introduced_is_disabled(
-    host: BootedCopy, packages: Packages
-) -> None:
+def test_only_an_etcd_service_that_the_installation_introduced_is_disabled(host: BootedCopy, unbundled: str) -> None:
     def state_after_installing_both(etcd_version: int) -> list[str]:
-        host.ok(f"dpkg --unpack {etcd_package(host, etcd_version)} /mnt/{packages.present}.deb")
+        host.ok(f"dpkg --unpack {etcd_package(host, etcd_version)} /mnt/{unbundled}.deb")
         host.ok("dpkg --configure --pending")
         return host(ETCD_STATE).text.split()
 
@@ -258,8 +256,10 @@ def test_removal_with_invalid_configuration_changes_nothing(node: BootedCopy) ->
     assert state(node) == "enabled active"
 
 
-def test_package_survives_a_new_default_python(node: BootedCopy, tree: Path) -> None:
-    assert re.search(r"Depends: python3\.\d+, ", (tree / "DEBIAN" / "control").read_text())
+def test_unbundled_package_survives_a_new_default_python(node: BootedCopy, unbundled: str) -> None:
+    install(node, unbundled)
+    assert re.search(r"Depends: python3\.\d+, ", node.ok("dpkg --status fofoca"))
+    assert node.ok("fofoca run -- echo hello 2>/dev/null") == "hello\n"
     node.ok("mv /usr/bin/python3 /usr/bin/python3.saved")
     ran = node("fofoca version")
     node.ok("mv /usr/bin/python3.saved /usr/bin/python3")

@@ -3,11 +3,10 @@
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-POSTRM = Path(__file__).parents[2] / "packaging" / "deb" / "postrm"
+from tools.packages.formats import render
 
 LINES = """
 import subprocess, sys
@@ -73,10 +72,11 @@ def test_package_purge_never_deletes_through_mounted_user_volume(tmp_path):
         for each in /var/lib /run /etc; do mount -t tmpfs tmpfs $each; done
         mkdir -p /var/lib/fofoca/staging/1.0.1/0 /etc/fofoca
         mount --bind {tmp_path} /var/lib/fofoca/staging/1.0.1/0
-        sh {POSTRM} remove && ls /var/lib/fofoca/staging/1.0.1/0
-        sh {POSTRM} purge && ls /var/lib /etc
+        sh -c "$0" postrm remove && ls /var/lib/fofoca/staging/1.0.1/0
+        sh -c "$0" postrm purge && ls /var/lib /etc
     """
-    done = subprocess.run(["unshare", "--mount", "sh", "-c", lines], capture_output=True, text=True, check=False)
+    command = ["unshare", "--mount", "sh", "-c", lines, render("deb/postrm")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert precious.exists()
     assert done.stdout.split() == ["precious", "/etc:", "/var/lib:"]

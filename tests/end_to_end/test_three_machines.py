@@ -17,24 +17,16 @@ from typing import TypeVar
 
 import pytest
 
-from tests.end_to_end.booted_copy import DATA, SYSTEMD, BootedCopy
+from tests.end_to_end.booted_copy import DATA, BootedCopy
+from tests.end_to_end.built_packages import MARKS, built_deb
 from tests.end_to_end.command_line import eventually
-from tests.end_to_end.debian_package import built_package
 from tests.end_to_end.transcript import run_transcript
 
-NEEDED = ("dpkg-deb", "lxc-start", "busybox", "etcd")
 JOBS = 40
 BULK_TIMEOUT_S = 400.0
 PAGES_ADDRESS = "192.168.1.11"
 Result = TypeVar("Result")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(
-        not (SYSTEMD.exists() and all(map(shutil.which, NEEDED))), reason="needs Debian, LXC, etcd and systemd"
-    ),
-]
+pytestmark = MARKS
 
 
 @pytest.fixture
@@ -42,7 +34,7 @@ def machines(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     """Yield three machines that can reach only each other, because their bridge has no address on this machine."""
     bridge, shared = f"ft{os.getpid()}", tmp_path / "shared"
     shared.mkdir()
-    shutil.copy(built_package(tmp_path_factory), shared)
+    shutil.copy(built_deb(tmp_path_factory), shared)
     subprocess.run(["ip", "link", "add", bridge, "type", "bridge"], check=True)
     copies: list[BootedCopy] = []
     try:

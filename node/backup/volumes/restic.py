@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from node.backup.volumes.overlay import RepositoryOverlay
 from node.backup.volumes.repositories import RemoteRepository
 from node.base import logs
 from node.base.errors import Conflict, NodeError
+from node.base.host import bundled_programs
 from node.base.plain_text import printable
 from node.base.processes import run_process
 from node.volumes import staging
@@ -163,8 +163,8 @@ class Restic:
         """Run a command, to which `mounted` is visible as `TOP`."""
         from node.backup.volumes.rest_bridge import RestBridge  # Most agents never need its HTTP library.
 
-        if (program := shutil.which("restic")) is None:
-            raise Conflict("restic is not installed on the node. On Debian, run `apt-get install restic`")
+        if (program := bundled_programs.find("restic")) is None:
+            raise Conflict("restic is not installed on the node. Install the package restic")
         (self._work / TOP).mkdir(parents=True, exist_ok=True)
         command = ["setpriv", "--pdeathsig", "KILL", program, self._cache_option, *arguments]
         if mounted is not None:
@@ -292,7 +292,7 @@ class Restic:
     async def restore(self, backup: str, directory: Path) -> list[str]:
         """Restore a backup to `directory / TOP`, and return the paths that are missing or incomplete."""
         arguments = ["restore", "--no-lock", "--quiet", "--target", str(directory), backup]
-        if program := shutil.which("restic"):
+        if program := bundled_programs.find("restic"):
             _, usage, _ = await run_program([program, "restore", "--help"], {})
             if b"--sparse" in usage:  # restic 0.14 lacks the option.
                 arguments.append("--sparse")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Literal
 
 import trio
 
+from node.base.host import bundled_programs
 from node.base.host.cgroups import CgroupError, detect
 from node.base.host.preflight import lxc_release
 from node.containers.runtime import supervisor
@@ -28,7 +28,7 @@ def lxc_problems() -> list[str]:
     problems, layout = [], detect()
     if os.geteuid() != 0:
         problems.append("the agent is not running as root (start it as root)")
-    if shutil.which("lxc-execute") is None:
+    if bundled_programs.find("lxc-execute") is None:
         problems.append("lxc-execute is not installed (install the lxc package)")
     elif release := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):
         problems.append("; ".join(release))

@@ -18,6 +18,7 @@ import psutil
 import trio
 
 from node.base.errors import Conflict
+from node.base.host import bundled_programs
 from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
 from node.base.host.process_tree import find_by_command_prefix
 from node.base.processes import proxy_variables, start_process
@@ -26,6 +27,8 @@ from node.gateway.ingress.caddy_config import ACME_ROOT, ADMIN, STORAGE
 from node.network.listening_ports import listening_ports
 
 PORTS = (80, 443)
+ACCOUNTS = ("caddy", "fofoca-ingress")
+"""The accounts that Caddy's own package and Fofoca's package create."""
 TIMEOUT_S, POLL_S = 20.0, 0.05
 FILE_BYTES_MAX = 64 << 10
 SHARED_FILE = re.compile(r"(acme|certificates|pki)(/[\w@+-][\w@+.-]{0,254}){1,5}", re.ASCII)
@@ -71,7 +74,7 @@ class CaddyProcess:
         # After an upgrade, the running program is older than the installed one.
         program = f"/proc/{self._pid}/exe" if self.is_running() else _installed_program()
         if not self._pid or self._pid != self._version_pid:
-            self._version = _version_of(program)
+            self._version = _version_of(program, self._directory)
             self._version_pid = self._pid
         return self._version >= (2, 7)
 
@@ -80,7 +83,7 @@ class CaddyProcess:
         path = self._directory / "request.json"
         await trio.to_thread.run_sync(write_durably, path, config)
         await trio.Path(path).chmod(0o644)
-        command = [*_unprivileged(), "--pdeathsig=KILL", "caddy", "run", "--config", str(path)]
+        command = [*_unprivileged(self._directory), "--pdeathsig=KILL", "caddy", "run", "--config", str(path)]
         env = self._environment() | proxy_variables()
         process = await start_process(
             command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=env, cwd=self._directory
@@ -112,19 +115,20 @@ class CaddyProcess:
             self._start()
 
     def _prepare(self) -> None:
-        account = _account()
+        account = _account(self._directory)
         (state := self._directory / "state").mkdir(mode=0o700, parents=True, exist_ok=True)
         os.chown(state, account.pw_uid, account.pw_gid)
         os.chown(self._directory, 0, account.pw_gid)
         self._directory.chmod(0o710)
 
     def _environment(self) -> dict[str, str]:
-        return {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(self._directory / "state")}
+        return {"PATH": bundled_programs.search_path(), "HOME": str(self._directory / "state")}
 
     def _run(self, command: list[str], content: bytes, *, as_root: bool = False) -> None:
+        prefix = [] if as_root else _unprivileged(self._directory)
         try:
             result = subprocess.run(
-                command if as_root else [*_unprivileged(), *command], input=content, capture_output=True, check=False,
+                [*prefix, *command], input=content, capture_output=True, check=False,
                 cwd=self._directory, env=self._environment(), timeout=TIMEOUT_S,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
@@ -136,9 +140,10 @@ class CaddyProcess:
         # Caddy would share a port with another Caddy without an error, and each would get half of the requests.
         if taken := [port for port in PORTS if ("tcp", port) in listening_ports(())]:
             raise Conflict(f"another program listens on port {taken[0]}. Stop it, as with `systemctl stop caddy`")
+        command = [*_unprivileged(self._directory), *self._arguments()]
         with (log := self._directory / "start.log").open("wb") as output:
             self._child = subprocess.Popen(
-                [*_unprivileged(), *self._arguments()], stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                 cwd=self._directory, env=self._environment(), start_new_session=True,
             )  # fmt: skip
         deadline_s = time.monotonic() + TIMEOUT_S
@@ -204,30 +209,36 @@ def _digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def _account() -> pwd.struct_passwd:
-    try:
-        return pwd.getpwnam("caddy")
-    except KeyError:
-        raise Conflict("the account caddy does not exist. Create it with `useradd -r caddy`") from None
+def _account(directory: Path) -> pwd.struct_passwd:
+    """Return Caddy's account. The owner of existing state is preferred, because no other account can read it."""
+    accounts = []
+    for name in ACCOUNTS:
+        with suppress(KeyError):
+            accounts.append(pwd.getpwnam(name))
+    if not accounts:
+        raise Conflict("the account caddy does not exist. Create it with `useradd -r caddy`")
+    state = directory / "state"
+    owners = [account for account in accounts if state.exists() and state.stat().st_uid == account.pw_uid]
+    return (owners or accounts)[0]
 
 
-def _unprivileged() -> list[str]:
-    account, capabilities = _account(), "-all,+net_bind_service"
+def _unprivileged(directory: Path) -> list[str]:
+    account, capabilities = _account(directory), "-all,+net_bind_service"
     identity = [f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--clear-groups", "--no-new-privs"]
     return ["setpriv", *identity, f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}"]
 
 
 def _installed_program() -> str:
-    program = shutil.which("caddy")
+    program = bundled_programs.find("caddy")
     if program is None:
         raise Conflict("Caddy is not installed. Install it, and disable its own service")
     return program
 
 
-def _version_of(program: str) -> tuple[int, int]:
+def _version_of(program: str, directory: Path) -> tuple[int, int]:
     """Return Caddy's major and minor version, or zeros for a build that has none."""
     with open(program, "rb") as file:
-        command = [*_unprivileged(), f"/proc/self/fd/{file.fileno()}", "version"]
+        command = [*_unprivileged(directory), f"/proc/self/fd/{file.fileno()}", "version"]
         try:
             result = subprocess.run(
                 command, pass_fds=[file.fileno()], env={}, capture_output=True, timeout=TIMEOUT_S, check=False

@@ -24,7 +24,7 @@ from node.base.config.addresses import join_address
 from node.base.config.ledger import MEMBER_QUOTA_BYTES
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
-from node.base.host.process_tree import find_by_command_prefix
+from node.base.host.process_tree import find_own_by_first_argument
 from node.base.host.set_aside import set_aside
 from node.ledger.managed_etcd import etcd_program
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
@@ -232,8 +232,8 @@ class EtcdProcess:
     def _pids(self) -> list[int]:
         if self._process is not None and self._process.poll() is None:
             return [self._process.pid]
-        program = etcd_program.find_program()  # a previous agent may have started it
-        return [] if program is None else list(find_by_command_prefix([program, self._data_dir_argument]))
+        # A previous agent may have started it from another path, for example before an upgrade to the bundled etcd.
+        return list(find_own_by_first_argument(self._data_dir_argument))
 
     def stop(self) -> None:
         """Stop the process and leave its data in place."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import functools
 import os
 import re
-import shutil
 import subprocess
 from collections.abc import Iterable
 
 from cluster.replication.model import VERSION_MIN, Fault, format_version
+from node.base.host import bundled_programs
 
+OPERATORS_PROGRAM = "/usr/local/bin/etcd"
+"""This program replaces an older bundled etcd, which might be unable to open the data that this one has written."""
 VERSION_TIMEOUT_S = 20.0
 LOG_ENTRIES = 1_000
 """The number of Raft entries between snapshots. etcd holds them in memory, and its default is up to 100,000."""
@@ -45,21 +47,26 @@ EXIT_MESSAGES = (
 
 
 def find_program() -> str | None:
-    """Return the path of the etcd executable, or None if it is not installed."""
-    path = shutil.which("etcd", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/bin:/usr/bin")
+    """Return the path of the etcd executable, or None if it is not installed. This call may block."""
+    path = bundled_programs.find("etcd", "/usr/local/bin", "/usr/bin")
+    if bundled_programs.DIRECTORIES and os.path.exists(OPERATORS_PROGRAM):
+        path = max(path, OPERATORS_PROGRAM, key=_version_or_empty)
     return os.path.realpath(path) if path else None
 
 
 def installed_version() -> tuple[int, ...]:
     """Return the version of the installed etcd, or () if it is missing or does not run. This call may block."""
-    program = find_program()
+    return _version_or_empty(find_program())
+
+
+def _version_or_empty(program: str | None) -> tuple[int, ...]:
     try:
         return () if program is None else _version_of(program, os.stat(program).st_ctime_ns)
     except (OSError, subprocess.SubprocessError):
         return ()
 
 
-@functools.lru_cache(maxsize=1)
+@functools.lru_cache(maxsize=2)
 def _version_of(program: str, changed_ns: int) -> tuple[int, ...]:
     """Run `etcd --version`. `changed_ns` invalidates the cache after an upgrade."""
     done = subprocess.run(

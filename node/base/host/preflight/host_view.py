@@ -14,6 +14,7 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from node.base.host import bundled_programs
 from node.base.host.errors import HostError
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
@@ -84,7 +85,7 @@ class HostView:
         """Return whether a program is installed. /usr/sbin and /sbin are searched even if they are not in the PATH."""
         if self.programs is not None:
             return program in self.programs
-        return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") is not None
+        return bundled_programs.find(program, "/usr/sbin", "/sbin") is not None
 
     def can_compile(self) -> bool:
         """Return whether the host has a C compiler, or a package installed prebuilt helper programs."""
@@ -154,8 +155,7 @@ class HostView:
     def _output(self, program: str, *arguments: str) -> str:
         if not self.can_probe or not self.has_program(program):
             return ""
-        path = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
-        command = [shutil.which(program, path=path) or program, *arguments]
+        command = [bundled_programs.find(program, "/usr/sbin", "/sbin") or program, *arguments]
         return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False).stdout
 
     def free_bytes(self, path: str) -> int:

@@ -8,14 +8,17 @@ from __future__ import annotations
 import re
 import subprocess
 
+from node.base.host import bundled_programs
+
 OLDEST = (5, 0)
 """The first release with lxc.cgroup.dir.container and lxc.cgroup.dir.monitor."""
 WITHOUT_V1 = (7, 0)
 TIMEOUT_S = 10
 
 
-def installed_version(program: str = "lxc-execute") -> str:
+def installed_version() -> str:
     """Return the version that LXC reports, such as 5.0.2, or "" if it cannot be determined."""
+    program = bundled_programs.find("lxc-execute") or "lxc-execute"
     try:
         result = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired):

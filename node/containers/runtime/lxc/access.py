@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
 
+from node.base.host import bundled_programs
 from node.base.host.cgroups import PAYLOAD
 from node.base.host.pidfds import open_pidfd
 from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree
@@ -31,7 +31,7 @@ class LxcAccess(ProcessAccess):
         self._joiner = parts.joiner
         self._warm = parts.warm
         self._freezer = freezer
-        self._attach = (shutil.which("lxc-attach") or "/usr/bin/lxc-attach", "-q", "-P", str(parts.index.root))
+        self._attach = (bundled_programs.find("lxc-attach") or "/usr/bin/lxc-attach", "-q", "-P", str(parts.index.root))
 
     def kill_orphans(self) -> None:
         """Kill the attached commands that a previous agent left behind."""

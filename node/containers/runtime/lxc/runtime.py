@@ -10,7 +10,6 @@ files.
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from typing import get_args
 
 import trio
 
+from node.base.host import bundled_programs
 from node.base.host.cgroups import CgroupError, Cgroups
 from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.errors import HostError
@@ -105,7 +105,7 @@ class LxcRuntime(Runtime):
         self._locks = LXC_LOCKS / str(self._root).lstrip("/")
         """The directory in which LXC keeps a lock file for each container."""
         self._check_cgroup_root_unshared()
-        lxc_execute = shutil.which("lxc-execute") or "/usr/bin/lxc-execute"
+        lxc_execute = bundled_programs.find("lxc-execute") or "/usr/bin/lxc-execute"
         self._joiner = CgroupJoiner(joining.build(root / "bin", lxc_execute), self._cgroups)
         parts = LxcParts(self._index, self._program, self._cgroups, self._joiner, self._warm, self._files, self._host)
         self.launches = Launches(parts, lxc_execute)

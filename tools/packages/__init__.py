@@ -1,0 +1,1 @@
+"""Build the packages of Fofoca. packaging/README.md describes the build."""

@@ -1,0 +1,146 @@
+"""Assemble the tree of files that all formats install."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import shutil
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from tools.packages import interpreter, lxc, native
+from tools.packages.common import (
+    CHECKOUT,
+    DOCUMENTATION,
+    LICENCES,
+    PACKAGING,
+    PREFIX,
+    BuildError,
+    cached,
+    copy,
+    link_tree,
+    remove,
+    run,
+    write,
+)
+
+REQUIREMENTS = CHECKOUT / "requirements/run.txt"
+WHEEL_PLATFORMS = ("manylinux2014_x86_64", "manylinux_2_17_x86_64", "manylinux_2_28_x86_64")
+PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+DISTRIBUTION_PYTHONS = {"python3.11", "python3.12", "python3.13", "python3.14"}
+HOST_FILES = {
+    # The copy in /etc is no conffile. `fofoca cluster` rewrites it, and dpkg would ask about that at each upgrade.
+    "agent.toml": "usr/share/fofoca/agent.toml",
+    "network-manager.conf": "usr/lib/NetworkManager/conf.d/50-fofoca.conf",
+    "sysctl.conf": "usr/lib/sysctl.d/10-fofoca.conf",
+}
+
+
+@dataclass(frozen=True)
+class Tree:
+    root: Path
+    python: str
+    """The interpreter's name, such as python3.13."""
+    is_bundled: bool
+
+    @property
+    def library(self) -> Path:
+        return self.root / PREFIX / "lib" / self.python / "site-packages"
+
+    @property
+    def version(self) -> str:
+        (metadata,) = self.library.glob("fofoca-*.dist-info")
+        return metadata.stem.removeprefix("fofoca-")
+
+    @property
+    def pam_module(self) -> Path:
+        (module,) = self.library.glob("node/containers/runtime/pam_fofoca-*")
+        return module
+
+
+def bundled(root: Path) -> Tree:
+    """Assemble the tree with its own Python and programs."""
+    tree = Tree(root, interpreter.NAME, is_bundled=True)
+    python_layer = interpreter.layer()
+    wheel_options = ["--only-binary=:all:", *(f"--platform={name}" for name in WHEEL_PLATFORMS)]
+    _add_modules(tree, python_layer / PREFIX / "bin/python3", wheel_options)
+    for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer()):
+        link_tree(layer, root)
+    for python in DISTRIBUTION_PYTHONS - {tree.python}:
+        copy(PACKAGING / "host/former_python.py", root / PREFIX / "lib" / python / "site-packages/node/__init__.py")
+    _add_host_files(tree)
+    _add_documentation(tree)
+    return tree
+
+
+def for_this_release(root: Path) -> Tree:
+    """Assemble a tree that uses the Python and the programs of the build host's distribution release."""
+    # The versioned interpreter stays installed when a distribution upgrade changes the default python3.
+    python = Path("/usr/bin/python3").resolve()
+    if int(run(python, "-c", "import sys; print(sys.version_info.minor)")) < 11:
+        raise BuildError(f"A package for this release needs Python 3.11 or newer, but the release has {python.name}.")
+    tree = Tree(root, python.name, is_bundled=False)
+    _add_modules(tree, python, [])
+    write(root / PREFIX / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
+    link = root / PREFIX / "bin/python3"
+    link.parent.mkdir()
+    link.symlink_to(python)
+    run(link, "-I", "-m", "node.containers.runtime.programs")
+    _add_host_files(tree)
+    _add_documentation(tree)
+    return tree
+
+
+def _add_modules(tree: Tree, python: Path, wheel_options: list[str]) -> None:
+    """Add Fofoca and its libraries, compiled to bytecode by `python`."""
+    installed_path = Path("/", tree.library.relative_to(tree.root))
+
+    def install(directory: Path, *arguments: str | Path) -> None:
+        run(*PIP, *arguments, "--no-compile", "--no-deps", "--target", directory)
+        remove(directory / "bin")
+        run(python, "-I", "-m", "compileall", "-q", "-s", directory, "-p", installed_path, directory)
+        run("chmod", "-R", "u=rwX,go=rX", directory)
+
+    def install_libraries(directory: Path) -> None:
+        install(directory, "--python", python, "install", *wheel_options, "--require-hashes", "-r", REQUIREMENTS)
+
+    try:
+        remove(CHECKOUT / "build")  # setuptools would package the deleted modules that remain there.
+        install(tree.library, "install", "--no-build-isolation", CHECKOUT)
+    finally:
+        remove(CHECKOUT / "build")
+    link_tree(cached("libraries", [REQUIREMENTS, tree.python, wheel_options], install_libraries), tree.library)
+
+
+def _add_host_files(tree: Tree) -> None:
+    write(tree.root / "usr/bin/fofoca", f"#!/{PREFIX}/bin/python3 -I\nfrom node.cli import main\n\nmain()\n", 0o755)
+    for name, target in HOST_FILES.items():
+        copy(PACKAGING / "host" / name, tree.root / target)
+    for unit in CHECKOUT.glob("node/peers/joining/*.service"):
+        text = unit.read_text().replace("/usr/local/bin/fofoca", "/usr/bin/fofoca")
+        write(tree.root / "usr/lib/systemd/system" / unit.name, text)
+
+
+def _add_documentation(tree: Tree) -> None:
+    python = (tree.root / PREFIX / "bin/python3", "-I")
+    manual_page = run(*python, "-m", "node.cli.manual_page")
+    write(tree.root / "usr/share/man/man1/fofoca.1.gz", gzip.compress(manual_page.encode(), mtime=0))
+    completion = run(*python, tree.root / "usr/bin/fofoca", "completion", "bash")
+    write(tree.root / "usr/share/bash-completion/completions/fofoca", completion)
+    pages = tree.root / DOCUMENTATION
+    for name in ("README.md", "CONTRIBUTING.md", "LICENSE"):
+        copy(CHECKOUT / name, pages / name)
+    for name in ("docs", "examples"):
+        shutil.copytree(CHECKOUT / name, pages / name, ignore=shutil.ignore_patterns("__pycache__"))
+    run("chmod", "-R", "u=rwX,go=rX", pages)
+    os.symlink("docs/reference/configuration.md", pages / "config.md")  # Release 0.2's agent.toml names this path.
+    write(tree.root / LICENCES / "VERSIONS", _version_list(tree))
+    if tree.is_bundled:
+        copy(PACKAGING / "host/NOTICE", tree.root / LICENCES / "NOTICE")
+
+
+def _version_list(tree: Tree) -> str:
+    programs = [f"{path.parent.name} {path.read_text()}" for path in tree.root.glob(f"{LICENCES}/*/VERSION")]
+    libraries = [f"{path.stem.replace('-', ' ')} (Python library)\n" for path in tree.library.glob("*.dist-info")]
+    return "".join((*sorted(programs), *sorted(libraries)))
