@@ -73,6 +73,7 @@ class QueueStatus(msgspec.Struct, gc=False):
     quota_dimension: str = ""
     preempting_nodes: int = 0
     start_s: float = inf
+    is_uncontested: bool = False
 
 
 @dataclass(slots=True)

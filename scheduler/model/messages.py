@@ -311,6 +311,8 @@ class PendingJobStatus(Item, frozen=True, tag="heard"):
     start_in_s: float = -1.0
     """The time until the job's reservation starts. Negative if the job has no reservation."""
     quota_dimension: Text = ""
+    is_uncontested: bool = False
+    """For a service, whether the jobs ahead of it can use none of its nodes."""
 
 
 class SyncRequest(Item, frozen=True, tag="tell"):

@@ -117,6 +117,21 @@ class QueueLeader(Component):
         """Return a job's position in the queue, where 0 is the head, or -1 if the job is not queued."""
         return self.waitlist.queue.position(job_id)
 
+    def _is_uncontested(self, entry: WaitlistEntry) -> bool:
+        """Return whether a service would get the capacity that its old instance frees, despite the jobs ahead.
+
+        Scopes cannot decide this, because they omit the nodes that services fill.
+        """
+        queued = entry.queued
+        if queued.eq_class.estimate_s < inf or self._config.queue_policy == "fcfs":
+            return False
+        if queued.key not in self.waitlist.queue or queued.key in self.waitlist.licences:
+            return False
+        scopes = self._plan.scopes
+        nodes = scopes.permitted(queued.eq_class.constraints)
+        ahead = self.waitlist.queue.constraints_ahead_of(queued.rank)
+        return bool(nodes) and not any(scopes.permitted(constraints) & nodes for constraints in ahead)
+
     def _start_s(self, job_id: int) -> float:
         reservations = (self._plan.reservations.get(entry.queued.key) for entry in self.waitlist.entries_of(job_id))
         times_s = (reservation.shadow_window()[0] for reservation in reservations if reservation)
@@ -278,6 +293,7 @@ class QueueLeader(Component):
         if entry := self.waitlist.entries.get(job):
             entry.position_sent, entry.limit_sent = position, self.waitlist.limit_of(job)
             entry.start_sent_s = start_s
+            entry.uncontested_sent = self._is_uncontested(entry)
         quota, dimension = self.waitlist.limit_of(job)
         status = PendingJobStatus(
             job,
@@ -289,6 +305,7 @@ class QueueLeader(Component):
             self.preemption.preempting_node_count(job),
             max(0.0, start_s - fx.now) if start_s < inf else -1.0,
             dimension,
+            entry is not None and entry.uncontested_sent,
         )
         fx.send(home, status)
 
@@ -502,7 +519,7 @@ class QueueLeader(Component):
                 continue
             start_s = self._start_s(job_id)
             moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
-            status = self.position(job_id), self.waitlist.limit_of(job_id)
-            if moved or status != (entry.position_sent, entry.limit_sent):
+            status = self.position(job_id), self.waitlist.limit_of(job_id), self._is_uncontested(entry)
+            if moved or status != (entry.position_sent, entry.limit_sent, entry.uncontested_sent):
                 self._send_status(fx, entry)
         del due[-POSITIONS_SENT_MAX:]

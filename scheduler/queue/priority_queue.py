@@ -20,6 +20,7 @@ from operator import attrgetter
 
 from sortedcontainers import SortedKeyList, SortedList
 
+from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.fit import fits
 from scheduler.queue.equivalence import EquivalenceClass
@@ -149,6 +150,17 @@ class PriorityQueue:
         """Return a job's position, where 0 is the first, or -1 if the job is not queued."""
         ranks = self._ranks.get(job)
         return int(self._order.index(ranks[0])) if ranks else -1
+
+    def constraints_ahead_of(self, rank: Rank) -> Iterator[tuple[Constraint, ...]]:
+        """Yield the distinct constraints of the jobs that have a better rank."""
+        seen = set()
+        for lane in self.lanes.values():
+            if lane.first is None or lane.first >= rank:
+                continue
+            for request, groups in lane.requests.items():
+                if request.constraints not in seen and any(group.members[0] < rank for group in groups):
+                    seen.add(request.constraints)
+                    yield request.constraints
 
     def oldest_since_s(self) -> float | None:
         """Return the time since which the oldest job has been waiting, or None if the queue is empty."""

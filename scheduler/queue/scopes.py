@@ -109,7 +109,7 @@ class NodeScopes:
 
     def scope(self, eq_class: EquivalenceClass) -> Scope:
         constraints = eq_class.constraints
-        static = tuple(rule for rule in static_constraints(constraints) if not depends_on_tasks((rule,)))
+        static = _label_constraints(constraints)
         matching = self._matching_nodes(static)
         attainable, largest = self._size_indexes()
         by_preemption = largest.fitting(eq_class, matching) if eq_class.victims else 0
@@ -119,6 +119,10 @@ class NodeScopes:
         return Scope(
             attainable.fitting(eq_class, matching), by_preemption, eq_class.victims, is_exact, eq_class.not_before_s
         )
+
+    def permitted(self, constraints: tuple[Constraint, ...]) -> NodeSet:
+        """Return the nodes whose labels suit a job, regardless of their size and their tasks."""
+        return self._matching_nodes(_label_constraints(constraints))
 
     def refresh(self, name: str) -> NodeSet:
         """Read a node's current state from the cluster view, and return the node's bit."""
@@ -195,6 +199,10 @@ class NodeScopes:
 def _profile_of(node: Node, report: Report) -> _Profile:
     released = sum((end.amount for end in report.ends), NOTHING)
     return _Profile(node.labels, node.largest, minimum(node.largest, report.free + released))
+
+
+def _label_constraints(constraints: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
+    return tuple(rule for rule in static_constraints(constraints) if not depends_on_tasks((rule,)))
 
 
 def depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:

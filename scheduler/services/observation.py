@@ -129,7 +129,7 @@ class ServiceObserver(Component):
         is_ready, waits_s, unschedulable, behind, reason = job.id in ready, None, False, False, ""
         if not is_ready and job.waiting and not task.tries:
             waits_s, explained = now - job.since_s, self._jobs.explain(job.id)
-            behind = explained.position > 0
+            behind = explained.position > 0 and not job.queue_status.is_uncontested
             reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
         elif not is_ready:
