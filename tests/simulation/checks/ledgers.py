@@ -31,6 +31,9 @@ async def ledger_errors(host: Host) -> list[str] | None:
         return None
     number = driver.machine._parts.view.get(host.name).number
     jobs = {int(key.partition(".")[0]) for table in (JOBS, TASKS) for key in rows.get(table, ())}
-    errors = list(writer_errors(number, jobs))
+    # A restored ledger lists the spans of the IDs that it has taken over from other nodes.
+    adopted = [timeline for timeline in driver.machine._parts.home.job_ids.timelines if timeline.number]
+    own_jobs = (job for job in jobs if not any(timeline.covers(job) for timeline in adopted))
+    errors = list(writer_errors(number, own_jobs))
     errors += difference_errors(state, restored_state(driver.machine, rows))
     return [f"{host.name}: {error}" for error in errors]

@@ -60,6 +60,18 @@ class Run:
         """The time at which an agent first stopped or removed the running container."""
         self.freezes: list[tuple[float, float]] = []
         """The start and end of each period in which the container was frozen."""
+        self.signals: list[str] = []
+        """The signals that an agent has sent, as NAME:TARGET, apart from the stop signal."""
+        self.cap_bytes = 0
+        self.weight_permille = 1000
+        self.is_healthy = container.spec.argv[0] != UNHEALTHY
+        self.used_bytes: int | None = None
+        """The memory usage that a test has set in place of the command's."""
+        self.cpu_change: tuple[float, int, float] | None = None
+        """The run time and the CPU time at the last `use_cores`, and the cores in use since then."""
+
+    def use_cores(self, cores: float) -> None:
+        self.cpu_change = self._workloads.ran_s(self._container), self.cpu_ns, cores
 
     def _poll(self) -> Exit | None:
         if self._ending is None:
@@ -121,17 +133,24 @@ class Workloads(FakeHost):
         return replace(ending, cpu_ns=self.cpu_ns(container), memory_peak_bytes=self.memory_bytes(container))
 
     def cpu_ns(self, container: _Container) -> int:
+        run = self.run_by_name.get(container.spec.name)
+        if run is not None and run.cpu_change is not None:
+            since_s, earlier_ns, cores = run.cpu_change
+            return earlier_ns + round((self.ran_s(container) - since_s) * cores * 1e9)
         share = IDLE_SHARE if container.spec.argv[0] == IDLE else 1.0
         if container.spec.argv[0] == WAKES:
-            busy_s = max(0.0, self._ran_s(container) - float(container.spec.argv[1]))
+            busy_s = max(0.0, self.ran_s(container) - float(container.spec.argv[1]))
             return round(busy_s * container.spec.cpu_milli * 1e6)
-        return round(self._ran_s(container) * share * container.spec.cpu_milli * 1e6)
+        return round(self.ran_s(container) * share * container.spec.cpu_milli * 1e6)
 
     def memory_bytes(self, container: _Container) -> int:
-        shares = {IDLE: IDLE_SHARE, HOG: min(1.0, self._ran_s(container) / GROWTH_S)}
+        run = self.run_by_name.get(container.spec.name)
+        if run is not None and run.used_bytes is not None:
+            return run.used_bytes
+        shares = {IDLE: IDLE_SHARE, HOG: min(1.0, self.ran_s(container) / GROWTH_S)}
         return int(container.spec.memory_bytes * shares.get(container.spec.argv[0], 0.5))
 
-    def _ran_s(self, container: _Container) -> float:
+    def ran_s(self, container: _Container) -> float:
         return min(self.clock.now_s, container.ends_at_s) - container.started_s
 
     def running(self) -> list[_Container]:
@@ -143,7 +162,7 @@ class Workloads(FakeHost):
         for container in self.running():
             spec = container.spec
             if spec.network is not None and spec.network.address.startswith(f"{address[0]}/"):
-                return spec.argv[0] != UNHEALTHY
+                return self.run_by_name[spec.name].is_healthy
         return False
 
     def lose_power(self) -> None:
@@ -225,6 +244,7 @@ class SimulatedRuntime(FakeRuntime):
 
     async def signal(self, name: str, signal_name: str, target: SignalTarget) -> None:
         await super().signal(name, signal_name, target)
+        self.host.run_by_name[name].signals.append(f"{signal_name}:{target}")
         self._plan_signal(self._get_container(name), signal_name, self._clock(), Exit())
 
     async def freeze(self, name: str) -> None:
@@ -287,7 +307,7 @@ class SimulatedRuntime(FakeRuntime):
 
 
 class Throttler:
-    """Measures the memory of a host without swap. Restrictions have no effect."""
+    """Measures the memory of a host without swap. Restrictions are recorded, but have no effect."""
 
     def __init__(self, workloads: Workloads) -> None:
         self._workloads = workloads
@@ -307,10 +327,19 @@ class Throttler:
     def swap_free_bytes(self) -> int:
         return 0
 
-    def cap(self, *_: object, **__: object) -> None:
-        """Ignore the restriction."""
+    def cap(self, spec: ContainerSpec, size_bytes: int, *, firm: bool) -> None:
+        if run := self._workloads.run_by_name.get(spec.name):
+            run.cap_bytes = size_bytes
 
-    set_total_limit = swap_out = scale_weight = cap
+    def scale_weight(self, spec: ContainerSpec, permille: int) -> None:
+        if run := self._workloads.run_by_name.get(spec.name):
+            run.weight_permille = permille
+
+    def set_total_limit(self, _size_bytes: int) -> None:
+        """Do nothing, because the simulated kernel kills no process."""
+
+    def swap_out(self, name: str) -> None:
+        """Do nothing, because the host has no swap."""
 
 
 async def open_runtime(kind: str, root: Path, *_: object) -> SimulatedRuntime:
@@ -323,6 +352,6 @@ async def open_runtime(kind: str, root: Path, *_: object) -> SimulatedRuntime:
 
 async def probe_command(runtime: SimulatedRuntime, name: str, argv: tuple[str, ...]) -> str:
     await trio.sleep(START_S)
-    container = runtime.host.containers.get(name)
-    is_healthy = container is not None and container.spec.argv[0] != UNHEALTHY and "false" not in argv
+    run = runtime.host.run_by_name.get(name)
+    is_healthy = name in runtime.host.containers and run is not None and run.is_healthy and "false" not in argv
     return "" if is_healthy else "exit code 1"

@@ -11,13 +11,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.agent.data_directory import DataDirectory
+from node.agent.earlier_formats import backed_up_files
+from node.backup import archive
+from node.backup import restore as restoring
 from node.containers.runtime.protocol import Exit
 from node.ledger import replacement
 from tests.end_to_end.command_line import CommandResult
 from tests.simulation.cluster import IMAGE, HostSpec, image_archive
 from tests.simulation.commands.shell import Shell
 from tests.simulation.scenarios.containers import EXITS, Containers
-from tests.simulation.scenarios.table import Scenario, Step
+from tests.simulation.scenarios.table import DIRECTORY, Scenario, Step
 from tests.simulation.workload import thresholds
 
 GIB = 1 << 30
@@ -52,6 +55,8 @@ class Actions:
         config["files"] = {"own_volumes_bytes": GIB}
         for section, values in self._scenario.config.items():
             config.setdefault(section, {}).update(values)
+        if catalogue := config.get("gateway", {}).get("catalogue"):
+            config["gateway"]["catalogue"] = str(DIRECTORY / catalogue)
         return HostSpec(cpus, 8 * GIB, config)
 
     def healthy_nodes(self) -> list[str]:
@@ -61,9 +66,13 @@ class Actions:
     def any_node(self) -> str:
         return self._rng.choice(self.healthy_nodes() or ["n1"])
 
-    def perform(self, step: Step) -> CommandResult:
+    def expand(self, text: str) -> str:
+        """Replace the variables in a command or in an expected output."""
         values = self._variables | self.containers.job_ids
-        verb, *words = shlex.split(re.sub(r"\$([a-z]+)", lambda match: str(values[match[1]]), step.command))
+        return re.sub(r"\$([a-z]+)", lambda match: str(values[match[1]]), text)
+
+    def perform(self, step: Step) -> CommandResult:
+        verb, *words = shlex.split(self.expand(step.command))
         self._step = step
         if action := getattr(self, f"do_{verb.replace('-', '_')}", None):
             return action(*words) or DONE
@@ -114,7 +123,8 @@ class Actions:
         return CommandResult(int(not response.is_success), response.text, "")
 
     def do_import(self, name: str) -> CommandResult:
-        (self._shell().home / "image.tar").write_bytes(image_archive(name.encode()))
+        content = image_archive() if name == IMAGE else image_archive(name.encode())
+        (self._shell().home / "image.tar").write_bytes(content)
         return self._run("image", "import", name, "image.tar")
 
     def do_append(self, name: str, *lines: str) -> None:
@@ -136,6 +146,25 @@ class Actions:
     def do_inspect(self, selector: str) -> CommandResult:
         """Print the specification that the runtime has for running containers."""
         return CommandResult(0, "\n".join(repr(run.spec) for run in self.containers.running(selector)), "")
+
+    def do_controls(self, selector: str) -> CommandResult:
+        """Print a container's memory cap in GiB, its CPU weight in thousandths, and the signals that it received."""
+        (run,) = self.containers.running(selector)
+        text = f"cap={run.cap_bytes / GIB:.1f} weight={run.weight_permille} signals={','.join(run.signals)};"
+        return CommandResult(0, text, "")
+
+    def do_use_cores(self, selector: str, cores: str) -> None:
+        for run in self.containers.running(selector):
+            run.use_cores(float(cores))
+
+    def do_use_memory(self, selector: str, gibibytes: str) -> None:
+        for run in self.containers.running(selector):
+            run.used_bytes = int(float(gibibytes) * GIB)
+
+    def do_health(self, selector: str, outcome: str) -> None:
+        """Let the health checks of running containers `pass` or `fail`."""
+        for run in self.containers.running(selector):
+            run.is_healthy = {"pass": True, "fail": False}[outcome]
 
     def do_write(self, writer: str, gibibytes: str) -> None:
         """Set the disk usage of running containers, or of a host's other programs. Each disk has 128 GiB free."""
@@ -230,6 +259,26 @@ class Actions:
         self._root.advance(1)
         self._root.call(host.kernel.call, restore)
         self.do_start(node)
+
+    def do_restore_cluster(self, name: str, passphrase: str) -> None:
+        """Replace all hosts with n4, and restore a cluster backup there. The command itself needs a real host."""
+        with (self._shell().home / name).open("rb") as file:
+            backup = archive.decrypt(file, passphrase)
+        for former in self.cluster.hosts.values():
+            former.destroy()
+        host = self.cluster.add_host(self._host_spec("n4"), "n4")
+        directory = DataDirectory(host.data_dir)
+
+        async def restore() -> None:
+            directory.prepare()
+            rows = restoring.prepare_ledger(backup, 1, 0)
+            files = backed_up_files(directory)
+            restoring.write(backup, rows, directory.ledger, files, directory.homes, directory.objects)
+
+        host.crash()
+        self._root.advance(1)
+        self._root.call(host.kernel.call, restore)
+        self.do_start("n4")
 
     def do_cut(self, node: str, *others: str) -> None:
         """Cut a host's links to some hosts, or to all."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 from sim.checks.durability import difference_errors, durable_state
@@ -31,7 +32,7 @@ POLL_S = 0.5
 QUIET_S = 1.0
 """The time for which a step waits for unwanted effects. The next step reports later ones."""
 VIEW_PAUSES_S = (1.0, 2.0, 4.0, 8.0)
-INSTANT_COMMANDS = ("mark", "append", "inspect", "charged")
+INSTANT_COMMANDS = ("mark", "append", "inspect", "charged", "shorten")
 VIOLATIONS_MAX = 4
 
 
@@ -64,6 +65,8 @@ class Player:
             self.history.report(check, f"{self._position}\n{text:.3000}")
 
     def _play(self, step: Step) -> None:
+        outputs = {self._actions.expand(pattern): is_wanted for pattern, is_wanted in step.outputs.items()}
+        step = replace(step, outputs=outputs)
         views = self._judged_views() if step.command == "restart" else None
         start_unix_s = time.time()
         result = self._actions.perform(step)
