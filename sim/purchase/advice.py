@@ -33,11 +33,12 @@ def chance_of(estimate: Estimate, table: MarginTable, fleet: Fleet) -> float:
 
 def advise(estimate: Estimate, table: MarginTable) -> Advice:
     """Return the purchases to offer. The recommendation is never smaller than the purchase that the replays require."""
+    ladder = sorted([*_smaller(estimate), estimate.fleet])
     estimate = replace(estimate, pools=[pool for pool in estimate.pools if any(pool.per_node)])
     if not estimate.pools:
-        return Advice(estimate.fleet, dict.fromkeys(CHANCES, estimate.fleet), [estimate.fleet])
+        return Advice(estimate.fleet, dict.fromkeys(CHANCES, estimate.fleet), ladder)
     highest = table.ratio(estimate.weeks, 1.0)
-    ladder = sorted([*_smaller(estimate), estimate.fleet, *_larger(estimate, highest)])
+    ladder += _larger(estimate, highest)
     usable = [fleet for fleet in ladder if estimate.is_usable(fleet)]
     by_chance = {}
     for chance in CHANCES:
@@ -52,7 +53,7 @@ def _smaller(estimate: Estimate) -> Iterator[Fleet]:
     fleet = estimate.fleet
     while any(fleet):
         candidates = [with_count(fleet, kind, count - 1) for kind, count in enumerate(fleet) if count]
-        fleet = max(candidates, key=estimate.capacity_ratio)
+        fleet = max(candidates, key=lambda smaller: sorted(pool.ratio(smaller) for pool in estimate.pools))
         yield fleet
 
 

@@ -84,4 +84,4 @@ def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float])
     weekly = [fmean(daily[day : day + WEEK_DAYS]) for day in range(0, len(daily) - WEEK_DAYS + 1, WEEK_DAYS)]
     changes = [abs(later - earlier) for earlier, later in zip(daily, daily[WEEK_DAYS:-1], strict=False)]
     is_regular = bool(changes) and fmean(changes) < REGULAR_SPREAD * fmean(daily)
-    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6), is_regular)
+    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular)

@@ -1,19 +1,22 @@
-"""The first screen of a plan: the recorded waits, the options, and the comparison with a spreadsheet."""
+"""The first screen of a plan: the options, the weekly demand and the recorded waits."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from math import inf
+from statistics import fmean
 from typing import NamedTuple
 
-from sim.purchase.options import CHEAPER, EXTRA_DEMAND, SPREADSHEET
+from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
-from sim.purchase.result import BUY, CANNOT_TELL, Option, PurchasePlan
-from sim.purchase.wording import describe_nodes, describe_period, money
+from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
+from sim.purchase.wording import describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
 
-PERIODS_SHOWN = 8
+PERIODS_SHOWN = 6
+BLOCKS = " ▁▂▃▄▅▆▇█"
 
 
 class Table(NamedTuple):
@@ -33,7 +36,27 @@ class Table(NamedTuple):
 
 def overview(plan: PurchasePlan) -> list[Table]:
     """Return the tables that follow the recommendation."""
-    return [table for table in (_recorded_waits(plan), _options(plan)) if table is not None]
+    return [table for table in (_options(plan), _recorded_waits(plan)) if table is not None]
+
+
+def describe_demand(plan: PurchasePlan) -> str:
+    """Return the caption of the chart of weekly demand, or an empty string if the history is too short for one."""
+    cores = plan.demand.cores
+    if len(cores) < 2 or not any(cores):
+        return ""
+    return (
+        f"Jobs requested {fmean(cores):,.1f} cores on average, and {max(cores):,.1f} in the busiest week. The plan "
+        f"assumes {plan.demand.growth:+.0%} in {plural(plan.request.months, 'month')}."
+    )
+
+
+def demand_lines(plan: PurchasePlan) -> list[str]:
+    """Return the weekly demand as a text chart, before and after the growth."""
+    rows = {"recorded": plan.demand.cores}
+    if plan.demand.growth:
+        rows["with growth"] = [cores * (1 + plan.demand.growth) for cores in plan.demand.cores]
+    step = max(max(row) for row in rows.values()) / (len(BLOCKS) - 1)
+    return [f"{name:13}" + "".join(BLOCKS[round(cores / step)] * 2 for cores in row) for name, row in rows.items()]
 
 
 def _recorded_waits(plan: PurchasePlan) -> Table | None:
@@ -68,7 +91,7 @@ def _recorded_waits(plan: PurchasePlan) -> Table | None:
 def _day(plan: PurchasePlan, time_s: float, first_s: float) -> str:
     if not plan.end_unix_s:
         return f"day {round((time_s - first_s) / DAY_S) + 1}"
-    date = datetime.fromtimestamp(plan.end_unix_s - plan.basis.span_s + time_s, UTC)
+    date = datetime.fromtimestamp(plan.begin_unix_s + time_s, UTC)
     return f"{date.day} {date:%b}"
 
 
@@ -78,65 +101,50 @@ def _wait(forecast: Forecast, metric: int) -> str:
     return "unbounded" if forecast.unstable else format_wait(forecast.waits_s[metric])
 
 
-def _objection(plan: PurchasePlan, cheaper: Option) -> str:
-    """Return the first requirement that the cheaper option fails, as a clause."""
-    forecast = cheaper.purchase.forecast
-    if forecast.score.unrunnable:
-        return "some jobs or replicas could not run"
-    if forecast.unstable:
-        return "its queue grows without bound"
-    if not forecast.score.met:
-        return "it misses a target"
-    allowed = 1 - plan.request.confidence
-    excess = f"exceeds the {allowed:.0%} that --confidence {plan.request.confidence:.0%} allows"
-    if cheaper.risk is not None and cheaper.risk > allowed + ROUNDING:
-        return f"its risk of {cheaper.risk:.0%} {excess}"
-    margin = f"a margin of {plan.margin:.0%} more demand"
-    higher_risk = cheaper.risk_with_more_demand
-    if higher_risk is None:
-        skips = "the search of a long history skips small savings"
-        return f"the plan also requires {margin}, and {skips}" if plan.margin else skips
-    if not plan.margin:
-        return "it fails in a replay with less growth"
-    if higher_risk > allowed + ROUNDING:
-        return f"the plan keeps {margin} for busier periods. With that margin, its risk of {higher_risk:.0%} {excess}"
-    return f"it misses a target on the history as a whole with {margin}"
-
-
-def _label(plan: PurchasePlan, name: str) -> str:
-    budget = plan.request.budget
-    if budget is not None and plan.options[name].purchase.cost > budget + ROUNDING:
-        return f"{name} (over budget)"
-    return name
+def _rows(plan: PurchasePlan) -> dict[str, Option]:
+    """Return the options by label. A plan with chances lists each purchase once, in order of cost."""
+    options = dict(plan.options)
+    if plan.chances:
+        shown = {RECOMMENDED: options[RECOMMENDED]}
+        for level, option in reversed(list(plan.chances.purchases.items())):
+            is_new = all(option.purchase.add != other.purchase.add for other in shown.values())
+            if is_new and (option.chance or 0.0) >= level - ROUNDING:
+                shown[f"{level:.0%} option"] = option
+        options = dict(sorted(shown.items(), key=lambda pair: pair[1].purchase.cost))
+        if SPREADSHEET in plan.options:
+            options[SPREADSHEET] = plan.options[SPREADSHEET]
+    budget = inf if plan.request.budget is None else plan.request.budget + ROUNDING
+    return {
+        f"{name} (over budget)" if option.purchase.cost > budget else name: option for name, option in options.items()
+    }
 
 
 def _options(plan: PurchasePlan) -> Table | None:
     is_hopeless = not plan.is_feasible and plan.request.budget is None
     if plan.verdict == CANNOT_TELL or is_hopeless or not plan.options:
         return None
-    options = plan.options.values()
+    labelled = _rows(plan)
+    options = labelled.values()
     purchases = [option.purchase for option in options]
     columns = {
         "buy": [describe_nodes(purchase) for purchase in purchases],
         "cost": [money(purchase.cost) for purchase in purchases],
     }
+    lines = []
+    if plan.chances:
+        columns["chance"] = [describe_chance(plan.chances, option.chance or 0.0) for option in options]
+        if plan.recommendation.add:
+            lines.append(
+                f"Without a purchase, the chance is {describe_chance(plan.chances, plan.chances.curve[0][1])}."
+            )
+    elif plan.request.targets:
+        columns["simulated periods missed"] = [f"{option.risk:.0%}" for option in options]
     if plan.basis.jobs:
         for index, metric in enumerate(plan.metrics):
             columns[metric.label] = [_wait(purchase.forecast, index) for purchase in purchases]
-    longer = plan.margin or EXTRA_DEMAND
-    for heading, shares in (
-        ("load", [option.load for option in options]),
-        ("risk", [option.risk for option in options]),
-        (f"risk with {longer:.0%} longer jobs", [option.risk_with_more_demand for option in options]),
-    ):
-        if any(share is not None for share in shares):
-            columns[heading] = ["none" if share is None else f"{share:.0%}" for share in shares]
-    lines = []
-    if plan.request.targets:
-        lines.append(f"The risk is how often a simulated {describe_period(plan)} misses a target.")
-    if plan.verdict == BUY and plan.has_goal and CHEAPER in plan.options:
-        lines.append(f"The cheaper option is not recommended, because {_objection(plan, plan.options[CHEAPER])}.")
+    if any(option.load is not None for option in options):
+        columns["load"] = ["none" if option.load is None else f"{option.load:.0%}" for option in options]
     if SPREADSHEET in plan.options:
         lines.append(f"A spreadsheet grows the capacity in proportion to the demand. {plan.spreadsheet_difference}")
-    rows = [[_label(plan, name), *cells] for name, *cells in zip(plan.options, *columns.values(), strict=True)]
+    rows = [list(cells) for cells in zip(labelled, *columns.values(), strict=True)]
     return Table("Options", "\n".join(lines), list(columns), rows)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Any
 
-from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
-from sim.purchase.evidence import RECORDED
+from sim.purchase.history import MONTH_WEEKS
 from sim.purchase.outlook import Forecast
-from sim.purchase.overview import overview
+from sim.purchase.overview import describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import (
     describe_causes,
@@ -17,16 +17,9 @@ from sim.purchase.summary import (
     ranked_causes,
     summary,
 )
-from sim.purchase.wording import describe_nodes, money
+from sim.purchase.wording import money
 from sim.results.measures import format_wait
 from sim.results.report import Part, page
-
-MODEL_LABELS = {
-    RECORDED: "recorded waits",
-    PLAIN: "plain replay",
-    CAPACITY: "fitted capacity",
-    CALIBRATED: "fitted capacity and delays",
-}
 
 
 def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -> str:
@@ -36,6 +29,8 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
     is_warning = omits_jobs or not plan.meets_targets
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
+    if charts := [*_cost_chart(plan), *_demand_chart(plan)]:
+        parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
     if plan.verdict != CANNOT_TELL:
         parts += _order(plan)
@@ -47,20 +42,17 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         {"kind": "answers", "pairs": [[name, texts[name]] for name in ("Uncertainty", "Basis") if name in texts]}
     )
     if plan.verdict != CANNOT_TELL:
-        parts += _cost_chart(plan)
         parts.append({"kind": "answers", "pairs": [["Without a purchase", texts["Without a purchase"]]]})
-        if len(plan.by_month) > 1 and plan.basis.jobs:
-            points = [(month, each.waits_s[0]) for month, each in plan.by_month.items()]
-            parts.append(_chart(plan, "", "months after the end of the history", "today's cluster", points))
     if any(plan.causes.values()):
         about = describe_causes(plan)
         parts.append({"kind": "bars", "title": "Causes of waiting", "text": about, "bars": ranked_causes(plan)})
-    if "Alternatives to buying" in texts:
+    if plan.alternatives and plan.verdict != CANNOT_TELL:
         rows = [[change, *_cells(plan, each)] for change, each in plan.alternatives.items()]
-        about = texts["Alternatives to buying"] + "\nThe waits are those of the history as a whole."
+        about = "The waits are those of the history as a whole."
         about += " A change meets the targets only if it reaches the confidence." * bool(plan.request.targets)
         parts.append(_table("Alternatives to buying", about, _columns(plan), rows))
-    parts += _evidence(plan)
+    if plan.validation.jobs:
+        parts.append(_accuracy(plan))
     about = f"For {describe_load(plan)}. Costs are in the currency of the quoted prices."
     return page(
         f"Capacity plan for {title}",
@@ -103,77 +95,54 @@ def _order(plan: PurchasePlan) -> list[Part]:
     return [_table("Nodes to order", "", columns, [*rows, total])] if rows else []
 
 
-def _chart(plan: PurchasePlan, title: str, label: str, name: str, points: Sequence[tuple[float, float]]) -> Part:
-    series: list[dict[str, Any]] = [{"name": f"{plan.metrics[0].label}, {name}", "points": points, "dots": 3}]
-    if plan.request.targets:
-        bound_s = plan.metrics[0].target.bound
-        series.append({"name": "target", "points": [(points[0][0], bound_s), (points[-1][0], bound_s)], "dashed": True})
-    axes = {"x": {"label": label, "unit": "amount", "log": False}, "y": {"unit": "seconds", "top": 0}}
-    return {"kind": "plot", "title": title, "steps": False, **axes, "series": series}
+def _chart(title: str, text: str, label: str, unit: str, series: Sequence[dict[str, Any]]) -> Part:
+    axes = {"x": {"label": label, "unit": "amount", "log": False}, "y": {"unit": unit, "top": int(unit == "share")}}
+    return {"kind": "plot", "title": title, "text": text, "steps": False, **axes, "series": series}
+
+
+def _demand_chart(plan: PurchasePlan) -> list[Part]:
+    caption = describe_demand(plan)
+    if not caption:
+        return []
+    cores = plan.demand.cores
+    months = plan.request.months
+    recorded = [((week + 1 - len(cores)) / MONTH_WEEKS, value) for week, value in enumerate(cores)]
+    assumed = [(month, fmean(cores) * (1 + plan.demand.growth) ** (month / months)) for month in range(months + 1)]
+    series: list[dict[str, Any]] = [
+        {"name": "recorded cores", "points": recorded, "dots": 2},
+        {"name": "assumed average", "points": assumed, "dashed": True},
+    ]
+    return [_chart("Weekly demand", caption, "months after the end of the history", "amount", series)]
 
 
 def _cost_chart(plan: PurchasePlan) -> list[Part]:
+    """Plot the chance against the cost or, for a plan without chances, the wait."""
     best = plan.recommendation
-    shown = [each for each in plan.frontier if each.cost <= 2 * best.cost or not best.cost]
-    if len(shown) < 2 or not plan.basis.jobs:
-        return []
-    points = [(each.cost, each.forecast.waits_s[0]) for each in shown]
-    chart = _chart(plan, "Cost and waiting time", "cost", "best purchase found at each cost", points)
-    chart["steps"] = True  # A budget between two purchases buys the cheaper one.
-    chart["series"].append({"name": "recommendation", "points": [(best.cost, best.forecast.waits_s[0])], "dots": 7})
-    distance = {
-        id(each): sum(abs(each.add.get(name, 0) - best.add.get(name, 0)) for name in {*each.add, *best.add})
-        for each in plan.tried
-    }
-    # The frontier omits a neighbour that is no better than a cheaper purchase, but readers look for it.
-    nearby = sorted(
-        (each for each in plan.tried if each in shown or distance[id(each)] == 1), key=lambda each: each.cost
-    )
-    cheaper, dearer = (
-        [each for each in nearby if each.cost < best.cost],
-        [each for each in nearby if each.cost > best.cost],
-    )
-    rows = [
-        [describe_nodes(each) + " (recommended)" * (each is best), money(each.cost), *_cells(plan, each.forecast)]
-        for each in (*cheaper[-3:], best, *dearer[:2])
-    ]
-    return [
-        chart,
-        _table("Nearby options", "These are the results on the history as a whole.", ["cost", *_columns(plan)], rows),
-    ]
-
-
-def _evidence(plan: PurchasePlan) -> list[Part]:
-    """Return the tables that compare the simulation with the recorded waits."""
-    parts = []
-    if plan.validation.jobs:
-        rows = [
-            [
-                name,
-                each.jobs,
-                format_wait(each.recorded_mean_wait_s),
-                format_wait(each.replayed_mean_wait_s),
-                each.verdict,
-            ]
-            for name, each in (
-                ("all jobs", plan.validation),
-                *((f"partition {n}", v) for n, v in plan.validation.partitions),
-            )
+    if plan.chances and len(plan.chances.curve) > 1:
+        series: list[dict[str, Any]] = [
+            {"name": "chance of meeting the targets", "points": plan.chances.curve},
+            {"name": "recommendation", "points": [(best.cost, plan.chance)], "dots": 6},
         ]
-        columns = ["jobs", "recorded mean wait", "replayed mean wait", "accuracy"]
-        parts.append(_table("Accuracy on past jobs", "A plain replay on today's cluster.", columns, rows))
-    if plan.calibration is not None and plan.verdict != CANNOT_TELL:
-        ratios = {name: f"{validation.ratio:.2f}" for name, validation in plan.calibration.held_out.items()}
-        rows = [
-            [MODEL_LABELS[name] + " (used)" * (name == plan.model), ratios.get(name, ""),
-             *_cells(plan, each.forecast),
-             money(each.cheapest.cost) if each.cheapest else "none found" if each.searched else "not searched"]
-            for name, each in plan.models.items()
-        ]  # fmt: skip
-        about = (
-            "The ratio compares predicted with recorded mean waits in the second half of the history. 1 is exact. "
-            "The purchases of the unused models meet the targets only on the history as a whole."
-        )
-        columns = ["ratio", *_columns(plan), "best purchase in this model"]
-        parts.append(_table("The recommendation in each model", about, columns, rows))
-    return parts
+        table = plan.chances.table
+        caption = f"From the errors of forecasts on {table.logs} public logs, measured up to {table.chances[-1]:.0%}."
+        # A budget between two purchases buys the cheaper one.
+        return [_chart("Chance of success", caption, "cost", "share", series) | {"steps": True}]
+    points = [(each.cost, each.forecast.waits_s[0]) for each in plan.frontier if each.cost <= 2 * best.cost]
+    if len(points) < 2 or not plan.basis.jobs or plan.verdict == CANNOT_TELL:
+        return []
+    series = [
+        {"name": plan.metrics[0].label, "points": points, "dots": 3},
+        {"name": "recommendation", "points": [(best.cost, best.forecast.waits_s[0])], "dots": 6},
+    ]
+    caption = "Only the marked purchases were replayed. Use --budget to find the best purchase for another cost."
+    return [_chart("Cost and waiting time", caption, "cost", "seconds", series)]
+
+
+def _accuracy(plan: PurchasePlan) -> Part:
+    results = {"all jobs": plan.validation} | {f"partition {name}": each for name, each in plan.validation.partitions}
+    rows = [
+        [name, each.jobs, format_wait(each.recorded_mean_wait_s), format_wait(each.replayed_mean_wait_s), each.verdict]
+        for name, each in results.items()
+    ]
+    columns = ["jobs", "recorded mean wait", "replayed mean wait", "accuracy"]
+    return _table("Accuracy on past jobs", "A plain replay on today's cluster.", columns, rows)

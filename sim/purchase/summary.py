@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
 from sim.purchase.doubts import MISSING_INPUTS, UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
+from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
+from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.outlook import Forecast
 from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
-from sim.purchase.wording import describe_nodes, describe_period, money, plural
+from sim.purchase.wording import describe_chance, describe_nodes, describe_period, money, plural
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
@@ -46,7 +49,7 @@ def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
         ("Basis", _basis(plan)),
         ("Without a purchase", [] if plan.verdict == CANNOT_TELL else _without_purchase(plan)),
         ("Causes of waiting", _causes(plan)),
-        ("Alternatives to buying", [] if plan.verdict == CANNOT_TELL else _alternatives(plan)),
+        ("Alternatives to buying", [] if plan.verdict == CANNOT_TELL else _no_alternative(plan)),
     ]
     return [(heading, "\n".join(lines)) for heading, lines in sections if lines]
 
@@ -108,6 +111,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
     lines.append(f"With {'the purchase and ' * bool(best.add)}{describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
+    lines += _chance(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
         lines += _other_budget(plan)
@@ -125,7 +129,46 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
                 f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, the targets "
                 "could be met. Raise the limits, and plan again."
             )
-    return [*lines, *_shortage(plan), *(f"Caution: {each.reason}" for each in plan.doubts), *_cautions(plan)]
+    lines += _shortage(plan)
+    lines += _free_changes(plan)
+    lines += [f"Caution: {each.reason}" for each in plan.doubts]
+    return [*lines, *_trend_caution(plan), *_cautions(plan)]
+
+
+def _chance(plan: PurchasePlan) -> list[str]:
+    """State the chance of success, and the limits of that figure."""
+    chances = plan.chances
+    if chances is None or plan.chance is None:
+        if plan.no_chance_reason and plan.request.targets and plan.meets_targets:
+            return [f"The plan adds no margin and states no chance of success, because {plan.no_chance_reason}."]
+        return []
+    lines = [
+        f"The chance of meeting the targets in {MEASURED_CONFIDENCE:.0%} of future fortnights is "
+        f"{describe_chance(chances, plan.chance)}."
+    ]
+    if chances.curve[-1][1] < LIKELY:
+        lines.append("For a higher chance, offer a node type for each partition and for the largest jobs.")
+    if plan.request.months * MONTH_WEEKS > chances.table.horizon_weeks + 1:
+        lines.append(
+            f"Chances were measured {chances.table.horizon_weeks} weeks ahead on public logs. "
+            f"{plural(plan.request.months, 'month')} ahead, they are less certain."
+        )
+    if chances.saving and round(chances.weeks) < HISTORY_WEEKS:
+        lines.append(
+            f"A history of {chances.weeks:.0f} weeks needs a wide margin. If {HISTORY_WEEKS} weeks show the same need, "
+            f"their smaller margin saves {money(chances.saving)}."
+        )
+    return lines
+
+
+def _trend_caution(plan: PurchasePlan) -> list[str]:
+    trend = plan.demand.contradicting_trend(plan.request.months)
+    if trend is None:
+        return []
+    return [
+        f"Caution: the recorded demand changed by {trend:+.1%} of its average per month, but the plan assumes "
+        f"{plan.demand.growth / plan.request.months:+.1%}. Check --growth."
+    ]
 
 
 def _headline(plan: PurchasePlan) -> list[str]:
@@ -133,9 +176,13 @@ def _headline(plan: PurchasePlan) -> list[str]:
     within = " within the budget" * (request.budget is not None)
     if plan.verdict == LOW_CONFIDENCE:
         cost = f" for {money(best.price)}" * bool(best.add)
-        margin = f" and a margin of {plan.margin:.0%} more demand" if plan.margin else ""
+        if plan.chances:
+            return [
+                f"No purchase{within} has an {LIKELY:.0%} chance of meeting the targets.",
+                f"The closest is to buy {describe_nodes(best)}{cost}.",
+            ]
         lines = [
-            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence{margin}.",
+            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
             f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
         ]
         if plan.needed:
@@ -167,12 +214,6 @@ def _verdicts(plan: PurchasePlan) -> list[str]:
         return []
     if lines and forecast.score.unrunnable:
         return ["No target counts as met while jobs of any partition cannot run."]
-    if lines and plan.meets_targets and plan.confidence.drawn[1]:
-        lines.append(
-            f"It also does so in at least {plan.request.confidence:.0%} of the simulated periods"
-            + (f", even with {plan.margin:.0%} more demand" if plan.margin else "")
-            + (", but this short history may not be typical." if plan.basis.span_s < SHORT_HISTORY_S else ".")
-        )
     return lines
 
 
@@ -181,11 +222,10 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
     best = plan.recommendation
     if plan.has_goal:
         needed = plan.needed
-        return (
-            [f"A budget of {money(needed.cost)} would meet all targets, with {describe_nodes(needed)}."]
-            if needed
-            else []
-        )
+        if needed is None:
+            return []
+        outcome = f"give an {LIKELY:.0%} chance" if plan.chances else "meet all targets"
+        return [f"A budget of {money(needed.cost)} would {outcome}, with {describe_nodes(needed)}."]
     equal = (each for each in plan.frontier if each.forecast.waits_s <= best.forecast.waits_s)
     cheaper = next(equal, best)
     if cheaper.cost >= best.cost:
@@ -344,18 +384,9 @@ def _spread(plan: PurchasePlan) -> list[str]:
         return (
             [] if plan.basis.jobs_left_out and not plan.is_feasible else lines
         )  # The waits would omit the jobs that cannot run.
-    met, tried = plan.variations
-    if tried > plan.confidence.history[1]:
-        lines.append(
-            f"In a separate check, the targets are met in {met} of {tried} simulated periods. These "
-            "cannot show a change in the kinds of jobs or in the cluster's rules."
-        )
     met, tried = plan.confidence.history
     if tried > 1:
         lines.append(f"The targets are met in {met} of the {tried} periods of the history, with the same growth.")
-    if plan.by_period:
-        answers = "; ".join("none is enough" if each is None else describe_nodes(each) for each in plan.by_period)
-        lines.append(f"The purchases for these periods alone, from the oldest: {answers}.")
     if unsolved := plan.models_without_solution:
         lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     return lines
@@ -371,13 +402,14 @@ def _without_purchase(plan: PurchasePlan) -> list[str]:
     lines, first, last = [], plan.first_miss_month, max(plan.by_month)
     if first is not None:
         when = f"first misses the targets in {_month(plan, first)}" if first else "already misses the targets"
-        lines.append(f"Today's cluster {when}.")
+        lines.append(f"Over all periods together, today's cluster {when}.")
     elif plan.has_goal and last:
-        lines.append(f"Today's cluster meets the targets until at least {_month(plan, last)}.")
-    if plan.unchanged.score.met and plan.recommendation.add and plan.has_goal:
         lines.append(
-            "Today's cluster meets the targets on the history as a whole, but not with the requested confidence."
+            f"Over all periods together, today's cluster meets the targets until at least {_month(plan, last)}."
         )
+    missed = sum(not period.score.met for period in plan.today.periods)
+    if missed and first != 0 and plan.has_goal:
+        lines.append(f"It already misses them in {missed} of {len(plan.today.periods)} single periods.")
     lines.append(f"With today's load, {_waits(plan, plan.today)}.")
     return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
 
@@ -408,12 +440,19 @@ def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
     return "" if plan.request.targets else f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
 
 
-def _alternatives(plan: PurchasePlan) -> list[str]:
-    goal = plan.recommendation.forecast.score
-    lines = [
-        f"{change}. Then {_waits(plan, each)}{_mean_wait(plan, each)}, without new hardware."
-        for change, each in plan.alternatives.items()
-        if (each.score.met if plan.request.targets else each.score <= goal)
-    ]
-    none = f"None of the {len(plan.alternatives)} changes of settings that were tried is sufficient by itself."
-    return lines or [none] * bool(plan.alternatives)
+def _free_changes(plan: PurchasePlan) -> list[str]:
+    """Describe the changes of policy that meet the targets or, without targets, are as good as the purchase."""
+    lines = []
+    for change, forecast in plan.alternatives.items():
+        if forecast.score.met if plan.request.targets else forecast.score <= plan.recommendation.forecast.score:
+            limit = ", but with less margin" if plan.margin and change not in plan.robust_alternatives else ""
+            lines.append(
+                f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{limit}."
+            )
+    return lines
+
+
+def _no_alternative(plan: PurchasePlan) -> list[str]:
+    if not plan.alternatives or _free_changes(plan):
+        return []
+    return [f"None of the {len(plan.alternatives)} changes of settings that were tried is sufficient by itself."]

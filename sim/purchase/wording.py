@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sim.purchase.result import Purchase, PurchasePlan
+from sim.purchase.result import Chances, Purchase, PurchasePlan
 
 
 def money(amount: float) -> str:
@@ -21,3 +21,11 @@ def describe_nodes(purchase: Purchase) -> str:
 def describe_period(plan: PurchasePlan) -> str:
     days = plan.confidence.period_days
     return "week" if days == 7 else f"period of {days} days" if days else "period like the history"
+
+
+def describe_chance(chances: Chances, chance: float) -> str:
+    """Return a percentage, or a bound if the chance is outside the measured range."""
+    lowest, *_, highest = chances.table.chances
+    if chance < lowest:
+        return f"under {lowest:.0%}"
+    return f"{highest:.0%} or more" if chance >= highest else f"{int(round(100 * chance, 6))}%"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.notation.host_lists import expand_hosts
-from node.cli.output import print_json
+from node.cli.output import bar, print_json
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     print_validation,
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 RECORDED = "recorded"
 GC_THRESHOLDS = 200_000, 3, 3
 PROGRESS_S = 10.0
+BAR_WIDTH = 20
 TEXT_WIDTH = 110
 
 
@@ -87,9 +88,10 @@ def plan(
 ) -> None:  # fmt: skip
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
-    TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The exit
-    code is 2 if no purchase meets the targets in a replay of the history. Scripts should also check `verdict` in the
-    JSON output, which is cannot_tell if the inputs do not explain the recorded waits.
+    TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The plan
+    uses the latest 26 weeks, and offers purchases with a 50%, 80% and 90% chance of meeting the targets. The exit code
+    is 2 if no purchase meets the targets in a replay of the history. Scripts should also check `verdict` in the JSON
+    output, which is cannot_tell if the inputs do not explain the recorded waits.
 
     \b
     fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
@@ -125,7 +127,12 @@ def plan(
     warn_about_node_sizes([each.node for each in offers], findings[-1])
     print_findings(*findings, rows="jobs")
     with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
-        result = plan_purchase(scenario, request, rate, show)
+        shares: list[float] = []
+
+        def show_step(text: str) -> None:
+            show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
+
+        result = plan_purchase(scenario, request, rate, show_step, on_share=shares.append)
     print_validation(result.validation)
     if result.recorded and result.recorded.is_used and result.validation.verdict != GOOD:
         print("validation: The plan therefore starts from the recorded waits.", file=sys.stderr)
@@ -159,7 +166,7 @@ def _rare_garbage_collection() -> Iterator[None]:
 
 
 def _print_plan(result: PurchasePlan) -> None:
-    from sim.purchase.overview import overview
+    from sim.purchase.overview import demand_lines, describe_demand, overview
     from sim.purchase.summary import summary
 
     recommendation, *appendix = (f"{heading}\n{_indent(text)}" for heading, text in summary(result))
@@ -167,6 +174,8 @@ def _print_plan(result: PurchasePlan) -> None:
         "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
         for table in overview(result)
     ]
+    if caption := describe_demand(result):
+        tables.insert(1, "Weekly demand\n" + _indent("\n".join([*demand_lines(result), caption])))
     print("\n\n".join([recommendation, *tables, "Appendix\n--------", *appendix]))
 
 

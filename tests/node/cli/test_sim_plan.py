@@ -100,7 +100,7 @@ def test_python_gives_the_same_plan_as_the_command(fofoca: Fofoca) -> None:
 
 def test_options_have_a_column_for_each_target(fofoca: Fofoca) -> None:
     out = fofoca(*PLAN, "--target", "batch:max_wait<90m", "--target", "gpu:mean_wait<1m").out
-    assert "cost  longest wait in partition batch  mean wait in partition gpu" in out
+    assert "longest wait in partition batch  mean wait in partition gpu" in out
 
 
 def test_plan_finds_the_month_of_the_first_miss(fofoca: Fofoca) -> None:

@@ -102,14 +102,12 @@ def test_retired_nodes_are_replaced(fofoca, nodes, add):
     assert result["first_miss_month"] == 12
 
 
-def test_report_has_a_step_chart_and_both_neighbours(fofoca):
+def test_report_without_chances_plots_the_replayed_purchases(fofoca):
     rows = [ran(job, 0, job // 2 * HOUR, HOUR) for job in range(8)]
     plan(fofoca, rows, "--target", "max_wait<90m", "--report", "plan.html")
     page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
-    parts = {each.get("title"): each for each in page["parts"]}
-    assert parts["Cost and waiting time"]["steps"]
-    names = [each["name"] for each in parts["Nearby options"]["rows"]]
-    assert names[1:4] == ["1 new node", "2 new nodes (recommended)", "3 new nodes"]
+    [chart] = page["parts"][1]["parts"]
+    assert chart["series"][0]["points"][:3] == [[0, 3 * HOUR], [1, 2 * HOUR], [2, HOUR]]
 
 
 def test_record_and_options_precede_the_appendix(fofoca):
@@ -117,9 +115,10 @@ def test_record_and_options_precede_the_appendix(fofoca):
     words = ("--slurm-conf", "slurm.conf", "--node-type", NODE, "--target", "max_wait<90m", "--report", "plan.html")
     first_screen = " ".join(fofoca("sim", "plan", "dump", *words).out.split("Appendix")[0].split())
     assert "longest wait 90 min 3.0 h *" in first_screen
-    assert "cheaper 1 new node 1 2.0 h 100% 100% recommended 2 new nodes 2 60 min 0% 0% safer 3" in first_screen
+    assert "cheaper 1 new node 1 100% 2.0 h recommended 2 new nodes 2 0% 60 min safer 3" in first_screen
+    assert "states no chance of success, because the history is shorter than" in first_screen
     page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
-    assert [part["title"] for part in page["parts"][1:5]] == ["Recorded waits", "Options", "Nodes to order", "Appendix"]
+    assert [part["title"] for part in page["parts"][2:6]] == ["Options", "Recorded waits", "Nodes to order", "Appendix"]
 
 
 def test_all_nodes_of_a_partition_can_be_retired(fofoca):

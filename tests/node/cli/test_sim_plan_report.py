@@ -7,9 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from node.cli.sim.scenario_files import read_scenario
 from sim.purchase.options import neighbours
-from sim.purchase.overview import overview
 
 BEGIN = 1_793_000_000
 HOUR = 3600
@@ -44,30 +42,9 @@ def report(fofoca, tmp_path, monkeypatch):
     return lambda *words: " ".join(fofoca("sim", "plan", "dump", "--slurm-conf", "slurm.conf", *words).out.split())
 
 
-def test_cheaper_option_that_misses_a_target_is_explained(report):
-    assert "The cheaper option is not recommended, because it misses a target." in report(*CPU, *GPU, *TARGET)
-
-
-@pytest.mark.usefixtures("report")
-@pytest.mark.parametrize(
-    ("risk", "higher_risk", "reason"),
-    [
-        (0.2, 0.3, "because its risk of 20% exceeds the 10% that --confidence 90% allows"),
-        (0.1, 0.22, "6% more demand for busier periods. With that margin, its risk of 22% exceeds the 10%"),
-        (0.0, 0.1, "on the history as a whole with a margin of 6%"),
-        (0.0, None, "long history"),
-    ],
-)
-def test_cheaper_option_with_an_acceptable_wait_is_explained(risk, higher_risk, reason):
-    request = sim.PurchaseRequest([sim.parse_offer(CPU[1])], [sim.parse_wait_target("cpu:p95_wait<10m")])
-    plan = sim.plan_purchase(read_scenario("dump", slurm_conf="slurm.conf"), request)
-    cheaper = plan.options["recommended"]._replace(risk=risk, risk_with_more_demand=higher_risk)
-    assert reason in overview(plan._replace(margin=0.06, options={"cheaper": cheaper}))[-1].text
-
-
 def test_safer_option_is_the_sufficient_purchase_if_the_budget_is_too_small(report):
     text = report(*CPU, *GPU, *TARGET, "--budget", "9")
-    assert "safer (over budget) 4 cpu nodes and 2 gpu nodes 14 0 s" in text
+    assert "safer (over budget) 4 cpu nodes and 2 gpu nodes 14 0% 0 s" in text
     assert "in proportion to the demand. That misses the targets." in text
     assert "shortage" not in text
 

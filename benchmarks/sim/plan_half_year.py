@@ -1,18 +1,26 @@
-"""Measure the run time of `fofoca sim plan` for one month of a synthetic site with 500 nodes and three node types.
+"""Measure the time and memory of `fofoca sim plan` for 26 weeks of a site with 500 nodes and three node types.
 
-    python -m benchmarks.sim.plan_month [--jobs 100000] [--days 30] [--keep DIRECTORY] [OPTIONS OF SIM PLAN]
+    python -m benchmarks.sim.plan_half_year [--jobs 500000] [--days 182] [--keep DIRECTORY] [OPTIONS OF SIM PLAN]
 
 The site is a larger version of the one in `site_week.py`. Its record comes from a replay with random holds, which the
-planner is not told. Only the plan is timed.
+planner is not told. Only the plan is measured. Its memory is the highest sum of the proportional set sizes of its
+processes, so that a shared page counts once.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
+import subprocess
+import sys
 import tempfile
+import time
+from contextlib import suppress
 from pathlib import Path
 from random import Random
+
+import psutil
 
 from benchmarks.sim import site_week
 from node.cli.sim.scenario_files import read_scenario
@@ -24,6 +32,7 @@ NODES = {"c[001-200]": "c[001-424]", "c[101-200]": "c[213-424]", "m[01-12]": "m[
 LOAD = 1.8
 """The demand relative to the capacity of the site in `site_week.py`. It equals a load of 0.85 on 500 nodes."""
 HELD_SHARE, MEAN_HOLD_S = 0.1, 3600
+SAMPLE_S = 1.0
 PLAN = (
     "dump", "--slurm-conf", "slurm.conf", "--assoc", "assoc", "--growth", "30%", "--target", "p95_wait<2h",
     "--node-type", "cpu:cpu=64,memory=256G,price=9000", "--node-type", "fat:cpu=96,memory=1536G,price=25000",
@@ -57,19 +66,41 @@ def record_starts(directory: Path) -> None:
     dump.write_text("".join("|".join(row) + "\n" for row in (header, *rows)))
 
 
+def total_memory_bytes(parent: psutil.Process) -> int:
+    total = 0
+    for process in (parent, *parent.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):  # The workers exit after each batch of replays.
+            total += process.memory_full_info().pss
+    return total
+
+
 def measure(directory: Path, options: list[str]) -> str:
     """Run the command in a separate process, and return its recommendation and its resource usage."""
-    output, usage = site_week.run_sim(directory, ["plan", *PLAN, *options])
-    (directory / "plan.json").write_bytes(output)
-    plan = json.loads(output)
+    result = directory / "plan.json"
+    command = [sys.executable, "-m", "node.cli", "sim", "plan", *PLAN, *options]
+    began = time.perf_counter()
+    peak_bytes = 0
+    with result.open("wb") as out, subprocess.Popen(command, cwd=directory, stdout=out) as process:
+        while process.returncode is None:
+            peak_bytes = max(peak_bytes, total_memory_bytes(psutil.Process(process.pid)))
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(SAMPLE_S)
+    wall_s = time.perf_counter() - began
+    cpu_s = os.times().children_user + os.times().children_system
+    if not result.stat().st_size:
+        sys.exit(f"The plan failed with exit code {process.returncode}.")
+    plan = json.loads(result.read_text())
     best = plan["recommendation"]
-    return f"{plan['verdict']}  add {best['add']}  cost {best['cost']:.0f}  {usage}"
+    return (
+        f"{plan['verdict']}  add {best['add']}  cost {best['cost']:.0f}  wall_s {wall_s:.0f}  cpu_s {cpu_s:.0f}  "
+        f"peak_mib {peak_bytes >> 20}  cores {len(os.sched_getaffinity(0))}  load {os.getloadavg()[0]:.1f}"
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--jobs", type=int, default=100_000)
-    parser.add_argument("--days", type=int, default=30)
+    parser.add_argument("--jobs", type=int, default=500_000)
+    parser.add_argument("--days", type=int, default=182)
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Directory in which to keep the files.")
     options, others = parser.parse_known_args()
     with tempfile.TemporaryDirectory(prefix="fofoca-bench-") as scratch:

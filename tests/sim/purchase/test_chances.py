@@ -1,0 +1,162 @@
+"""Every purchase has a chance of success that comes from the measured errors, and the plan shows it first."""
+
+from __future__ import annotations
+
+import json
+from itertools import product
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+import sim
+from sim.purchase.advice import advise, chance_of
+from sim.purchase.estimate import Estimate, PoolNeed
+from sim.purchase.history import WeeklyDemand, latest_weeks
+from sim.purchase.margin import MarginRow, MarginTable
+from sim.purchase.overview import overview
+from sim.purchase.periods import WEEK_S
+from sim.purchase.planner import estimate_need
+from sim.purchase.summary import summary
+from sim.replay.workload import Details
+from sim.text_files import Findings
+from sim.traces.batch_trace import BatchTrace
+
+HOUR_S = 3600
+TABLE = MarginTable(
+    21, 11, (0.05, 0.5, 0.8, 0.9, 0.95),
+    [MarginRow(2, 100, (0.6, 1.1, 1.5, 1.8, 2.0)), MarginRow(26, 100, (0.7, 1.0, 1.2, 1.3, 1.5))],
+)  # fmt: skip
+ESTIMATE = Estimate(["cpu", "gpu"], [1, 5], (0, 2), [PoolNeed(1.25, (0.05, 0)), PoolNeed(0.8, (0, 0.1))], 26)
+CPU = "cpu:cpu=8,memory=32G,price=1"
+
+
+@pytest.fixture(autouse=True)
+def fixed_table_and_one_draw(monkeypatch):
+    monkeypatch.setattr("sim.purchase.planner.load_table", lambda: TABLE)
+    monkeypatch.setattr("sim.purchase.study.DRAWN_JOBS", 1)
+
+
+def site(weeks=4, gpus=0):
+    """Return random whole-node jobs that load eight nodes to two thirds."""
+    rng = Random(1)
+    work = sim.Workload("site")
+    for number in range(55 * weeks):
+        run_s = rng.randrange(6 * HOUR_S, 26 * HOUR_S)
+        work.append(sim.Job(number, rng.randrange(weeks * WEEK_S), run_s, 26 * HOUR_S, 8, 1))
+        work.details.append(Details("ana", gpus=gpus, nodes=1))
+    work.sort()
+    cluster = sim.Cluster((sim.NodeType("old", 8, "32G", 8, gpus=gpus),))
+    return sim.Scenario(BatchTrace(work, 64, Findings("site"), {}), cluster, policy="fofoca" if gpus else "easy")
+
+
+def request(hours=2, offers=(CPU,), growth=0.3, **options):
+    targets = [sim.parse_wait_target(f"p95_wait<{hours}h")]
+    return sim.PurchaseRequest(list(map(sim.parse_offer, offers)), targets, growth={"": growth}, **options)
+
+
+def first_section(plan):
+    return summary(plan)[0][1]
+
+
+def test_margin_enlarges_only_the_pools_that_are_short():
+    advice = advise(ESTIMATE, TABLE)
+    assert advice.by_chance == {0.5: (0, 2), 0.8: (0, 4), 0.9: (1, 5)}
+    assert advice.recommended == (0, 4)
+    assert advise(replace(ESTIMATE, weeks=2), TABLE).recommended == (5, 7)
+
+
+def test_no_added_node_lowers_the_chance_and_none_exceeds_the_table():
+    estimate = replace(ESTIMATE, insufficient=[(9, 1), (3, 5)], unusable=[(2, 0)])
+    chances = {fleet: chance_of(estimate, TABLE, fleet) for fleet in product(range(12), repeat=2)}
+    for cpu, gpu in product(range(11), repeat=2):
+        assert chances[cpu, gpu] <= min(chances[cpu + 1, gpu], chances[cpu, gpu + 1])
+    assert (chances[0, 0], chances[11, 0], chances[11, 11]) == pytest.approx((0, 0.2, 0.95))
+
+
+def test_plan_offers_the_purchases_that_the_benchmark_scores():
+    shares = []
+    plan = sim.plan_purchase(site(), request(), on_share=shares.append)
+    advice = advise(estimate_need(site(), request()), TABLE)
+    purchases = plan.document()["chances"]["purchases"]
+    assert {option["level"]: (option["add"]["cpu"],) for option in purchases} == advice.by_chance
+    assert plan.recommendation.add == purchases[1]["add"]
+    assert [row[0] for row in overview(plan)[0].rows] == ["50% option", "recommended", "90% option", "spreadsheet"]
+    assert f"their smaller margin saves {plan.chances.saving:g}." in first_section(plan)
+    assert 0 == shares[0] < shares[-1] < 1
+    assert shares == sorted(shares)
+
+
+@pytest.mark.parametrize(("months", "has_notice"), [(4, False), (12, True)])
+def test_horizon_beyond_the_measured_one_has_a_notice(months, has_notice):
+    assert ("measured 21 weeks ahead" in first_section(sim.plan_purchase(site(), request(months=months)))) == has_notice
+
+
+def test_chart_agrees_with_the_plan_for_a_budget():
+    plan = sim.plan_purchase(site(), request())
+    page = json.loads(sim.purchase_report(plan, "site").split('id="data">')[1].split("</script>")[0])
+    chance_chart, demand_chart = page["parts"][1]["parts"]
+    curve = dict(chance_chart["series"][0]["points"])
+    for budget in (2, plan.recommendation.cost - 1):
+        limited = sim.plan_purchase(site(), request(budget=budget))
+        assert limited.chance == curve[budget] < 0.8
+        assert limited.needed.add == plan.recommendation.add
+    assumed = demand_chart["series"][1]["points"]
+    assert assumed[-1][1] == pytest.approx(1.3 * assumed[0][1])
+
+
+def test_chance_of_buying_nothing_depends_on_the_headroom():
+    relaxed = sim.plan_purchase(site(), request(100, growth=0))
+    worst_hours = max(period.waits_s[0] for period in relaxed.today.periods) / HOUR_S
+    tight = sim.plan_purchase(site(), request(1.05 * worst_hours, growth=0, confidence=0.99))
+    assert relaxed.verdict == tight.verdict == "buy_nothing"
+    assert tight.chance < 0.5 < 0.75 < relaxed.chance
+    assert tight.chances.purchases[0.8].purchase.add
+    assert "too short to confirm --confidence 99%" in first_section(tight)
+    assert not relaxed.doubts
+
+
+def test_nodes_that_the_large_jobs_do_not_fit_add_no_chance():
+    today = site(gpus=8)
+    today.source.workload.details[5] = Details("ana", gpus=1, nodes=1)
+    offers = ("big:cpu=8,memory=32G,gpus=8,price=10", "small:cpu=8,memory=32G,gpus=4,price=3")
+    plan = sim.plan_purchase(today, request(offers=offers, replays=8))
+    assert list(plan.options["spreadsheet"].purchase.add) == ["small"]
+    assert plan.options["spreadsheet"].chance == plan.chances.curve[0][1]
+    assert "do not fit on those nodes" in plan.spreadsheet_difference
+    assert list(plan.recommendation.add) == ["big"]
+
+
+def test_free_change_is_part_of_the_recommendation():
+    assert "Without new hardware: Overcommit CPU" in first_section(sim.plan_purchase(site(), request(5, growth=0)))
+
+
+def test_only_the_latest_26_weeks_count():
+    today = site(30)
+    work = latest_weeks(today.source).workload
+    assert work.submit_s[-1] - work.submit_s[0] == 26 * WEEK_S
+    assert work.details[0].carried
+    before = estimate_need(today, request())
+    today.source.workload.needs[:100] = [64] * 100
+    assert estimate_need(today, request()) == before
+
+
+def test_sample_of_the_periods_finds_the_need_of_the_busy_ones(monkeypatch):
+    today = site(26)
+    today.source.workload.needs[600:900] = [24] * 300
+    [complete] = estimate_need(today, request()).fleet
+    monkeypatch.setattr("sim.purchase.study.SAMPLED_JOBS", 10)
+    assert estimate_need(today, request()).fleet == (complete,)
+    assert "replay 5 of the 13 periods" in str(
+        sim.plan_purchase(today, request()._replace(targets=(), budget=0)).assumptions
+    )
+
+
+@pytest.mark.parametrize(
+    ("weekly_rise", "growth", "warns"), [(0, 0, False), (2, 0, True), (2, 1, False), (-1, 0.3, True)]
+)
+def test_trend_that_contradicts_the_growth_has_a_caution(weekly_rise, growth, warns):
+    rng = Random(1)
+    demand = WeeklyDemand([rng.gauss(100 + weekly_rise * (week - 13), 10) for week in range(26)], growth)
+    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demand=demand)
+    assert ("Check --growth" in first_section(plan)) == warns
