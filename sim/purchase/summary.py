@@ -142,16 +142,21 @@ def _chance(plan: PurchasePlan) -> list[str]:
         if plan.no_chance_reason and plan.request.targets and plan.meets_targets:
             return [f"The plan adds no margin and states no chance of success, because {plan.no_chance_reason}."]
         return []
+    share = min(plan.request.confidence, MEASURED_CONFIDENCE)
+    percentage = describe_chance(chances, plan.chance)
     lines = [
-        f"The chance of meeting the targets in {MEASURED_CONFIDENCE:.0%} of future fortnights is "
-        f"{describe_chance(chances, plan.chance)}."
+        f"The chance of success is {percentage}. Success means that {share:.0%} of future fortnights meet the targets."
     ]
+    if share < MEASURED_CONFIDENCE:
+        lines.append(
+            f"This chance is approximate, because it was measured with --confidence {MEASURED_CONFIDENCE:.0%}."
+        )
     if chances.curve[-1][1] < LIKELY:
         lines.append("For a higher chance, offer a node type for each partition and for the largest jobs.")
     if plan.request.months * MONTH_WEEKS > chances.table.horizon_weeks + 1:
         lines.append(
-            f"Chances were measured {chances.table.horizon_weeks} weeks ahead on public logs. "
-            f"{plural(plan.request.months, 'month')} ahead, they are less certain."
+            f"Chances were measured {chances.table.horizon_weeks} weeks ahead on public logs. They are less certain "
+            f"for {plural(plan.request.months, 'month')}."
         )
     if chances.saving and round(chances.weeks) < HISTORY_WEEKS:
         lines.append(
@@ -271,7 +276,7 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
         lines.append(
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
-            "the quieter time before. If the rise is permanent, plan with the recent history alone."
+            "the quieter time before. If the rise is permanent, include it in --growth."
         )
     load = max((each.share for each in plan.loads[-1] if each.kind == BATCH), default=1.0)
     if basis.jobs_unserved and plan.recommendation.add and load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
@@ -332,7 +337,7 @@ def _basis(plan: PurchasePlan) -> list[str]:
     if basis.jobs_unserved:
         lines.append(f"The forecasts add {plural(basis.jobs_unserved, 'job')} that waited but never started.")
     if basis.jobs and basis.span_s < SHORT_HISTORY_S:
-        lines.append("A history of less than two weeks may not be typical. Use several weeks if you can.")
+        lines.append("A history of less than two weeks may not be typical. Use 26 weeks if you can.")
     if plan.basis.failures is not None:
         every, repair = map(format_wait, plan.basis.failures)
         lines.append(f"In the forecasts, each node fails every {every} on average, and a repair takes {repair}.")
