@@ -139,6 +139,7 @@ STORAGE = {
     "node.images.disk_layout:_sync_file_system": lambda path: current_host().disk.sync_tree(path),
     "node.base.host.disk_usage:usage_by_directory": programs.usage_by_directory,
     "node.base.host.mounts.directory_quota:create_with_quota": lambda path, _: bool(path.mkdir(exist_ok=True)),
+    "node.base.host.mounts.idmap:idmap_error": nothing,
     "node.base.host.mounts.layered_directory:unsupported_reason": returning("the host is simulated"),
     "node.base.host.mounts.memory_storage:is_in_memory": returning(False),
     "node.base.host.mounts.mount_calls:mount": nothing,
