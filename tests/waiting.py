@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,17 @@ def eventually(description: str, condition: Callable[[], Any], timeout_s: float 
     while not (value := condition()):
         time.sleep(next(pauses))
     return value
+
+
+def remaining(problems: Callable[[], Iterable[str]], timeout_s: float = HANG_S) -> list[str]:
+    """Poll until there are no problems. Return those that remain after the timeout, so that a failure can name them."""
+    pauses = _pauses("no problem remains", time.monotonic, timeout_s)
+    while current := list(problems()):
+        try:
+            time.sleep(next(pauses))
+        except AssertionError:
+            break
+    return current
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = HANG_S) -> Any:

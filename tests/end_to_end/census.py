@@ -31,6 +31,7 @@ from node.base.host import cgroups
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
 from tests.end_to_end.command_line import CommandLine, eventually, files_below, lab_leftovers
+from tests.waiting import remaining
 
 SMALL = ("--image", "busybox", "--cpu", "10m", "--memory", "16M", "--attempts", "1")
 KINDS: dict[str, tuple[tuple[str, ...], str]] = {
@@ -79,6 +80,12 @@ class Node:
                 *self.descriptors(),
             ]
         )
+
+    def stable_resources(self) -> Counter[str] | None:
+        """Return the resources in use, or None if they change while the agent serves a request."""
+        resources = self.resources_in_use()
+        self.lab.ok("nodes")
+        return resources if resources == self.resources_in_use() else None
 
     def control_groups(self) -> Iterator[str]:
         """Yield the node's control groups, except those for LXC's own processes, which persist after their first
@@ -282,9 +289,8 @@ def census(lab: CommandLine, containers: int, together: int, seed: int) -> list[
     storm = Storm(node, rng)
     storm.warm_up()
     storm.kill_agent()
-    time.sleep(1.0)
     eventually("the first containers are gone", lambda: not node.containers(), QUIET_TIMEOUT_S)
-    before = node.resources_in_use()
+    before = eventually("the resources are stable", node.stable_resources, QUIET_TIMEOUT_S)
     run = 0
     while run < containers:
         count = min(together, containers - run)
@@ -293,9 +299,7 @@ def census(lab: CommandLine, containers: int, together: int, seed: int) -> list[
         run += count
         print(f"{run} containers, the last {count} in {time.monotonic() - started_s:.1f} s", file=sys.stderr)
     storm.kill_agent()
-    deadline = time.monotonic() + QUIET_TIMEOUT_S
-    while (differences := diff_resources(before, node.resources_in_use())) and time.monotonic() < deadline:
-        time.sleep(0.5)
+    differences = remaining(lambda: diff_resources(before, node.resources_in_use()), QUIET_TIMEOUT_S)
     print(f"seed {seed}: {run} containers, killed: {dict(sorted(storm.kills.items()))}", file=sys.stderr)
     return differences
 

@@ -23,6 +23,7 @@ from urllib.parse import quote
 
 from tests.end_to_end.command_line import CommandLine, eventually, lab_leftovers
 from tests.end_to_end.small_disk import SmallDisk
+from tests.waiting import remaining
 
 RULES = Path(__file__).parents[2] / "packaging" / "prometheus"
 PORT = 9090
@@ -131,16 +132,19 @@ class Fault(NamedTuple):
 
 def _hang(lab: MonitoredLab) -> None:
     """Freeze n2's disk, first while the node writes to its ledger and then while it starts containers."""
+    started_s = time.monotonic()
+
+    def fires(alert: str) -> bool:
+        return not remaining(lambda: {alert} - lab.fired(time.monotonic() - started_s), sum(lab.timing))
+
     with lab.disk.hanging(2 * lab.timing.long_s + 2):
         lab.submit(*ON_N2, "--", "sleep", 600)
-    time.sleep(lab.timing.for_s + 3)
-    started_s = time.monotonic()
+    fires("FofocaLedgerSlow n2")  # Faster commits must not dilute the slow one before Prometheus has seen it.
     for _ in range(HANG_ATTEMPTS):  # the hang may begin before the first start or after the last one
         lab.submit(*ON_N2, "--array", "0-9", "--", "sleep", 600)
         with lab.disk.hanging(2 * lab.timing.long_s + 2):
             pass
-        time.sleep(lab.timing.for_s + 4)
-        if "FofocaStartsSlow n2" in lab.fired(time.monotonic() - started_s):
+        if fires("FofocaStartsSlow n2"):
             return
 
 
@@ -173,8 +177,11 @@ def _queue(lab: MonitoredLab) -> None:
     """Make the queue stall. Capacity becomes free for a pending job, but its home node cannot persist the placement."""
     words = (*SMALL, *ON_N3, "--cpu", 2, "--", "sleep", 600)
     before = lab.fofoca.submit(*words)
-    lab.fofoca.submit("--node-api", lab.url_of_n2, *words)
-    time.sleep(2)
+    eventually("the first job runs", lambda: lab.fofoca.job(before)["state"] == "running")
+    waiting = lab.fofoca.submit("--node-api", lab.url_of_n2, *words)
+    eventually(
+        "the leader has the job", lambda: lab.fofoca.ok("job", "explain", waiting, "--json").json["position"] >= 0
+    )
     with lab.disk.hanging(sum(lab.timing) + 8):
         lab.fofoca.ok("cancel", before)
 
@@ -254,14 +261,16 @@ def _observe_alerts(lab: MonitoredLab, fault: Fault) -> list[str]:
     """
     before, started_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
     fault.inject(lab)
-    while (age_s := time.monotonic() - started_s) < 2 * QUIET_S and not (fault.alerts <= set(seen) and age_s > QUIET_S):
+
+    def has_observed_enough() -> bool:
+        age_s = time.monotonic() - started_s
         for alert in lab.fired(age_s) - before:
             seen.setdefault(alert, age_s)
-        time.sleep(1)
+        return age_s > (QUIET_S if fault.alerts <= set(seen) else 2 * QUIET_S)
+
+    eventually("the observation ends", has_observed_enough)
     fault.repair(lab)
-    deadline_s = time.monotonic() + QUIET_S
-    while lab.fired(2) and time.monotonic() < deadline_s:
-        time.sleep(1)
+    remaining(lambda: lab.fired(2), QUIET_S)
     missing = [f"NOT {alert}" for alert in sorted(fault.alerts - set(seen))]
     return [*(f"{alert} after {age_s:.0f} s" for alert, age_s in seen.items()), *missing]
 

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.metrics_extrapolation import alerts_after_an_hour, extrapolate_hour, names, scrape
 from tests.end_to_end.monitored_lab import FAULTS, RULES, SMALL, AlertTiming, monitored_lab
+from tests.waiting import remaining
 
 DASHBOARD = Path(__file__).parents[2] / "packaging" / "grafana" / "fofoca.json"
 needs_prometheus = pytest.mark.skipif(shutil.which("promtool") is None, reason="tools/prepare-host installs prometheus")
@@ -59,7 +60,8 @@ def test_full_cluster_or_broken_user_program_does_not_page_the_operator(fofoca: 
 
     def waiting() -> bool:
         counts = fofoca.job(full)["counts"]
-        return counts.get("running", 0) > 0 < counts.get("pending", 0)
+        cores = sum(node["allocatable"]["cpu_milli"] // 1000 for node in fofoca.ok("nodes", "--json").json)
+        return counts.get("running", 0) == cores and counts.get("pending", 0) > 0
 
     try:
         assert alerts() == {}
@@ -75,7 +77,6 @@ def test_full_cluster_or_broken_user_program_does_not_page_the_operator(fofoca: 
         fofoca.ok("service", "rm", "web")
         full = fofoca.submit("--image", "busybox", "--cpu", 1, "--memory", "8M", "--array", "0-99", "--", "sleep", 600)
         eventually("the cluster is full", waiting)
-        time.sleep(3)
         assert alerts() == {}
         queried_metrics = re.findall(
             r"\bfofoca_[a-z_]+", (RULES / "fofoca.rules.yml").read_text() + DASHBOARD.read_text()
@@ -107,7 +108,4 @@ def test_real_prometheus_alerts_on_lab_faults(fofoca: CommandLine, tmp_path: Pat
         eventually("the queue is said to be stuck", lambda: not unfired_alerts("queue"), 60)
         for name in second:
             FAULTS[name].inject(lab)
-        deadline_s = time.monotonic() + 90 * TIMEOUT_FACTOR
-        while missing := unfired_alerts(*first, *second):
-            assert time.monotonic() < deadline_s, missing
-            time.sleep(1)
+        assert remaining(lambda: unfired_alerts(*first, *second)) == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.agents import Agents
-from tests.end_to_end.browser import BROWSER, TIMEOUT_S, Browser
+from tests.end_to_end.browser import BROWSER, Browser
 from tests.end_to_end.canned_cluster import FAILED_TASKS, LARGE, CannedCluster
 from tests.end_to_end.command_line import eventually
 
@@ -383,10 +382,10 @@ def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
         browser.until("!!document.querySelector('.segment .filled')")
         assert len(set(cluster.responses.requests)) < 20
         browser.run("location.hash = '#/queue/all'")
-        deadline = time.monotonic() + TIMEOUT_S
-        while not any(query.get("cache") == "use" for _, query in cluster.responses.queries):
-            assert time.monotonic() < deadline, "no refresh used the stored responses"
-            time.sleep(0.1)
+        eventually(
+            "a refresh uses the stored responses",
+            lambda: any(query.get("cache") == "use" for _, query in cluster.responses.queries),
+        )
         assert all("cache" in query for path, query in cluster.responses.queries if path in ("/v1/jobs", "/v1/events"))
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from cluster.address_book import TaskAddresses
 from node.network.dns import forwarder as dns_forwarder
@@ -134,7 +135,7 @@ async def test_flood_from_one_owner_does_not_block_dns_for_others(
                     await client.bind((each, 0))
                     for number in range(80):
                         await client.sendto(query("example.org", number), (RESOLVER, 53))
-            await trio.sleep(0.2)
+            await trio.testing.wait_all_tasks_blocked()  # The resolver has then read its sockets.
             served = len(os.listdir("/proc/self/fd")) - before - len(idle)
             assert served <= STREAMS_MAX + QUERIES_MAX, "each question that is passed on has a socket"
             task_query = query("task-0.job-7001.fofoca")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import tarfile
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -73,13 +72,19 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
     writes = "while sleep 0.2; do date >>/log || exit 1; done"
     quiet = lab.submit(*SMALL, "--", "sh", "-c", writes)
     node.running(quiet)
-    # The task fills the last megabytes slowly, so that a busy host has several seconds to stop it.
     head = f"head -c {min_free - RESERVE_BYTES - (2 << 20)} /dev/zero >/fill"
     fills = f"{head}; while head -c 262144 /dev/zero >>/fill; do sleep 0.15; done; sleep 600"
-    hog = lab.submit(*SMALL, *reuse, "--", "sh", "-c", fills)
-    while lab.task(hog)["state"] in ("pending", "running"):
+    # These shrinking writes add up to 7 MiB. However late the guard acts, it must do so with half of the reserve free.
+    step = f"head -c $(({20 * (7 << 20)} / i / (i + 1))) /dev/zero >>/fill"
+    approaches = f"{head}; i=20; while {step}; do i=$((i + 1)); sleep 0.15; done; sleep 600"
+    hog = lab.submit(*SMALL, *reuse, "--", "sh", "-c", approaches)
+
+    def is_stopped() -> bool:
+        nonlocal min_free
         min_free = min(min_free, node.free_bytes())
-        time.sleep(0.1)
+        return lab.task(hog)["state"] not in ("pending", "running")
+
+    eventually("the writer is stopped", is_stopped)
     ended = lab.task(hog)
     assert ended["state"] == "failed", ended
     assert "more than it requested to the disk of n1" in ended["reason"]

@@ -180,9 +180,11 @@ async def traefik(*gateway_ports: int) -> AsyncIterator[int]:
         (Path(directory) / "fofoca.yml").write_text(text)
         options = [f"--entryPoints.web.address=127.0.0.1:{port}", f"--providers.file.filename={directory}/fofoca.yml"]
         async with running([command, *options], [port]):
-            with trio.fail_after(PATIENCE_S):  # it listens before it has loaded its routes
-                while b"page not found" in (await get(port, host="other.example")).content:
-                    await trio.sleep(0.1)
+
+            async def has_loaded_routes() -> bool:
+                return b"page not found" not in (await get(port, host="other.example")).content
+
+            await until(has_loaded_routes)
             yield port
 
 
@@ -205,7 +207,7 @@ async def visit(port: int, host: str, path: str = "/a?b=c") -> httpx.Response:
 @asynccontextmanager
 async def platform(**settings: object) -> AsyncIterator[tuple[RunningGateway, Backend]]:
     """Yield a gateway that trusts this host as a reverse proxy, and the backend of a sleeping site."""
-    sites = MemorySites(start_s=0.3)
+    sites = MemorySites()
     async with backend() as application, run_gateway(sites, front_ends=("127.0.0.1/32",), **settings) as gateway:
         sites.ports[KEY] = application.port
         yield gateway, application
@@ -278,7 +280,7 @@ async def test_nginx_relays_gateway_errors_from_address_lookup() -> None:
     async with platform(hold_s=0.0) as (gateway, _), nginx(gateway.port) as (_, port, _):
         unknown = await get(port, host="other.example", content=b"x" * 300_000)
         assert (unknown.status_code, unknown.json()["type"]) == (404, "urn:fofoca:problem:unknown-host")
-        gateway.sites.start_s = 60.0
+        gateway.sites.start_gate = trio.Event()
         response = await get(port)
         assert (response.status_code, response.headers["retry-after"]) == (503, "2")
 
@@ -347,13 +349,13 @@ HOSTILE = {
     "/nonsense": b"\x00\xff nonsense\r\n\r\n",
     "/dies": b"",
     "/dies-later": OK + b"Content-Length: 100\r\n\r\nhalf",
-    "/slow": b"",
 }
 
 
 async def hostile(stream: trio.SocketStream) -> None:
     if words := (await stream.receive_some(65_536)).decode().split():
-        await trio.sleep(1.5 * (words[1] == "/slow"))
+        if words[1] == "/silent":
+            await trio.sleep_forever()
         await stream.send_all(HOSTILE[words[1]])
     await stream.aclose()
 
@@ -382,7 +384,9 @@ async def test_hostile_site_or_failed_gateway_does_not_take_other_sites_down(nam
     ):
         gateway.sites.add(KEY, HOST, application.port)
         gateway.sites.add("b:u:evil:1", "evil.example", bad)
-        for path in HOSTILE:
+        # Only nginx has a timeout that is short enough to wait for.
+        paths = [*HOSTILE, "/silent"] if name == "nginx" else list(HOSTILE)
+        for path in paths:
             with suppress(httpx.TransportError):  # this site's visitor may get any result
                 await status("evil.example", path)
             assert [await status(HOST) for _ in range(2)] == [200] * 2, path

@@ -124,11 +124,16 @@ class Fabric:
 
     def drop_packets(self, percent: int) -> None:
         for agent in self.agents:
-            rule = f"add rule inet ff in meta l4proto udp numgen random mod 100 < {percent} drop"
+            rule = f"add rule inet ff in meta l4proto udp numgen random mod 100 < {percent} counter drop"
             run = ("ip", "netns", "exec", self.namespace(agent.number), "nft")
             sh(*run, "add table inet ff")
             sh(*run, "add chain inet ff in { type filter hook input priority 0 ; }")
             sh(*run, rule)
+
+    def dropped_packets(self, number: int) -> int:
+        command = ["ip", "netns", "exec", self.namespace(number), "nft", "list table inet ff"]
+        rules = subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout
+        return int(rules.partition("counter packets ")[2].split()[0])
 
     def stop_dropping_packets(self) -> None:
         for agent in self.agents:
@@ -171,7 +176,7 @@ def test_five_agents_survive_packet_loss_partition_kill_and_restart(fabric: Fabr
     eventually(
         "the tag spreads", lambda: all(a.tags.get("n1", {}).get("load") == "42" for a in agents if a.number != 1)
     )
-    time.sleep(5)
+    eventually("each agent has lost packets", lambda: min(map(fabric.dropped_packets, range(COUNT))) >= 5)
     assert not [death for agent in agents for death in agent.deaths], "loss of a fifth kills nobody"
     fabric.stop_dropping_packets()
     fabric.unplug(2)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
+import re
 import signal
-import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.end_to_end.command_line import TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.census import Node
+from tests.end_to_end.command_line import TIMEOUT_FACTOR, CommandLine, eventually, files_below
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
@@ -95,6 +97,16 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
     return max(processes, key=lambda each: each.create_time())
 
 
+def is_contained(node: Node, container: str) -> bool:
+    """Return whether a container has exited, or the kernel has killed or throttled one of its processes."""
+    for path in (path for group in node.groups for path in files_below(group / container)):
+        if path.name in ("memory.oom_control", "memory.events"):
+            with suppress(OSError):  # The supervisor removes the group when the container exits.
+                if re.search(r"(?m)^(oom_kill|high) [1-9]", path.read_text()):
+                    return True
+    return not node.pids(container)
+
+
 @pytest.mark.parametrize("away", ["stopped", "killed"])
 def test_kernel_kills_only_memory_bombs_while_agent_is_down(fofoca: CommandLine, away: str) -> None:
     """By far the largest process stays within its request. Another task has a higher limit but does not use it."""
@@ -116,7 +128,14 @@ def test_kernel_kills_only_memory_bombs_while_agent_is_down(fofoca: CommandLine,
     bombs = [fofoca.submit(*small, "--", "sh", "-c", wait + bomb) for bomb in BOMBS.values()]
     for id_ in (*quiet.values(), *bombs):
         eventually(f"{id_} runs", lambda id_=id_: fofoca("logs", id_).out, 30)  # type: ignore[misc]
-    time.sleep(1.0 * TIMEOUT_FACTOR)  # let the agent observe their memory usage
+    held_bytes = (185 + 56 + 56) << 20
+    eventually(
+        "the agent has measured the tasks",
+        lambda: fofoca.ok("nodes", "--json").json[0]["used"]["memory_bytes"] >= held_bytes,
+    )
+    node = Node(fofoca)
+    containers = [f"{id_}.0.{fofoca.task(id_)['attempt']}" for id_ in bombs]
+    assert all(map(node.pids, containers))
     agent = agent_of(fofoca)
     if away == "killed":
         fofoca.ok("lab", "kill", "n1")
@@ -124,7 +143,7 @@ def test_kernel_kills_only_memory_bombs_while_agent_is_down(fofoca: CommandLine,
         agent.send_signal(signal.SIGSTOP)
     try:
         (homes / "go").touch()
-        time.sleep(4.0 * TIMEOUT_FACTOR)
+        eventually("the kernel has stopped all bombs", lambda: all(is_contained(node, name) for name in containers))
     finally:
         if away == "killed":
             fofoca.ok("lab", "start", "n1")

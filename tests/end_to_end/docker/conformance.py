@@ -14,7 +14,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -25,6 +24,7 @@ import yaml
 from tests.end_to_end.docker.compose_files import record_compose_reference
 from tests.end_to_end.docker.images import archives
 from tests.references import Answers, normalize, read_parts, write_reference
+from tests.waiting import remaining
 
 HERE = Path(__file__).with_name("reference")
 ANSWERS = HERE / "answers.json"
@@ -98,21 +98,19 @@ def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
     """Wait until all commands have run, and every other service has exited or printed that it is ready to be
     stopped.
     """
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
+
+    def unanswered() -> list[str]:
         logs, codes = _logs(engine), engine.codes()
-        missing = [
+        return [
             name
             for name, commands in questions.items()
             if not re.search(r"(?m)^=== end$" if commands else r"(?m)^ready$", logs.get(name, ""))
             and name not in codes
             and name != SERVER
         ]
-        if not missing:
-            return
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"not answered: {', '.join(missing)}")
-        time.sleep(1.0)
+
+    if missing := remaining(unanswered, TIMEOUT_S):
+        raise TimeoutError(f"not answered: {', '.join(missing)}")
 
 
 def _split(log: str) -> Iterator[str]:

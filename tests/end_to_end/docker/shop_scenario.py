@@ -18,7 +18,6 @@ import sys
 import tarfile
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.node.images.packing import docker_archive, entry, tar
+from tests.waiting import eventually
 
 PROJECT = Path(__file__).with_name("shop")
 PODMAN_SCRIPT = Path(__file__).with_name("reference") / "podman.sh"
@@ -238,14 +238,15 @@ class Scenario:
 
     def _state(self, condition: Callable[[dict[str, Any]], bool] = lambda _: True) -> dict[str, Any]:
         """Wait until the application responds through the proxy, with a state that meets the condition."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline:
+
+        def wanted_state() -> dict[str, Any] | None:
             text = self._engine.shell("client", "curl -sf -m 10 proxy/state", check=False)
             if text and condition(state := json.loads(text)):
                 return dict(state)
             self._engine.repair()
-            time.sleep(1.0)
-        raise TimeoutError("the application does not respond")
+            return None
+
+        return dict(eventually("the application responds", wanted_state, TIMEOUT_S))
 
     def _observe(self) -> Observations:
         """Check that no order is lost, and place more orders for the next step."""

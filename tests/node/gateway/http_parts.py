@@ -35,12 +35,11 @@ until = partial(waiting.until, timeout_s=PATIENCE_S)
 class MemorySites:
     """The in-memory sites of one fake controller.
 
-    Each site takes `start_s` to start and listens on its port in `ports`. A site without an entry does not listen.
+    Each site listens on its port in `ports`. A site without an entry does not listen.
     """
 
-    start_s: float = 0.0
     start_gate: trio.Event | None = None
-    """An event that each start also waits for."""
+    """An event that each start waits for."""
     ports: dict[str, int] = field(default_factory=dict)
     views: dict[str, SiteView] = field(default_factory=dict)
     open: Counter[str] = field(default_factory=Counter)
@@ -85,7 +84,6 @@ class MemorySites:
     async def _start(self, key: str) -> None:
         if self.start_gate is not None:
             await self.start_gate.wait()
-        await trio.sleep(self.start_s)
         self.views[key] = msgspec.structs.replace(self.views[key], phase=SitePhase.AWAKE, address="127.0.0.1")
         self.starting[key].set()
 

@@ -12,6 +12,7 @@ from collections import Counter
 import msgspec
 import pytest
 import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from node.base.errors import Busy, ForgedToken, UnknownImage, UnknownSite
 from node.base.security.tokens import Principal, Role
@@ -56,11 +57,27 @@ def verify(token: str) -> Principal:
     return Principal("edge", Role(token.removeprefix("fof1.good.")))
 
 
+def slow_sites(nursery: trio.Nursery, clock: MockClock, start_s: float) -> MemorySites:
+    """Return sites whose start takes `start_s` of virtual time."""
+    gate = trio.Event()
+    sites = MemorySites(start_gate=gate)
+    clock.rate = 1.0
+
+    async def finish_start() -> None:
+        await until(lambda: sites.starts)
+        clock.jump(start_s)
+        await wait_all_tasks_blocked()
+        gate.set()
+
+    nursery.start_soon(finish_start)
+    return sites
+
+
 # --- Trust
 
 
-async def test_reverse_proxy_headers_create_and_wake_site() -> None:
-    sites = MemorySites(start_s=0.2)
+async def test_reverse_proxy_headers_create_and_wake_site(nursery: trio.Nursery, mock_clock: MockClock) -> None:
+    sites = slow_sites(nursery, mock_clock, 0.2)
     async with backend() as upstream, run_gateway(sites, front_ends=LOCAL) as gateway:
         sites.ports[KEY] = upstream.port
         status, headers, _ = await fetch(gateway, **SITE_HEADERS)
@@ -73,7 +90,8 @@ async def test_reverse_proxy_headers_create_and_wake_site() -> None:
 
 
 async def test_hundred_concurrent_requests_cause_one_start() -> None:
-    sites = MemorySites(start_s=0.3)
+    gate = trio.Event()
+    sites = MemorySites(start_gate=gate)
     async with backend() as upstream, run_gateway(sites, front_ends=LOCAL) as gateway:
         sites.ports[KEY] = upstream.port
         statuses: list[int] = []
@@ -84,6 +102,8 @@ async def test_hundred_concurrent_requests_cause_one_start() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(100):
                 nursery.start_soon(one)
+            await until(lambda: gateway.counts.waiting == 100)
+            gate.set()
         assert statuses == [200] * 100
         assert sites.starts[KEY] == 1
 
@@ -294,7 +314,7 @@ async def test_container_cannot_spoof_gateway_headers() -> None:
 
 
 async def test_hold_timeout_returns_503_with_retry_after() -> None:
-    sites = MemorySites(start_s=60)
+    sites = MemorySites(start_gate=trio.Event())
     sites.add(phase="asleep")
     async with run_gateway(sites, hold_s=0.1, front_ends=LOCAL) as gateway:
         status, headers, body = await fetch(gateway)
@@ -306,7 +326,7 @@ async def test_hold_timeout_returns_503_with_retry_after() -> None:
 
 
 async def test_browser_gets_self_refreshing_page() -> None:
-    sites = MemorySites(start_s=60)
+    sites = MemorySites(start_gate=trio.Event())
     sites.add(phase="asleep", reason="<b>no & room</b>")
     async with run_gateway(sites, hold_s=0.0, front_ends=LOCAL) as gateway:
         status, headers, body = await fetch(gateway, **HTML)
@@ -351,9 +371,10 @@ async def test_immediate_thaw_counts_as_cold_start() -> None:
         assert "x-fofoca-cold-start" not in (await fetch(gateway))[1]
 
 
-async def test_browsers_have_shorter_hold_time() -> None:
+async def test_browsers_have_shorter_hold_time(mock_clock: MockClock) -> None:
+    mock_clock.rate = 1.0
     gate = trio.Event()
-    sites = MemorySites(start_s=0.2, start_gate=gate)
+    sites = MemorySites(start_gate=gate)
     async with backend() as upstream, run_gateway(sites, browser_hold_s=0.05, hold_s=60.0) as gateway:
         sites.add(port=upstream.port, phase="asleep")
         status, headers, _ = await fetch(gateway, **HTML)
@@ -362,6 +383,8 @@ async def test_browsers_have_shorter_hold_time() -> None:
         client = await gateway.connect()
         await client.send(request())
         await until(lambda: sites.wake_calls)
+        mock_clock.jump(0.2)
+        await wait_all_tasks_blocked()
         gate.set()
         status, headers, _ = await client.read_response()
         assert (status, headers["x-fofoca-cold-start"]) == (200, "1")
@@ -377,7 +400,7 @@ async def test_missing_image_returns_503_naming_image() -> None:
 
 
 async def test_cold_start_sends_one_wake_call() -> None:
-    sites = MemorySites(start_s=0.02)
+    sites = MemorySites()
     async with backend() as upstream, run_gateway(sites, front_ends=LOCAL) as gateway:
         sites.ports[KEY] = upstream.port
         status, headers, _ = await fetch(gateway, **SITE_HEADERS)
@@ -394,7 +417,7 @@ async def test_awake_site_is_no_cold_start_for_gateway_without_cache_entry() -> 
 
 
 async def test_request_is_not_held_for_unschedulable_site() -> None:
-    sites = MemorySites(start_s=60)
+    sites = MemorySites(start_gate=trio.Event())
     sites.add(phase="starting", hopeless=True, reason="memory is short on 3 of 3 nodes")
     sites.starting[KEY] = trio.Event()
     async with run_gateway(sites, hold_s=60.0, front_ends=LOCAL) as gateway:
@@ -405,7 +428,7 @@ async def test_request_is_not_held_for_unschedulable_site() -> None:
 
 
 async def test_request_is_not_held_for_crash_looping_site() -> None:
-    sites = MemorySites(start_s=60)
+    sites = MemorySites(start_gate=trio.Event())
     sites.add(phase="starting", failing=True, reason="its container ended 2 times, last with: exit code 3")
     sites.starting[KEY] = trio.Event()
     async with run_gateway(sites, hold_s=60.0, front_ends=LOCAL) as gateway:
@@ -451,8 +474,10 @@ async def test_moved_site_is_found_at_new_address() -> None:
         assert sites.unready_reasons == []
 
 
-async def test_request_waits_when_controller_restarts_unready_site() -> None:
-    sites = MemorySites(start_s=0.6)
+async def test_request_waits_when_controller_restarts_unready_site(
+    nursery: trio.Nursery, mock_clock: MockClock
+) -> None:
+    sites = slow_sites(nursery, mock_clock, 0.6)
     sites.add(port=1)
 
     async def lost(key: str, controller: str, reason: str) -> SiteView:
@@ -466,8 +491,8 @@ async def test_request_waits_when_controller_restarts_unready_site() -> None:
         assert len(sites.unready_reasons) == 1
 
 
-async def test_request_waits_for_site_that_was_just_lost() -> None:
-    sites = MemorySites(start_s=0.6)
+async def test_request_waits_for_site_that_was_just_lost(nursery: trio.Nursery, mock_clock: MockClock) -> None:
+    sites = slow_sites(nursery, mock_clock, 0.6)
     sites.add(port=1)
     async with backend() as upstream, run_gateway(sites, connect_timeout_s=0.3) as gateway:
         client = await gateway.connect()
@@ -514,7 +539,7 @@ async def test_unresponsive_application_returns_504() -> None:
 
 
 async def test_waiting_requests_are_limited_in_total_and_per_site() -> None:
-    sites = MemorySites(start_s=60)
+    sites = MemorySites(start_gate=trio.Event())
     for number in (1, 2, 3):
         sites.add(f"b:u:shop:{number}", f"h{number}.example", phase="asleep")
     async with run_gateway(sites, waiting_max=3, site_waiting_max=2, front_ends=LOCAL) as gateway:
