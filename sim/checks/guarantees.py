@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from math import inf
 from typing import NamedTuple
 
-from scheduler.model.job import OnLost
+from scheduler.model.job import OnLost, State
 from scheduler.model.job_id import home_number
 from scheduler.model.resources import Resources
 
@@ -36,13 +36,24 @@ class Attempt(NamedTuple):
 
 def attempt_errors(attempts: Iterable[Attempt], on_lost: OnLost) -> Iterator[str]:
     """Judge the containers of one task. Pass FAIL only if the task has no retries and was not requeued."""
-    for first, second in combinations(attempts, 2):
+    for first, second in combinations(sorted(attempts), 2):
         if first.number == second.number:
             yield f"attempt {first.number} started twice"
         elif on_lost is OnLost.FAIL:
             yield f"attempts {first.number} and {second.number} both started despite --on-lost fail"
-        if on_lost is OnLost.SINGLE and max(first.start, second.start) < min(first.end, second.end):
-            yield f"attempts {first.number} and {second.number} ran at the same time despite --on-lost single"
+        if on_lost is OnLost.SINGLE and second.start < first.end:
+            yield f"attempt {first.number} ran after the start of attempt {second.number} despite --on-lost single"
+
+
+def result_errors(recorded: State, outcomes: Collection[State]) -> Iterator[str]:
+    """Judge a task's recorded state. `outcomes` has the states that the observed exits of its containers justify.
+
+    A task can fail without any container, but cannot succeed without one.
+    """
+    if recorded is State.SUCCEEDED and recorded not in outcomes:
+        yield "is recorded as succeeded, but no container of it succeeded"
+    if recorded is State.FAILED and outcomes and recorded not in outcomes:
+        yield "is recorded as failed, but its container succeeded"
 
 
 def capacity_errors(load: Resources, permitted: Resources) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The manual's rules for limits, licences, reservations and dependencies, written independently of the scheduler."""
+"""The manual's rules for limits, reservations, freezing and dependencies, written independently of the scheduler."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.settings import (
     DEFAULT_QOS,
     Account,
@@ -119,6 +119,13 @@ def conflicting_reservations(
             continue
         if node in value.nodes and value.start_unix_s <= unix_s + run_s and unix_s < value.end_unix_s:
             yield name
+
+
+def is_freezable(spec: JobSpec, *, freeze_timed: bool) -> bool:
+    """Return whether a preemption may freeze a job's tasks."""
+    if spec.gang is not None or spec.queueing.exclusive or spec.on_lost is OnLost.SINGLE:
+        return False
+    return spec.kind is JobKind.BATCH and (freeze_timed or spec.time_limit_s is None)
 
 
 def is_dependency_met(kind: After, *, started: bool, finished: bool, succeeded: bool) -> bool:

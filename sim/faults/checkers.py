@@ -19,7 +19,7 @@ from scheduler.model.codec import decode
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import UnknownJob
 from scheduler.model.gossip import LeaderStatus, decode_gossip
-from scheduler.model.job import JobKind, JobRecord, JobSpec, OnLost, State
+from scheduler.model.job import JobRecord, JobSpec, OnLost, State
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import Admit, BindRange, EndedAck
 from scheduler.model.ranges import RangeSequence, size
@@ -37,10 +37,11 @@ from sim.checks.guarantees import (
     attempt_errors,
     capacity_errors,
     job_id_errors,
+    result_errors,
     schedule_errors,
     writer_errors,
 )
-from sim.checks.policy import is_dependency_met
+from sim.checks.policy import is_dependency_met, is_freezable
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
@@ -261,16 +262,11 @@ class Checkers:
             self.report_violation(
                 "only the latest attempt is recorded", f"the result of the outdated attempt {id_} is accepted"
             )
-        unseen = real is None and id_.job in self._rolled_back
-        if record.state is State.SUCCEEDED and not unseen and (real is None or not real.success):
-            self.report_violation(
-                "only the latest attempt is recorded",
-                f"{id_} is recorded as succeeded, but its container's result is {real}",
-            )
-        if record.state is State.FAILED and real is not None and real.success:
-            self.report_violation(
-                "only the latest attempt is recorded", f"{id_} is recorded as failed, but its container succeeded"
-            )
+        if real is None and id_.job in self._rolled_back:
+            return
+        outcomes = [] if real is None else [State.SUCCEEDED if real.success else State.FAILED]
+        for error in result_errors(record.state, outcomes):
+            self.report_violation("only the latest attempt is recorded", f"{id_} {error}: {real}")
 
     # --- Messages
 
@@ -415,10 +411,7 @@ class Checkers:
             self.report_violation(
                 "only lower tiers are preempted", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
-        is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
-        if spec.time_limit_s is not None and not self._may_freeze_timed():
-            is_freezable = False
-        if job != SUSPENDED and not is_freezable:
+        if job != SUSPENDED and not is_freezable(spec, freeze_timed=self._may_freeze_timed()):
             self.report_violation("freezing loses no work", f"{id_} is frozen although it is not eligible for freezing")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 

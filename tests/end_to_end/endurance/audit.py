@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from node.lab import status
-from scheduler.model.job import OnLost
-from sim.checks.guarantees import Attempt, attempt_errors, job_id_errors
+from scheduler.model.job import OnLost, State
+from sim.checks.guarantees import Attempt, attempt_errors, job_id_errors, result_errors
 from tests.end_to_end.census import Node, diff_resources
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.load import Load, Submission
 from tests.upgrade.mixed_lab import MixedLab
+from tests.waiting import remaining
 
 END_TIMEOUT_S = 300.0
 CLEANUP_TIMEOUT_S = 150.0
@@ -74,10 +75,7 @@ class Audit:
         if len(differences) > LINES_MAX:
             differences[LINES_MAX:] = [f"and {len(differences) - LINES_MAX} more"]
         self._warm_up()
-        deadline = time.monotonic() + CLEANUP_TIMEOUT_S
-        while (leaks := list(self._leaks())) and time.monotonic() < deadline:
-            time.sleep(2.0)
-        return [*differences, *leaks]
+        return [*differences, *remaining(self._leaks, CLEANUP_TIMEOUT_S)]
 
     # --- Jobs
 
@@ -113,8 +111,8 @@ class Audit:
     def _check_final_state(self, submission: Submission, task: dict[str, Any], lines: list[str]) -> Iterator[str]:
         state, reason = task["state"], task["reason"]
         if state == "succeeded" and submission.kind != "service":
-            if not any(line.startswith("end ") for line in lines):
-                yield "lost: succeeded without having run"
+            outcomes = [State.SUCCEEDED for line in lines if line.startswith("end ")]
+            yield from (f"lost: {error}" for error in result_errors(State.SUCCEEDED, outcomes))
         elif submission.kind == "greedy" and state == "failed" and "out of memory" in reason:
             pass  # released home nodes add a prefix to the reason
         elif submission.kind == "greedy" and state == "lost" and task["attempt"] >= submission.body["attempts_max"]:
@@ -132,8 +130,6 @@ class Audit:
         attempts = [Attempt(numbers[start], start, ends[numbers[start]]) for start in starts]
         for error in attempt_errors(attempts, OnLost(submission.body.get("on_lost", "requeue"))):
             yield f"doubled: {error}"
-        if submission.kind == "single" and numbers != sorted(numbers):
-            yield f"doubled: an outdated attempt ran after a newer one: {numbers}"
 
     # --- Ownership of output
 

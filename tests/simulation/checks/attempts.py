@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -10,7 +11,7 @@ from scheduler.model.job import JobKind, OnLost
 from sim.checks.guarantees import Attempt, attempt_errors
 from tests.simulation.checks.model import REACTION_S, START_S, Job, Model, Snapshot, end_of, has_succeeded
 from tests.simulation.checks.queueing import QUEUES, resolved_in_time
-from tests.simulation.checks.registry import Evidence, check_of, verdict, verdict_of
+from tests.simulation.checks.registry import Evidence, check, check_of, verdict, verdict_of
 from tests.simulation.edges.runtime import GROWTH_S, HOG, Run
 from tests.simulation.workload.history import RECOVERY_S, Outage
 
@@ -39,12 +40,22 @@ def _disturbances(model: Model, run: Run) -> list[Outage]:
     return outages
 
 
-@check_of(*BATCHES)
+@check
 def attempts_follow_on_lost(evidence: Evidence):
-    for job, index, runs in _tasks(evidence.model):
+    """Outside `BATCHES`, requeues and retries repeat tasks on purpose, so only leased tasks are judged there."""
+    tasks = defaultdict(list)
+    for run in evidence.all_runs:
+        tasks[run.job, run.index].append(run)
+    for (job, index), runs in tasks.items():
+        if evidence.plan.workload in BATCHES and job in evidence.model.jobs:
+            on_lost = evidence.model.jobs[job].spec.on_lost
+        elif any(run.allocation and run.allocation.single for run in runs):
+            on_lost = OnLost.SINGLE
+        else:
+            continue
         if len(runs) > 1:
             attempts = [Attempt(run.attempt, run.started_unix_s, end_of(run)) for run in runs]
-            yield verdict_of(attempt_errors(attempts, job.spec.on_lost), runs[-1].started_unix_s, f"{job}.{index}:")
+            yield verdict_of(attempt_errors(attempts, on_lost), runs[-1].started_unix_s, f"{job}.{index}:")
 
 
 @check_of(*(name for name in BATCHES if name != "preemption"))

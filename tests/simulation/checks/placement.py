@@ -6,9 +6,8 @@ import re
 from collections import Counter, defaultdict
 from itertools import pairwise
 
-from scheduler.model.job import OnLost
 from scheduler.model.resources import Resources
-from sim.checks.guarantees import Attempt, attempt_errors, capacity_errors
+from sim.checks.guarantees import capacity_errors
 from tests.simulation.checks.model import end_of, matches
 from tests.simulation.checks.registry import Evidence, check, verdict, verdict_of
 from tests.simulation.workload.faults import BROKEN_NODE
@@ -122,15 +121,6 @@ def closed_nodes_start_nothing(evidence: Evidence):
             if is_closed and not was_delayed:
                 text = f"{run.name} starts after {closing}"
                 yield verdict(run.host != closing.request.arguments[0], run.started_unix_s, text)
-
-
-@check
-def tasks_do_not_run_twice_at_once(evidence: Evidence):
-    for run in evidence.runs:
-        runs = [other for other in evidence.runs_of[run.job] if other.index == run.index]
-        if run.allocation.single and len(runs) > 1:
-            attempts = [Attempt(other.attempt, other.started_unix_s, end_of(other)) for other in runs]
-            yield verdict_of(attempt_errors(attempts, OnLost.SINGLE), run.started_unix_s, f"{run.job}.{run.index}:")
 
 
 @check

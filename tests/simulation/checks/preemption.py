@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from scheduler.model.job import JobKind, OnLost
 from scheduler.model.resources import Resources
+from sim.checks.policy import is_freezable
 from tests.simulation.checks.model import REACTION_S, START_S, Job, Model, Snapshot, end_of, fits
 from tests.simulation.checks.queueing import PLAN_ERROR_S, resolved_in_time
 from tests.simulation.checks.registry import Evidence, check_of, verdict, verdict_of
@@ -43,9 +43,7 @@ def _protections(state: Snapshot, run: Run, margin_s: float = 0.0) -> Iterator[s
     times = [unix_s for attempt in job.tasks[run.index] for unix_s in _preemption_times(state.model, attempt)]
     if sum(unix_s < state.unix_s for unix_s in times) >= rules.times_max:
         yield "it has reached times_max"
-    spec = job.spec
-    is_special = spec.gang or spec.queueing.exclusive or spec.on_lost is OnLost.SINGLE or spec.kind is JobKind.SERVICE
-    if rules.mode == "freeze" and (is_special or spec.time_limit_s):
+    if rules.mode == "freeze" and not is_freezable(job.spec, freeze_timed=rules.freeze_timed):
         yield "it cannot be frozen"
 
 

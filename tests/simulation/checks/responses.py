@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from sim.checks.guarantees import job_id_errors
+from scheduler.model.job import State
+from sim.checks.guarantees import job_id_errors, result_errors
 from tests.simulation.checks.model import end_of
 from tests.simulation.checks.registry import Evidence, check, verdict, verdict_of
 from tests.simulation.workload.faults import KEY_ROTATION, POWER_CUT
@@ -126,8 +127,8 @@ def task_states_are_true(evidence: Evidence):
         name = f"{exchange.document['id']}.{task['index']}.{task['attempt']} on {task['node']}"
         unix_s = exchange.sent_unix_s
         if task["state"] == "succeeded" and not exchange.document["asked"].get("nodes"):
-            text = f"{name} is reported as succeeded, but its exit codes are {exit_codes}"
-            yield verdict(0 in exit_codes, unix_s, text)
+            outcomes = [State.SUCCEEDED if code == 0 else State.FAILED for code in exit_codes]
+            yield verdict_of(result_errors(State.SUCCEEDED, outcomes), unix_s, name)
         if task["state"] == "failed" and exit_codes and task["exit_code"] not in (None, *exit_codes):
             yield unix_s, f"{name} is reported with the exit code {task['exit_code']} instead of {exit_codes}"
         has_ended = attempts and all(end_of(run) < unix_s - STALE_S_MAX for run in attempts)
