@@ -18,6 +18,7 @@ from node.base.errors import NodeError
 from node.gateway.ingress import caddy_config
 from node.gateway.ingress.caddy_process import CaddyProcess
 from node.gateway.ingress.directory import IngressDirectory, certificates_in, validity_of
+from node.gateway.ingress.renewal_info import RenewalInfo
 
 log = logs.get("ingress")
 
@@ -30,6 +31,7 @@ class AcmeRequests:
         self._directory = directory
         self._running: trio.CancelScope | None = None
         self._digest = ""
+        self._renewal_info = RenewalInfo()
 
     def cancel_outdated(self) -> None:
         if self._running is not None and self._digest != self._directory.acme_digest():
@@ -39,10 +41,14 @@ class AcmeRequests:
         """Start the requests that are due. `files` are those of the current ACME server."""
         directory = self._directory
         unix_s = time.time()
+        certificates = certificates_in(files)
+        served = {host: certificates[host] for host in hosts if host in certificates}
+        self._renewal_info.start_checks(nursery, directory.settings, served)
+        withdrawn = {host for host, certificate in served.items() if self._renewal_info.is_due(certificate)}
         fresh = set()
-        for host, certificate in certificates_in(files).items():
+        for host, certificate in certificates.items():
             validity = validity_of(certificate)
-            if validity is not None and not validity.needs_renewal(unix_s):
+            if validity is not None and not validity.needs_renewal(unix_s) and host not in withdrawn:
                 fresh.add(host)
         for host, entry in directory.attempts.items():
             if host in fresh or (host not in hosts and unix_s > entry.last_unix_s + HOUR_S):
@@ -59,13 +65,20 @@ class AcmeRequests:
             entry = Attempts(self._digest, earlier.count + 1, unix_s, earlier.error)
             directory.attempts.offer_soon(host, entry, announce=True)
         config = caddy_config.build_request(directory.settings, batch, directory.account_binding())
+        # Without these files, Caddy orders a certificate with a new key. The nodes serve the stored one until then.
+        withdrawn.intersection_update(batch)
+        discarded = [path for path in files if path.startswith("certificates/") and path.split("/")[-2] in withdrawn]
         self._running = trio.CancelScope()
-        nursery.start_soon(self._request, self._running, msgspec.json.encode(config), batch)
+        nursery.start_soon(self._request, self._running, msgspec.json.encode(config), batch, discarded)
 
-    async def _request(self, scope: trio.CancelScope, config: bytes, hosts: Sequence[str]) -> None:
+    async def _request(
+        self, scope: trio.CancelScope, config: bytes, hosts: Sequence[str], discarded: Sequence[str]
+    ) -> None:
         errors: dict[str, str] = {}
         try:
             with scope:
+                if discarded:
+                    await trio.to_thread.run_sync(self._caddy.discard, discarded)
                 errors = await self._caddy.request_certificates(config, hosts)
         except (NodeError, OSError) as failure:
             errors = dict.fromkeys(hosts, str(failure))

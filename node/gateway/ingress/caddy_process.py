@@ -166,6 +166,11 @@ class CaddyProcess:
     def _reload(self, config: bytes, *options: str) -> None:
         self._run(["caddy", "reload", *options, "--config", "/dev/stdin", "--address", ADMIN], config, as_root=True)
 
+    def discard(self, names: Sequence[str]) -> None:
+        """Delete files of Caddy's storage. Raises Conflict or OSError."""
+        paths = [f"{STORAGE}/{name}" for name in names if SHARED_FILE.fullmatch(name)]
+        self._run(["rm", "-f", "--", *paths], b"")
+
     def news(self, stored: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the cluster's files that must replace Caddy's own.
 
