@@ -80,6 +80,8 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the repository has no second copy, although there is a host for it."""
     avoided: tuple[str, ...] = ()
     """The nodes whose disks were full or damaged the repository, with the most recent one last."""
+    inexact: str = ""
+    """A warning about the files that the latest backup could not store exactly."""
 
 
 class Repository(msgspec.Struct, frozen=True):
@@ -91,7 +93,7 @@ class Repository(msgspec.Struct, frozen=True):
     retired_unix_s: float = 0.0
     is_damaged: bool = False
     is_missing: bool = False
-    """Whether its last node has reported that it lacks the files."""
+    """Whether its last node has reported that it lacks the files, or the cluster was restored without them."""
 
 
 class Layout(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ import msgspec
 
 from node.backup.archive import BackupError, ClusterBackup
 from node.backup.merge import merge, parts_of
+from node.backup.volumes.catalogue import with_missing_repositories
 from node.base.errors import InvalidValue
 from node.base.host.durable_file import write_durably
 from node.driver import home_registry
@@ -65,7 +66,7 @@ def write(backup: ClusterBackup, rows: Content, ledger: Path, files: list[Path],
     Raises OSError or LedgerError on failure.
     """
     objects.unlink(missing_ok=True)
-    write_records(objects, {each.key: each for each in backup.objects})
+    write_records(objects, with_missing_repositories(backup.objects, time.time()))
     for path in files:
         if path != homes and path.name in backup.files:
             write_durably(path, backup.files[path.name], 0o600)

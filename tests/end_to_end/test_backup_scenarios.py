@@ -166,9 +166,10 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     shutil.copytree(data / "n2/backups", tmp_path / "repositories")
     lab.ok("lab", "down", timeout_s=300)
 
-    lab.ok("lab", "up", "--nodes", 1)
-    lab.ok("lab", "kill", "n1", "--host")
-    shutil.rmtree(data / "n1")
+    lab.ok("lab", "up", "--nodes", 2)
+    for node in ("n1", "n2"):
+        lab.ok("lab", "kill", node, "--host")
+        shutil.rmtree(data / node)
     Path(f"/run/fofoca-lab-{lab.lab}/cluster.key").unlink()
     config = ("--config", f"/run/fofoca-lab-{lab.lab}/n1.toml", "--keep-config")
     lab.ok("cluster", "restore", tmp_path / "backup", "--passphrase-file", passphrase, *config)
@@ -178,6 +179,13 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     lab.ok("volume", "restore", "--lost-host", "n3")
     (restored,) = data.glob("n1/volumes/*/data")
     assert ((restored / "x").read_text(), (restored / "large").stat().st_size) == ("precious\n", 30_000_000)
+    eventually("n1 reports its copy", lambda: lab.ok("volume", "backup", "ls", "--json").json[0]["nodes"] == ["n1"])
+    (data / "n2").mkdir(mode=0o711)
+    lab.ok("lab", "start", "n2")
+    eventually("backups continue", lambda: lab("volume", "backup", "create", "data").code == 0)
+    (policy,) = lab.ok("volume", "backup", "ls", "--json").json
+    assert (policy["state"], policy["note"]) == ("ok", "")
+    assert "backups" not in lab.ok("node", "rm", "n3").err
 
 
 def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: CommandLine, tmp_path: Path) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 import msgspec
 import trio
 
+from cluster.store.replica import Record
 from cluster.volume_backups import (
     COPIES,
     Backup,
@@ -31,6 +32,7 @@ from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError
 from node.base.processes import proxy_variables
 from node.peers.rpc import Peers, call_all
 from node.store.credentials import Credentials
+from node.store.maintenance import decodable
 from node.store.tables import Kind, Table
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
@@ -48,6 +50,25 @@ EARLIER_DAMAGED = "earlier backups are damaged"
 EARLIER_LOST = "earlier backups on {} were lost"
 
 log = logs.get("backups")
+
+
+def with_missing_repositories(records: Sequence[Record], unix_s: float) -> dict[str, Record]:
+    """Return the objects of a restored cluster by key, with the repositories of its old hosts marked as missing.
+
+    The host to which an operator copies one then reports it, and nothing waits for the old hosts.
+    """
+    statuses = decodable(STATUSES, records)
+    layouts = {
+        record.name: Layout(Repository(record.name, (status.node,))) for record, status in statuses if status.node
+    }
+    layouts |= {record.name: layout for record, layout in decodable(LAYOUTS, records)}
+    objects = {record.key: record for record in records}
+    for name, layout in layouts.items():
+        if layout.current.nodes:
+            missing = Layout(msgspec.structs.replace(layout.current, is_missing=True), layout.retired)
+            key = LAYOUTS.key(name)
+            objects[key] = LAYOUTS.successor(name, objects.get(key), missing, unix_s)
+    return objects
 
 
 class BackupCatalogue:
@@ -246,7 +267,7 @@ class BackupCatalogue:
         for repository in self.layout(key).retired:
             if repository.nodes and set(repository.nodes).isdisjoint(self.hosts()):
                 return f"earlier backups are on {repository.nodes[0]}, which is unreachable"
-        return ""
+        return status.inexact
 
     # --- Policies
 

@@ -66,7 +66,7 @@ class Maintenance:
         """Return the hosts on which the history can continue. An outdated copy counts only if no other can return."""
         current = self._layout.current
         holders, unreachable = await self._catalogue.locate(current)
-        if unreachable:
+        if unreachable and not current.is_missing:
             return [node for node in holders if node in current.nodes]
         return holders
 
@@ -162,7 +162,7 @@ class Maintenance:
             if len(nodes) == rules.COPIES:
                 reason = ""
                 break
-        return replace(repository, nodes=tuple(nodes)), reason
+        return replace(repository, nodes=tuple(nodes), is_missing=False), reason
 
     async def _sweep(self, location: RemoteRepository | str) -> float:
         """Delete the files of interrupted writes, and return the usable space in bytes."""
@@ -290,6 +290,9 @@ async def report_local_copies(catalogue: BackupCatalogue) -> None:
         current = layout.current
         is_stored = current.name in stored
         if is_stored and current.is_missing:
+            holders, _ = await catalogue.locate(current)
+            if holders and holders[0] != catalogue.node:  # This copy may be older than that of a recorded node.
+                continue
             current = replace(current, nodes=(catalogue.node,), is_missing=False)
         elif not is_stored and catalogue.node in current.nodes and not current.is_missing:
             others = tuple(node for node in current.nodes if node != catalogue.node)

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from cluster.volume_backups import LONG_PAUSE_CODE, MOVE_FAILED, RETRY_S, BackupPolicy, is_due, is_verification_due
-from node.backup.volumes import restorer
+from node.backup.volumes import link_targets, restorer
 from node.backup.volumes.capture import Capture, PauseTooLong
 from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.locks import RepositoryLocks
@@ -211,6 +211,8 @@ class VolumeBackups:
             status = self.catalogue.status(entry.key)
             if status.damage_unix_s != earlier.damage_unix_s:
                 transfer.status.warnings.append(status.damage)
+            if status.inexact:
+                transfer.status.warnings.append(status.inexact)
 
         return self._transfers.start(entry.owner, entry.name, run)
 
@@ -322,11 +324,13 @@ class VolumeBackups:
         policy = self.catalogue.require(key)
         if policy.before:
             await self._capture.run_before(entry, policy.before)
+        inexact = await link_targets.backup_warning(restic, self._volumes.directory / key)
         stored = await self._capture.store(restic, entry, parent)
         self._require_local(key)
         if policy.s3_url:
             await self._list_as_writer(key, restic)
         await restic.complete(stored.snapshot, stored.unix_s, stored.pause_s, entry.version, stored.live)
+        self.catalogue.record(key, inexact=inexact)
 
     async def _clean_up(self, key: str, restic: Restic, maintenance: Maintenance) -> None:
         """Apply the retention after a failed backup, and free the space that it has used."""
@@ -376,6 +380,7 @@ class VolumeBackups:
             async with self._locks.held(key):  # The repository must not move or be pruned meanwhile.
                 warnings = await restorer.fetch(self.catalogue, key, backup, directory, is_partial=is_partial)
             transfer.status.warnings += warnings
+            transfer.status.warnings += await link_targets.restore_warnings(directory / TOP)
             return directory / TOP
 
         if to:

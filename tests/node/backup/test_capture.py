@@ -11,12 +11,13 @@ import struct
 import subprocess
 import sys
 from contextlib import asynccontextmanager, nullcontext, suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import trio
 
-from node.backup.volumes import capture, view_worker
+from node.backup.volumes import capture, link_targets, view_worker
 from node.backup.volumes.restic import TOP, Restic
 from node.backup.volumes.view import VIEWS
 from node.volumes.registry import UserVolume
@@ -261,3 +262,17 @@ def test_files_of_directories_that_moved_and_returned_are_copied(tmp_path, monke
     view.add_copies()
     assert (tmp_path / "view/first/file").read_text() == "first"
     assert (tmp_path / "view/second/file").read_text() == "before a second pause"
+
+
+async def test_link_target_is_restored_exactly_or_reported(volume):
+    latin = Path(os.fsdecode(b"caf\xe9"))
+    (volume.path / "latin").symlink_to(latin)
+    (volume.path / "unicode").symlink_to("café")
+    summary = await volume.store(volume.path, "")
+    await volume.restore(summary.snapshot_id, volume.directory / "restored")
+    restored = volume.directory / "restored" / TOP
+    is_altered = (restored / "latin").readlink() != latin
+    before = await link_targets.backup_warning(volume, volume.path)
+    after = " ".join(await link_targets.restore_warnings(restored))
+    assert ("latin" in before, "latin" in after) == (is_altered, is_altered)
+    assert "unicode" not in before + after
