@@ -77,7 +77,12 @@ class HostSection(
         pattern=r"/.+",
         expected="absolute paths",
     )
-
+    direct_output: bool = setting(
+        False,
+        "Whether sandboxed batch scripts write to their output files themselves, as in Slurm and with the `login` "
+        "profile. Their commands then fail if the disk is full. Otherwise the node copies their output from a pipe.",
+        trade_off="Output that cannot be written is missing from `fofoca logs` too.",
+    )
     devices: tuple[str, ...] | None = setting(
         None,
         'Device files, or directories of them, that sandboxed jobs of local accounts get, such as ["/dev/infiniband", '

@@ -63,6 +63,8 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
     yield f"e{session.stderr}"
     if session.append:
         yield "a"
+    if session.writes_directly:
+        yield "D"
     if spec.login is not None:
         yield "L"
     yield from (f"V{name}={value}" for name, value in spec.env)

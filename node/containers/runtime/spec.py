@@ -128,6 +128,8 @@ class Session:
     append: bool = False
     label: str = ""
     """The job's label for the final output line when it is stopped, such as `JOB 1001 ON n1`. "" omits the line."""
+    writes_directly: bool = False
+    """Whether the command writes to regular output files itself, even without the login profile."""
 
     @property
     def has_separate_stderr(self) -> bool:

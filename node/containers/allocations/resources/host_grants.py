@@ -170,6 +170,7 @@ class HostGrants(msgspec.Struct, frozen=True):
             stdout=path(output),
             stderr=path(script.stderr),
             append=script.append,
+            writes_directly=self.settings.direct_output,
             label=f"JOB {values['j']} ON {self.node}" if output else "",
         )
 

@@ -22,7 +22,7 @@
 static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
-    int group_count, umask, append, login;
+    int group_count, umask, append, login, writes_directly;
     int has_report; /* whether REPORT_FD is open */
     const char *directory, *input, *output, *errors;
     char **environment, **command;
@@ -108,6 +108,9 @@ static void read_file(const char *path) {
             case 'a':
                 self.append = 1;
                 break;
+            case 'D':
+                self.writes_directly = 1;
+                break;
             case 'L':
                 self.login = 1;
                 break;
@@ -141,11 +144,11 @@ static int open_output(const char *path) {
     return fd;
 }
 
-/* With the login profile, the command writes to a regular file itself, as in a shell, so it sees write errors and its
+/* With the login profile or on request, the command writes to a regular file itself, so it sees write errors and its
  * own output. Return a descriptor with which the writer can follow that file, or else `fd`. */
 static int for_writer(int fd, const char *path) {
     struct stat status;
-    int is_direct = self.login && fstat(fd, &status) == 0 && S_ISREG(status.st_mode);
+    int is_direct = (self.login || self.writes_directly) && fstat(fd, &status) == 0 && S_ISREG(status.st_mode);
     int both = is_direct ? open(path, O_RDWR | O_APPEND | O_NOCTTY | O_CLOEXEC) : -1;
     return both >= 0 && lseek(both, 0, SEEK_END) >= 0 ? both : fd;
 }
