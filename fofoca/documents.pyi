@@ -837,6 +837,8 @@ class PolicyDocument(TypedDict):
     batch_lost_grace_s: float
     schedule_lost_grace_s: float
     rebalance_moves_per_hour: int
+    strict_resize: bool
+    inherit_sandbox: bool
 
 class PortDocument(TypedDict):
     protocol: str

@@ -56,6 +56,10 @@ class LedgerQueries:
         """Return what a new spec would add to the limits on unfinished jobs. Raises UnknownJob."""
         return self._home.quotas.move_growth(self._home.job(job_id), spec)
 
+    def resize_growth(self, job_id: int, spec: JobSpec) -> Draws:
+        """Return what a new spec would add to the limits on running tasks. Raises UnknownJob."""
+        return self._home.quotas.running_growth(self._home.job(job_id), spec)
+
     def has_jobs(self) -> bool:
         return bool(self._home.jobs)
 

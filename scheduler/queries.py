@@ -41,7 +41,6 @@ from scheduler.queue_view import queue_view
 from scheduler.settings.associations import has_qos
 from scheduler.settings.quotas import (
     describe_exceeded_quotas,
-    describe_whole_budget,
     exceeded_quotas,
     quota_demands,
     units_within,
@@ -394,9 +393,12 @@ class Queries(LedgerQueries, WorkloadQueries):
         total = self._parts.job_policy.exclusive_demand(owner, queued).total
         limits = exceeded_quotas(self._parts.settings.settings, owner, queued, total)
         warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
-        if spec.time_limit_s is None and (
-            text := describe_whole_budget(self._parts.settings.settings, owner, queued, total)
-        ):
+        has_default_time = spec.time_limit_s is None and queued.time_limit_s is not None
+        if has_default_time and (budget := self._parts.job_policy.budget_behind_default(owner, queued)):
+            text = (
+                f"the job has no time limit, so it needs the whole budget of {budget} or most of its remainder. It can "
+                "wait for other jobs, and its limit shrinks as the budget is spent. Set a time limit with --time."
+            )
             warnings.append(JobWarning(text, WarningCode.WHOLE_BUDGET))
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self._parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"

@@ -150,9 +150,9 @@ class Scheduler(Queries):
             parts.schedules.on_job(job_id)
         if parts.settings.changed:
             parts.settings.changed.clear()
+            self._stored_usage.recount()
             parts.home.on_settings(fx)
             parts.leader.on_settings()
-            self._stored_usage.recount()
         parts.services.flush(fx)
         parts.services.publish(fx)
         parts.schedules.flush(fx)

@@ -8,11 +8,13 @@ usage counts once even if the host returns, is renamed or is replaced by a host 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from math import inf
 
 from scheduler.components import Components
 from scheduler.core.effects import Effects
 from scheduler.home.usage import DAY_S, RETENTION_DAYS, UsageKey, UsageRow, charges_s, daily_rows
 from scheduler.model.events import CollectUsage, UsageStored
+from scheduler.model.resources import Resources
 from scheduler.model.timeline import Timeline
 from scheduler.model.usage import UsageDay, UsageTotals
 
@@ -44,6 +46,9 @@ class StoredUsage:
         """The ledgers that the queue leader counts from the store."""
         self._epoch = 0
         self._must_check = self._must_recount = False
+        self._spent: dict[str, Resources] = {}
+        self._spent_until_s = -inf
+        parts.job_policy.spent_budgets = self._spent_budgets
         parts.timers.handle(stored_usage=lambda _fx: self.recount())
 
     def on_stored(self, _fx: Effects, event: UsageStored) -> None:
@@ -115,6 +120,18 @@ class StoredUsage:
     def recount(self) -> None:
         """Compute the sums again at the end of this event, because they decay and depend on the settings."""
         self._must_recount = True
+        self._spent_until_s = -inf
+
+    def _spent_budgets(self) -> Mapping[str, Resources] | None:
+        """Return the spent part of each budget over all ledgers. The sums are cached, because they read every row."""
+        parts = self._parts
+        if not parts.version.allows(7):  # Earlier releases reject `has_default_time`.
+            return None
+        now = parts.job_policy.wall.now
+        if now >= self._spent_until_s:
+            self._spent = dict(parts.home.quotas.spent_budgets(self._totals(self._days)))
+            self._spent_until_s = now + parts.config.usage_interval_s
+        return self._spent
 
     def flush(self, fx: Effects) -> None:
         """Give the queue leader the usage of the ledgers whose homes do not report to it."""

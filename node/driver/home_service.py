@@ -37,10 +37,10 @@ from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.archived import FinishedJob
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
-from scheduler.home.quota_reporter import submission_refusal, sum_draws
+from scheduler.home.quota_reporter import describe_exhausted, submission_refusal, sum_draws
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.workflows import Step
-from scheduler.model.errors import UnknownJob
+from scheduler.model.errors import LimitExceeded, UnknownJob
 from scheduler.model.events import (
     DeployService,
     Event,
@@ -466,6 +466,24 @@ class HomeService:
             if node and f" on {node}" not in explanation.summary
             else explanation
         )
+
+    async def check_resize(self, job_id: int, spec: JobSpec) -> list[str]:
+        """Return a warning if a job's new size exceeds a limit, counted over all home nodes.
+
+        With the policy `strict_resize`, raises LimitExceeded instead, or Busy if the queue leader does not respond.
+        """
+        if spec.request == self.machine.spec(job_id).request:
+            return []
+        settings = self.machine.cluster_settings
+        headroom = await self._headroom_at_leader(self.machine.resize_growth(job_id, spec))
+        if headroom is None and settings.policy.strict_resize:
+            raise Busy(f"Cannot update job {job_id}: the queue leader, which checks limits, is unreachable. Try again.")
+        if headroom is None or headroom.units:
+            return []
+        limit = describe_exhausted(settings, headroom.exhausted, headroom.dimension)
+        if settings.policy.strict_resize:
+            raise LimitExceeded(f"Cannot update job {job_id}: {limit}.")
+        return [f"{limit}, which the running jobs now exceed. Further jobs wait until the usage is below that limit"]
 
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
         """Change the limits of a job or some of its running tasks, and return the outcome once it is known.

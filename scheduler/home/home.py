@@ -46,7 +46,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.meters import Meters
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import notify_job
-from scheduler.home.partition_choice import fit_time_limit
+from scheduler.home.partition_choice import fit_time_limit, move
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
@@ -87,6 +87,7 @@ from scheduler.model.task import AllocationId
 from scheduler.model.validate import validate
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.job_policy import check_volumes
+from scheduler.settings.quotas import has_budgets
 from scheduler.settings.shared import Component, Shared
 
 RECALLED_S = 300.0
@@ -107,6 +108,8 @@ class Home(Component):
         shared.job_policy.exclusive_demand = exclusive.demand
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
+        self._budget_timed: set[int] = set()
+        """The waiting jobs whose time limits follow a budget. They get another default if it is removed."""
         self.usage = UsageCounters(shared.wall, shared.settings)
         self.meters = Meters(shared, jobs, self.usage, exclusive)
         self.quotas = QuotaReporter(shared, self.usage, self.meters, exclusive)
@@ -268,8 +271,26 @@ class Home(Component):
 
     def _review_unfinished(self, fx: Effects) -> None:
         """Re-evaluate all unfinished jobs after a change of the cluster's settings or reservations."""
+        self._renew_default_times(fx)
         for job in self._jobs.values():
             if not job.finished:
+                self._on_reviewed(fx, self.eligibility.review(fx, job))
+                self.queue_client.resend(job)
+
+    def _renew_default_times(self, fx: Effects) -> None:
+        """Fit the default time limits of waiting jobs to their budgets. Other defaults stay as they were submitted."""
+        earlier = self._budget_timed
+        self._budget_timed = set()
+        for job in self._jobs.values():
+            if not job.spec.queueing.has_default_time or job.finished or job.slots:
+                continue
+            if self._job_policy.budget_behind_default(job.record.owner, job.spec):
+                self._budget_timed.add(job.id)
+            elif job.id not in earlier:
+                continue
+            spec = self._job_policy.with_current_default_time(job.record.owner, job.spec)
+            if spec.time_limit_s != job.spec.time_limit_s:
+                move(fx, self._job_policy, job, spec)
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
                 self.queue_client.resend(job)
 
@@ -568,6 +589,8 @@ class Home(Component):
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
         self._changed.update(dict.fromkeys(job.id for job in self.meters.close_long_intervals(fx)))
         self.quotas.recount_budgets()
+        if has_budgets(self._settings):
+            self._renew_default_times(fx)
         if self._view.alive(self._view.leader):
             self.usage.send_charges(fx, self._view.leader)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)

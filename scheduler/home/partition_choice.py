@@ -30,7 +30,7 @@ def other_specs(policy: JobPolicy, job: Job) -> dict[str, JobSpec]:
 
 
 def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:
-    """Store one of the specs from `other_specs`."""
+    """Store one of the specs from `other_specs`, or a spec with a new default time limit."""
     attempts = sum(task.attempt for task in job.tasks.values())
     job.record = job.record.before_update(spec, attempts, policy.wall.unix_s(fx.now))
     job.replace_spec(spec)

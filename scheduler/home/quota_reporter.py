@@ -41,12 +41,15 @@ from scheduler.settings.shared import Component, Shared
 from scheduler.settings.store import ClusterSettings
 
 
+def describe_exhausted(settings: ClusterSettings, quota: str, dimension: str) -> str:
+    return f"{quota.replace('/', ' ')} is limited to {describe_limit(settings, quota, dimension)}"
+
+
 def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) -> OwnerOverloaded:
     """Return the error for a submission that exceeds a limit on unfinished jobs."""
     return OwnerOverloaded(
-        f"Cannot submit more jobs: {quota.replace('/', ' ')} is limited to "
-        f"{describe_limit(settings, quota, dimension)}. Wait for jobs to finish, or cancel some. "
-        f"{limit_tag(quota, dimension)}",
+        f"Cannot submit more jobs: {describe_exhausted(settings, quota, dimension)}. "
+        f"Wait for jobs to finish, or cancel some. {limit_tag(quota, dimension)}",
         limit=(quota, dimension),
     )
 
@@ -175,12 +178,17 @@ class QuotaReporter(Component):
         for violation in job_limit_violations(settings, owner, spec):
             if violation[:2] not in exceeded or spec.request != job.spec.request:
                 raise LimitExceeded(f"Cannot update job {job.id}: {violation.text}.")
-        before = quota_usage(settings, owner, job.spec, job.slots, 0, self._total(job, job.spec))
-        after = quota_usage(settings, owner, spec, job.slots, 0, self._total(job, spec))
-        units, quota, dimension = units_within(settings, self._sums, _growth(before, after))
+        units, quota, dimension = units_within(settings, self._sums, self.running_growth(job, spec))
         if not units:
-            limit = describe_limit(settings, quota, dimension)
-            raise LimitExceeded(f"Cannot update job {job.id}: {quota.replace('/', ' ')} is limited to {limit}.")
+            raise LimitExceeded(f"Cannot update job {job.id}: {describe_exhausted(settings, quota, dimension)}.")
+
+    def running_growth(self, job: Job, spec: JobSpec) -> Draws:
+        """Return what a new spec adds to the quota usage of a job's running tasks."""
+        if not job.slots:
+            return ()
+        before = quota_usage(self._settings, job.record.owner, job.spec, job.slots, 0, self._total(job, job.spec))
+        after = quota_usage(self._settings, job.record.owner, spec, job.slots, 0, self._total(job, spec))
+        return tuple((name, amount) for name, amount in _growth(before, after) if amount != NOTHING)
 
     # --- Budgets
 

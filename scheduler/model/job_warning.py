@@ -22,7 +22,7 @@ class WarningCode(enum.StrEnum):
     BEYOND_LIMIT = "beyond-limit"
     """The job requests more than the total of a quota or licence."""
     WHOLE_BUDGET = "whole-budget"
-    """The job has no time limit and gets one that needs a whole budget, so any other usage keeps it pending."""
+    """The job has no time limit and gets one that needs most of what is left of a budget."""
     NO_SUCH_NODE = "no-such-node"
     """No node in the current cluster can run the job."""
     RESERVED = "reserved"

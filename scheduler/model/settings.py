@@ -308,6 +308,10 @@ class Policy(Setting, frozen=True, tag="policy"):
     """How long a schedule skips its runs because an earlier one may still be running on a failed host."""
     rebalance_moves_per_hour: int = 0
     """How many service instances the cluster may move by itself in one hour. 0 disables automatic rebalancing."""
+    strict_resize: bool = False
+    """Whether to refuse a resize that exceeds a limit together with the jobs of other home nodes."""
+    inherit_sandbox: bool = False
+    """Whether the jobs and schedules that a sandboxed job submits get the sandbox too."""
 
 
 AnySetting = (
@@ -329,7 +333,13 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
     Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
-    Policy: ("batch_lost_grace_s", "schedule_lost_grace_s", "rebalance_moves_per_hour"),
+    Policy: (
+        "batch_lost_grace_s",
+        "schedule_lost_grace_s",
+        "rebalance_moves_per_hour",
+        "strict_resize",
+        "inherit_sandbox",
+    ),
     Safety: ("final_removal",),
 }
 """The fields that need the current cluster version."""
@@ -497,6 +507,8 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Partition, "preempt_notice_s"): 7,
     (Partition, "propagate"): 7,
     (Policy, "rebalance_moves_per_hour"): 7,
+    (Policy, "strict_resize"): 7,
+    (Policy, "inherit_sandbox"): 7,
     (Qos, "preempt_notice_s"): 7,
     (Preemption, "freeze_timed"): 7,
     (Preemption, "warn_signal"): 7,

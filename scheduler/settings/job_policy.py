@@ -44,7 +44,10 @@ from scheduler.settings.quotas import (
     default_time_limit_s,
     exceeded_quotas,
     job_limit_violations,
+    job_shape,
     partition_qos,
+    shortened_limit_s,
+    whole_budget,
 )
 from scheduler.settings.store import ClusterSettings
 
@@ -71,6 +74,8 @@ class JobPolicy:
         """The suspended users, whose jobs must not start."""
         self.exclusive_demand: Callable[[str, JobSpec], ExclusiveDemand] = lambda _owner, _spec: AS_REQUESTED
         """Returns the demand of an owner's job. A home node replaces it with one that uses the cluster view."""
+        self.spent_budgets: Callable[[], Mapping[str, Resources] | None] = lambda: None
+        """Returns the past usage of all homes by quota, or None if default time limits must not depend on it."""
 
     # --- At submission
 
@@ -162,7 +167,34 @@ class JobPolicy:
         if (limit_s := default_time_limit_s(self.settings, owner, spec, total)) is None:
             return spec
         limit_s = min(limit_s, partition.time_limit_default_s or partition.time_limit_max_s or inf)
-        return msgspec.structs.replace(spec, time_limit_s=float(limit_s))
+        spec = msgspec.structs.replace(spec, time_limit_s=float(limit_s))
+        shape = job_shape(owner, spec, total)
+        if not whole_budget(self.settings, shape) or (spent := self.spent_budgets()) is None:
+            return spec
+        return msgspec.structs.replace(
+            spec,
+            time_limit_s=shortened_limit_s(self.settings, shape, spent),
+            queueing=msgspec.structs.replace(spec.queueing, has_default_time=True),
+        )
+
+    def with_current_default_time(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Return a queued spec with the time limit that it would get if it were submitted now without one."""
+        if spec.kind is not JobKind.BATCH:
+            return spec
+        partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
+        untimed = msgspec.structs.replace(spec, time_limit_s=None)
+        limit_s = self._apply_default_time_limit(owner, untimed, partition).time_limit_s
+        limit_s = limit_s or partition.time_limit_default_s or partition.time_limit_max_s
+        return msgspec.structs.replace(spec, time_limit_s=limit_s)
+
+    def budget_behind_default(self, owner: str, spec: JobSpec) -> str:
+        """Return the quota whose budget determines the default time limit of a queued spec, or ""."""
+        partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
+        total = self.exclusive_demand(owner, spec).total
+        limit_s = default_time_limit_s(self.settings, owner, spec, total)
+        if limit_s is None or limit_s > (partition.time_limit_default_s or partition.time_limit_max_s or inf):
+            return ""
+        return whole_budget(self.settings, job_shape(owner, spec, total)._replace(time_limit_s=limit_s))
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return the spec constrained to the nodes that currently store its personal volumes."""

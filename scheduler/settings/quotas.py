@@ -60,6 +60,9 @@ HELD = "held"
 AMOUNT_MAX = UNBOUNDED = 1 << 60
 UNTIMED_S = 60
 """The run time that a task without a time limit reserves from a budget."""
+SHORTENED_LIMIT_S_MIN = 3600.0
+SHORTENED_LIMIT_SHARE_MIN = 1 / 8
+"""A default time limit is not halved below both of these, because jobs would start only to be stopped."""
 _THOUSANDTHS = ("cpu", BILLING)
 
 Limits = Mapping[str, int]
@@ -419,27 +422,40 @@ def default_time_limit_s(
         return None
     shape = job_shape(owner, spec, total)._replace(time_limit_s=1.0)
     maxima = [maximum for _, dimension, maximum in _job_limits(settings, shape) if dimension == JOB_TIME]
-    for name, amount in _demands(settings, shape):
-        limits = quota_limits(settings, name)
-        maxima += [max(1, limits[each] // need) for each, need in amount.extra if each.endswith(MINUTES)]
+    maxima += [max(1, run_s) for run_s, _ in _affordable_s(settings, shape, {})]
     return min(*maxima, 1e9) if maxima else None
 
 
-def describe_whole_budget(settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None) -> str:
-    """Return a warning if a job's default time limit is the longest that an unused budget allows, or else "".
+def _affordable_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> list[tuple[int, str]]:
+    """Return the run time that each of a job's budgets covers beside the `spent` part, with the budget's quota."""
+    return [
+        ((quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)) // need, name)
+        for name, amount in _demands(settings, shape._replace(time_limit_s=1.0))
+        for dimension, need in amount.extra
+        if dimension.endswith(MINUTES)
+    ]
 
-    Only the queue leader has the usage of a budget, so the default cannot take the remainder into account.
+
+def whole_budget(settings: ClusterSettings, shape: JobShape) -> str:
+    """Return the quota of which a job's time limit needs the whole budget, or ""."""
+    budgets = _affordable_s(settings, shape, {}) if has_budgets(settings) else []
+    return next((name for run_s, name in budgets if run_s == shape.time_limit_s), "")
+
+
+def shortened_limit_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> float:
+    """Halve a job's time limit until the unspent part of its budgets covers it, unless too little is left.
+
+    The exact remainder would change with every charge, and would be outdated before the job could start.
     """
-    if spec.time_limit_s is None or not has_budgets(settings):
-        return ""
-    for name, amount in _demands(settings, job_shape(owner, spec, total)._replace(time_limit_s=1.0)):
-        limits = quota_limits(settings, name)
-        if any(limits[each] // need == spec.time_limit_s for each, need in amount.extra if each.endswith(MINUTES)):
-            return (
-                f"the job has no time limit, so it needs the whole budget of {name} and stays pending if any of "
-                "that budget is used. Set a time limit with --time."
-            )
-    return ""
+    assert shape.time_limit_s is not None
+    left_s, _ = min(_affordable_s(settings, shape, spent))
+    shortest_s = min(SHORTENED_LIMIT_S_MIN, SHORTENED_LIMIT_SHARE_MIN * shape.time_limit_s)
+    limit_s = shape.time_limit_s
+    while limit_s >= shortest_s:
+        if ceil(limit_s) <= left_s:
+            return float(ceil(limit_s))
+        limit_s /= 2
+    return shape.time_limit_s
 
 
 def exceeded_quotas(

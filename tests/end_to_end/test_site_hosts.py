@@ -79,6 +79,42 @@ def test_directory_account_has_its_name_and_all_its_groups(node):
     ]
 
 
+def test_policy_passes_the_profile_on_to_the_jobs_that_a_job_submits(node):
+    node.lab.ok("settings", "set", "partition/open", "open=true")
+    try:
+        submit = "sbatch --wait -p open --mem=50M -o child.out --wrap 'echo $FOFOCA_ISOLATION'"
+        assert node.run(f"{submit} >/dev/null; cat child.out") == "login\n"
+        node.lab.ok("settings", "set", "policy/default", "inherit_sandbox=true")
+        assert node.run(f"{submit} >/dev/null; cat child.out") == f"{node.profile}\n"
+    finally:
+        node.lab.ok("settings", "set", "policy/default", "inherit_sandbox=false")
+        node.lab.ok("settings", "remove", "partition/open")
+
+
+def test_script_fails_if_its_direct_output_does_not_fit(node):
+    def restart_with(text):
+        config.write_text(text)
+        node.lab.ok("lab", "kill", "n1")
+        node.lab.ok("lab", "start", "n1")
+
+    config = Path(f"/run/fofoca-lab-{node.lab.lab}/n1.toml")
+    original = config.read_text()
+    sbatch = f"/run/fofoca-lab-{node.lab.lab}.users/n1/bin/sbatch"
+    submit = f"{sbatch} --wait --mem=50M -o /home/small/out --wrap 'head -c 50000 /dev/zero'"
+    node.as_root("mkdir /home/small; mount -t tmpfs -o size=4k fofoca-small /home/small")
+    try:
+        if node.profile == "sandbox":
+            assert node.as_user(submit).code == 0
+            restart_with(original.replace("[host]\n", "[host]\ndirect_output = true\n"))
+        assert node.as_user(submit).code == 1
+        assert node.as_user(submit.replace("50000", "50")).code == 0
+        assert node.run("echo logged") == "logged\n"
+    finally:
+        node.as_root("umount -l /home/small")
+        if config.read_text() != original:
+            restart_with(original)
+
+
 def test_directory_account_has_its_name_in_an_image(node):
     assert node.run("whoami; id -gn", "--image busybox") == f"{NAME}\ndomain users\n"
 

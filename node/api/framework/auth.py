@@ -32,6 +32,8 @@ ACCOUNT, LOCAL_UID = "account", "uid"
 """The connection state keys for a local caller's account and UID. The account is None if it may not use this node."""
 FROM_TASK = "task"
 """The connection state key that marks the socket for tasks, which accepts only their tokens."""
+FROM_SANDBOX = "sandbox"
+"""The connection state key for whether a local caller runs in a sandboxed job."""
 LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0
@@ -75,11 +77,12 @@ class Authenticator:
             return LOCAL_ADMIN
         account = state.get(ACCOUNT)
         assert account is None or isinstance(account, HostUser)
+        is_sandboxed = bool(state.get(FROM_SANDBOX))
         if "authorization" not in headers and LOCAL_UID in state:
-            return _local_principal(account, state[LOCAL_UID])
+            return replace(_local_principal(account, state[LOCAL_UID]), is_sandboxed=is_sandboxed)
         principal = self.verify(_bearer(headers))
         is_same_user = account is not None and account.name == principal.name
-        return replace(principal, account=account) if is_same_user else principal
+        return replace(principal, account=account, is_sandboxed=is_sandboxed) if is_same_user else principal
 
     def verify(self, token: str) -> Principal:
         """Return the principal of a token. Raises BadToken if the token is invalid or the node has no cluster key."""

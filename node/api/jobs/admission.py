@@ -163,6 +163,8 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
     if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
+        if context.principal.is_sandboxed and context.services.policy.inherit_sandbox:
+            spec = replace(spec, security=replace(spec.security, sandbox=True))
     elif (
         spec.image == HOST_IMAGE
         and context.principal.admin

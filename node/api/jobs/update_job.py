@@ -107,13 +107,17 @@ async def _update_once(
     job_id = context.job.id
     job = get_visible_job(context.services, context.principal, job_id)
     timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
+    excesses: list[str] = []
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:
+        if not caller.operator:
+            excesses.extend(await context.services.jobs.check_resize(job_id, specs[0]))
         event = UpdateJob(job_id, specs[0], chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
         return await context.services.jobs.update_job(event)
 
     update = job_update(job.spec, apply_update(job.spec, change), is_running=job.state is not State.PENDING)
-    return await admit(context, Work.JOB, update, commit, owner=job.owner)
+    outcome, warnings = await admit(context, Work.JOB, update, commit, owner=job.owner)
+    return outcome, [*warnings, *excesses]
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:

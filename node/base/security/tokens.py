@@ -63,6 +63,8 @@ class Principal:
     token: str = field(default="", compare=False)
     is_task: bool = False
     """Whether the caller is a task that uses the token of `--api-access`."""
+    is_sandboxed: bool = False
+    """Whether the process whose `account` the kernel verified runs in a sandboxed job."""
 
     @property
     def admin(self) -> bool:

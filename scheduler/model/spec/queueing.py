@@ -76,7 +76,7 @@ class Queueing(Part, frozen=True):
     partitions: tuple[str, ...] = ()
     """All partitions in which the job may start, if there are several. `partition` is the current one."""
     has_default_time: bool = False
-    """Whether the time limit is a default, which is replaced when the job moves among its `partitions`."""
+    """Whether the time limit is a default, which follows the job's `partitions` and budgets while it waits."""
 
     @property
     def listed_partitions(self) -> tuple[str, ...]:

@@ -79,6 +79,8 @@ OTHER_FIELDS = {
     "rebalance_moves_per_hour",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),
+    # These depend on other home nodes or on the calling process.
+    *("strict_resize", "inherit_sandbox"),
     # These restrict requests that create no work.
     *("freeze", "user_images_bytes_max"),
 }

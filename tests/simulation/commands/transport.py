@@ -58,7 +58,7 @@ class BlockingSocket:
         with acting_as(listener.process):
             accepted = Socket(network, socket.AF_UNIX)
         accepted.address = path
-        accepted.peer_credentials = PEER.pack(1, os.geteuid(), os.getegid())
+        accepted.peer_credentials = PEER.pack(0, os.geteuid(), os.getegid())
         accepted.peer = self._socket
         self._socket.peer = accepted
         listener.receive(accepted)
