@@ -23,6 +23,8 @@ class Baseline(NamedTuple):
     replayed: Measured
     floor: Measured
     """The part of the replayed waits that hidden rules cause."""
+    complete: Measured
+    """The waits with all periods replayed. If `replayed` is a sample, it lacks the backlog of earlier weeks."""
 
     def adjust(self, future: Measured, floor: Measured) -> Measured:
         """Return the forecast for a replay. `floor` has the waits of its jobs on a cluster of unlimited size."""
@@ -33,8 +35,15 @@ class Baseline(NamedTuple):
         return Measured(rows_s, mean_wait_s, future.falls_behind and not is_artefact, future.unrunnable)
 
 
-def _adjust_s(future_s: float, future_floor_s: float, recorded_s: float, replayed_s: float, floor_s: float) -> float:
+def _adjust_s(
+    future_s: float, future_floor_s: float, recorded_s: float, replayed_s: float, floor_s: float, complete_s: float
+) -> float:
     """Return one forecast wait. It rises with `future_s`, and does not depend on any target."""
+    # A backlog of weeks needs a load near 100%, so new nodes remove it sooner than the other queueing.
+    backlog_s = max(0.0, min(complete_s, recorded_s) - replayed_s)
+    queueing = (max(0.0, future_s - future_floor_s) + 1) / (max(0.0, replayed_s - floor_s) + 1)
+    future_s += backlog_s * min(1.0, queueing) ** 2
+    replayed_s += backlog_s
     offset_s = max(NEGLIGIBLE_S, OFFSET_SHARE * recorded_s)
     if recorded_s < replayed_s:
         if future_s <= replayed_s:

@@ -35,6 +35,11 @@ class Measured(NamedTuple):
     """Whether the waits rise throughout, and leave a large backlog. Limits or poor packing can do so at any load."""
     unrunnable: int = 0
 
+    def represented(self, periods: Periods) -> Measured:
+        """Return the waits with the row of each period replaced by that of its representative."""
+        whole_s, *periods_s = self.rows_s
+        return self._replace(rows_s=[whole_s, *(periods_s[part] for part in periods.representatives)])
+
 
 def can_replay(scenario: Scenario) -> bool:
     """Return whether there are jobs and nodes. A pool of processors must also hold the largest job."""

@@ -101,5 +101,10 @@ def _from_record(
     draw = Draw(work, rules, metrics, periods)
     differs = any(rules) or periods.representatives
     replayed = draw.measure(draw.replay(today, WaitModel()) if differs else draw.waits_of(starts_s))
+    complete = replayed
+    if periods.representatives:
+        plain = Draw(work, HiddenRules(), metrics, periods._replace(representatives=()))
+        complete = plain.measure(plain.waits_of(starts_s)).represented(periods)
+        recorded = recorded.represented(periods)
     name = RECORDED if any(rules) or replayed != recorded else PLAIN
-    return Method(WaitModel(name), rules, Baseline(recorded, replayed, draw.floor))
+    return Method(WaitModel(name), rules, Baseline(recorded, replayed, draw.floor, complete))

@@ -411,7 +411,7 @@ class _Planner(Study):
         if self.periods.representatives:
             notes.append(
                 f"The forecasts replay {len(set(self.periods.representatives))} of the {self.periods.parts} periods, "
-                "including the busiest. The waits of each other period change like those of a similar one."
+                "including the busiest. Each other period has the waits of a similar one."
             )
         unserved = len(self.today.source.workload) - len(self.recorded.source.workload)
         if unserved:

@@ -160,3 +160,17 @@ def test_trend_that_contradicts_the_growth_has_a_caution(weekly_rise, growth, wa
     demand = WeeklyDemand([rng.gauss(100 + weekly_rise * (week - 13), 10) for week in range(26)], growth)
     plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demand=demand)
     assert ("Check --growth" in first_section(plan)) == warns
+
+
+def test_new_nodes_remove_a_backlog_that_the_sampled_periods_lack(monkeypatch):
+    today = site(26)
+    work = today.source.workload
+    work.needs[300:900] = [16] * 600
+    work.recorded_waits_s = [
+        start_s - at_s for start_s, at_s in zip(today.replay().starts_s, work.submit_s, strict=True)
+    ]
+    [complete] = estimate_need(today, request()).fleet
+    monkeypatch.setattr("sim.purchase.study.SAMPLED_JOBS", 10)
+    sampled = estimate_need(today, request())
+    assert sampled.is_reliable
+    assert sampled.capacity_ratio((complete,)) == pytest.approx(1, abs=0.1)
