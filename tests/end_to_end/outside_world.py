@@ -48,7 +48,7 @@ INDEX_NAME = subprocess.check_output([sys.executable, "-c", _PRINT_INDEX], text=
 """The installers' default index, so that the tests need no setting that a new user lacks."""
 NAMES = {"registry-1.docker.io": HUB_ADDRESS, INDEX_NAME: INDEX_ADDRESS}
 PAGE = "<title>Welcome to nginx!</title>\n"
-INHERITED_VARIABLES = ("PATH", "TERM", "LANG", "HOME")
+INHERITED_VARIABLES = ("PATH", "TERM", "LANG", "HOME", "PYTHONPATH")
 """All others are dropped, because they can select proxies, package indexes and certificate authorities."""
 MOUNT_FILES = """
 mount --bind "$0/resolv.conf" /etc/resolv.conf

@@ -81,6 +81,19 @@ class TestOnlineLab:
         assert world.output("nft", "list", "ruleset") == ""
         assert [line.split()[0] for line in world.output("ip", "route").splitlines()] == ["203.0.113.0/24"]
 
+    @pytest.mark.parametrize("servers", [(MACHINE_ADDRESS, STUB_ADDRESS), ("::1",)], ids=["first-is-dead", "ipv6"])
+    def test_names_resolve_with_any_server_of_the_machine(self, world, servers):
+        """This precedes all other queries, because slirp4netns would continue with a server that it has used."""
+        with inside(world.machine):
+            silent = socket.socket(type=socket.SOCK_DGRAM)
+        with silent:
+            silent.bind((MACHINE_ADDRESS, 53))
+            world.use_name_servers(*servers)
+            try:
+                assert INDEX_ADDRESS in world.output(FOFOCA, "run", "--", "nslookup", "-type=a", INDEX_NAME)
+            finally:
+                world.use_name_servers(STUB_ADDRESS)
+
     def test_pull_stores_an_image_from_the_hub(self, world):
         pulled = world.run(FOFOCA, "image", "pull", "nginx")
         assert pulled.stdout.startswith("nginx:latest  sha256:"), pulled
@@ -105,18 +118,6 @@ class TestOnlineLab:
         script = f"for at in {targets}; do timeout 10 wget -qO /dev/null http://$at/ && echo $at; done; true"
         assert world.output(FOFOCA, "run", "--", "sh", "-c", script).split() == targets.split()[:2]
         assert world.output(FOFOCA, "run", "--internal", "--", "sh", "-c", script) == ""
-
-    @pytest.mark.parametrize("servers", [(MACHINE_ADDRESS, STUB_ADDRESS), ("::1",)], ids=["first-is-dead", "ipv6"])
-    def test_names_resolve_with_any_server_of_the_machine(self, world, servers):
-        with inside(world.machine):
-            silent = socket.socket(type=socket.SOCK_DGRAM)
-        with silent:
-            silent.bind((MACHINE_ADDRESS, 53))
-            world.use_name_servers(*servers)
-            try:
-                assert INDEX_ADDRESS in world.output(FOFOCA, "run", "--", "nslookup", "-type=a", INDEX_NAME)
-            finally:
-                world.use_name_servers(STUB_ADDRESS)
 
     def test_warm_executor_installs_packages(self, world):
         assert world.output(sys.executable, "-c", WARM_EXECUTOR) == "42 True\n"
