@@ -1,164 +1,237 @@
-"""Score the purchases of `fofoca sim plan` and of a spreadsheet on sites whose best purchase is known.
+"""Score the purchases of `fofoca sim plan` and of spreadsheets, and fit the planner's table of margins.
 
-    python -m benchmarks.sim.purchase_advice [--half held-out] [--checkout OTHER_RELEASE] [--only kth]
+    python -m benchmarks.sim.purchase_advice [--fit sim/purchase/margins.json] [--verify 5] [--label NAME]
 
-The planner receives a site's history, nodes, growth and target, but not its rules. The spreadsheet grows the cluster
-in proportion to demand. A purchase succeeds if it is at least the smallest one with which the true site meets the
-target. The method is described in docs/reference/benchmarks.md, and the public logs in sites/workloads.py.
+Each site is scored with margins that were fitted without its log. The method is described in
+docs/reference/benchmarks.md, and the logs in sites/workloads.py. A first run takes about an hour, and can be resumed.
+Use a new label after changing the planner, and delete the cache after changing the sites.
 """
 
 from __future__ import annotations
 
 import argparse
-import hashlib
-import json
-import os
-import subprocess
 import sys
-from collections.abc import Sequence
-from itertools import count
-from math import ceil
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
-from statistics import fmean, median
-from typing import Any
+from random import Random
+from statistics import fmean
 
-from benchmarks.sim.sites.generator import Recipe, Site, generate, recipes
-from benchmarks.sim.sites.true_queue import HOUR_S, NODE_CORES, NODE_MEMORY_GIB
-from benchmarks.sim.sites.workloads import HALVES
-from sim.results.measures import percentile
+from benchmarks.sim.sites import spreadsheet
+from benchmarks.sim.sites.cases import Case
+from benchmarks.sim.sites.generator import SECOND_OFFERS, Recipe
+from benchmarks.sim.sites.margins import Error, fit, fit_without, format_table
+from benchmarks.sim.sites.scores import Outcome, median_excess, relative_loss, success_rate
+from benchmarks.sim.sites.site import HISTORY_WEEKS, PRICE, SIZE_FACTOR_MAX
+from benchmarks.sim.sites.workloads import LOGS
+from sim.purchase.advice import CHANCES, LIKELY, advise, chance_of
+from sim.purchase.estimate import Estimate
+from sim.purchase.margin import MarginTable, load_table
 
 ROOT = Path(__file__).resolve().parents[2]
-ANSWERS = ("buy", "buy_nothing", "low_confidence")
-"""The verdicts that recommend a purchase. The others decline, or state that no purchase helps."""
-HEADER = """
-| Advice | Sites answered | Answers that meet the target | Excess: median | 95th percentile | Mean | Futile purchases |
-|---|---|---|---|---|---|---|"""
+SITES_PER_LOG = {26: 10, 6: 10, 2: 4}
+"""The number of sites for each length of history in weeks."""
+CHOICE_SITES_PER_LOG = 2
+CHANCE_EDGES = (0.0, 0.05, 0.2, 0.5, 1.0)
 
-Advice = tuple[Site, int | None]
-"""A site and the recommended total of nodes, which is None without a recommendation."""
+CasesByWeeks = Mapping[int, Sequence[Case]]
 
 
-def generator_digest() -> str:
-    """Return a digest of the code that generates sites, so that a change to it invalidates the cache."""
-    sources = sorted((ROOT / "benchmarks/sim/sites").glob("*.py"))
-    return hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()[:8]
+class Adviser:
+    """A way to estimate a site's need, and its errors. All advisers get their margins by the same method."""
+
+    def __init__(self, name: str, estimate: Callable[[Case, int], Estimate], cases: CasesByWeeks) -> None:
+        self.name = name
+        self.estimate = estimate
+        self.errors = [self._error(case, weeks) for weeks in cases for case in cases[weeks]]
+
+    def table_for(self, case: Case) -> MarginTable:
+        return fit_without(self.errors, case.recipe.log)
+
+    def outcomes(self, cases: Sequence[Case], weeks: int, levels: Sequence[float] = CHANCES) -> list[Outcome]:
+        return [self._outcome(case, weeks, level) for case in cases for level in levels]
+
+    def _outcome(self, case: Case, weeks: int, level: float) -> Outcome:
+        estimate = self.estimate(case, weeks)
+        table = self.table_for(case)
+        purchase = advise(estimate, table).by_chance[level]
+        today = case.site.nodes
+        size = (today + purchase[0]) / max(today, case.nodes_needed) if case.nodes_needed else None
+        return Outcome(case.recipe.log, level, chance_of(estimate, table, purchase), case.meets_target(purchase), size)
+
+    def _error(self, case: Case, weeks: int) -> Error:
+        """Return the error on a site. Its need lies between the largest insufficient cluster and the next size."""
+        estimate = self.estimate(case, weeks)
+        added = (case.nodes_needed or SIZE_FACTOR_MAX * case.site.nodes + 1) - case.site.nodes
+        return Error(case.recipe.log, weeks, fmean(estimate.capacity_ratio((count,)) for count in (added - 1, added)))
 
 
-def load_site(recipe: Recipe, directory: Path) -> Site:
-    """Return a site, and write its files unless they exist."""
-    truth = directory / "truth.json"
-    if truth.exists():
-        return Site(**json.loads(truth.read_text()))
-    site, history = generate(recipe)
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / "history.txt").write_text(history)
-    (directory / "cluster.toml").write_text(
-        f'[[node]]\nname = "old"\ncount = {site.nodes}\ncpu = {NODE_CORES}\nmemory = "{NODE_MEMORY_GIB}G"\n'
-        f"gpus = {site.gpus_per_node}\n"
-    )
-    truth.write_text(json.dumps(site._asdict()))
-    return site
+def has_chances(case: Case, weeks: int) -> bool:
+    estimate = case.estimate(weeks)
+    return estimate is not None and estimate.is_reliable
 
 
-def run_planner(site: Site, directory: Path, checkout: Path, label: str | None) -> dict[str, Any]:
-    """Return the plan of a checkout's command, or the plan that is stored under the label."""
-    stored = directory / f"plan-{label}.json"
-    if label and stored.exists():
-        return json.loads(stored.read_text())
-    command = [
-        sys.executable, "-m", "node.cli", "sim", "plan", directory / "history.txt", "--json",
-        "--cluster", directory / "cluster.toml",
-        "--node-type", f"new:cpu={NODE_CORES},memory={NODE_MEMORY_GIB}G,gpus={site.gpus_per_node},price=1000",
-        "--growth", f"{site.growth_percent}%",
-        "--target", f"{site.metric}<{site.target_s}s",
-    ]  # fmt: skip
-    done = subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=False)
-    if not done.stdout:
-        sys.exit(f"The plan for {directory} failed:\n{done.stderr}")
-    if label:
-        stored.write_text(done.stdout)
-    return json.loads(done.stdout)
+def by_offer(case: Case, counts: Mapping[str, int]) -> tuple[int, ...]:
+    return tuple(counts.get(offer.name, 0) for offer in case.site.offers)
 
 
-def spreadsheet(sites: Sequence[Site], margin_percent: int) -> list[Advice]:
-    """Return the advice to grow each cluster in proportion to its demand, plus a margin."""
-    return [(site, ceil(site.nodes * (100 + site.growth_percent) * (100 + margin_percent) / 10_000)) for site in sites]
+def planned_purchase(case: Case, weeks: int, table: MarginTable, level: float = LIKELY) -> tuple[int, ...]:
+    """Return the planner's purchase for a chance. If the plan states no chances, its purchase has no margin."""
+    estimate = case.estimate(weeks)
+    if estimate is None:
+        return by_offer(case, {})
+    fleet = advise(estimate, table).by_chance[level] if estimate.is_reliable else estimate.fleet
+    return by_offer(case, dict(zip(estimate.names, fleet, strict=True)))
 
 
-def excesses(advice: Sequence[Advice]) -> list[float]:
-    """Return each answer's capacity above the true minimum as a share of it. It is negative if the answer fails."""
-    return sorted(nodes / site.nodes_needed - 1 for site, nodes in advice if nodes and site.nodes_needed)
+def print_row(*cells: object) -> None:
+    print(f"| {' | '.join(map(str, cells))} |")
 
 
-def successes(advice: Sequence[Advice]) -> int:
-    return sum(excess >= 0 for excess in excesses(advice))
+def print_header(title: str, *columns: str) -> None:
+    print(f"\n{title}\n")
+    print_row(*columns)
+    print("|---" * len(columns) + "|")
 
 
-def table_row(name: str, advice: Sequence[Advice]) -> str:
-    """Return one adviser's scores. An insufficient purchase has no excess, and does not offset that of the others."""
-    wasted = [max(0.0, excess) for excess in excesses(advice)]
-    futile = [(nodes or 0) > site.nodes for site, nodes in advice if not site.nodes_needed]
-    cells = [name, format_share(len(wasted), len(advice) - len(futile)), format_share(successes(advice), len(wasted))]
-    if wasted:
-        cells += [f"{median(wasted):.0%}", f"{percentile(wasted, 95):.0%}", f"{fmean(wasted):.0%}"]
-    else:
-        cells += ["", "", ""]
-    return f"| {' | '.join(cells)} | {sum(futile)} of {len(futile)} |"
+def percentages(shares: Iterable[float]) -> str:
+    return " / ".join(f"{100 * share:.0f}" for share in shares) + "%"
 
 
-def format_share(part: int, whole: int) -> str:
-    return f"{part} of {whole} ({part / whole:.0%})" if whole else "none"
+def print_scores(advisers: Sequence[Adviser], reference: Adviser, cases: Sequence[Case], weeks: int) -> None:
+    futile = sum(case.nodes_needed is None for case in cases)
+    title = f"{weeks} weeks: {len(cases)} sites with stated chances, including {futile} where no purchase helps"
+    print_header(title, "Advice", "Stated chance", "Success", "Median excess", "Relative loss")
+    for adviser in advisers:
+        by_level = [adviser.outcomes(cases, weeks, [level]) for level in CHANCES]
+        loss, low, high = relative_loss(adviser.outcomes(cases, weeks), reference.outcomes(cases, weeks))
+        print_row(
+            adviser.name,
+            percentages(fmean(outcome.stated for outcome in outcomes) for outcomes in by_level),
+            percentages(map(success_rate, by_level)),
+            percentages(map(median_excess, by_level)),
+            f"{loss:.2f} ({low:.2f} to {high:.2f})",
+        )
 
 
-def print_table(sites: Sequence[Site], planned: Sequence[Advice]) -> None:
-    print(HEADER)
-    print(table_row("Spreadsheet", spreadsheet(sites, 0)))
-    if not planned:
-        return
-    print(table_row("Planner", planned))
-    comparable = [site for site, nodes in planned if nodes or not site.nodes_needed]
-    margin = next(margin for margin in count() if successes(spreadsheet(comparable, margin)) >= successes(planned))
-    print(table_row(f"Spreadsheet plus {margin}%, on the answered sites", spreadsheet(comparable, margin)))
+def print_logs(planner: Adviser, reference: Adviser, cases: Sequence[Case], weeks: int) -> None:
+    title = f"Each log at {LIKELY:.0%}, as planner / spreadsheet"
+    print_header(title, "Log", "Sites", "Success", "Median excess", "Relative loss at all chances")
+    for log in sorted({case.recipe.log for case in cases if case.nodes_needed}):
+        own = [case for case in cases if case.recipe.log == log]
+        both = [adviser.outcomes(own, weeks, [LIKELY]) for adviser in (planner, reference)]
+        loss, _, _ = relative_loss(planner.outcomes(own, weeks), reference.outcomes(own, weeks))
+        successes = percentages(map(success_rate, both))
+        print_row(log, len(own), successes, percentages(map(median_excess, both)), f"{loss:.2f}")
+
+
+def print_buying_nothing(planner: Adviser, cases: Sequence[Case], weeks: int) -> None:
+    print_header("The planner's chance without a purchase", "Group", "Sites", "Stated chance", "Successes")
+    chances = {case: chance_of(planner.estimate(case, weeks), planner.table_for(case), (0,)) for case in cases}
+    groups = {
+        f"{low:.0%} to {high:.0%}": [case for case in cases if low <= chances[case] < high]
+        for low, high in pairwise(CHANCE_EDGES)
+    }
+    groups["Advised to buy nothing"] = [
+        case for case in cases if not any(advise(planner.estimate(case, weeks), planner.table_for(case)).recommended)
+    ]
+    for name, group in groups.items():
+        if group:
+            stated = fmean(chances[case] for case in group)
+            print_row(name, len(group), f"{stated:.0%}", sum(case.meets_target((0,)) for case in group))
+
+
+def print_exceptions(planner: Adviser, cases: Sequence[Case], weeks: int) -> None:
+    title = "Sites without stated chances, or where no purchase helps"
+    print_header(title, "Site", "Has chances", "Nodes today", "Needed", "Planned", "Success")
+    for case in cases:
+        is_stated = has_chances(case, weeks)
+        if not (is_stated and case.nodes_needed):
+            purchase = planned_purchase(case, weeks, planner.table_for(case))
+            sizes = case.site.nodes, case.nodes_needed, case.site.nodes + purchase[0]
+            print_row(case.recipe.name, is_stated, *sizes, case.meets_target(purchase))
+
+
+def print_choices(planner: Adviser, reference: Adviser, cases: Sequence[Case]) -> None:
+    """Score the sites with two node types, which have no part in any fit."""
+    purchases: dict[str, dict[Case, tuple[int, ...]]] = defaultdict(dict)
+    for case in cases:
+        site = case.site
+        factor = (1 + site.growth_percent / 100) * reference.table_for(case).ratio(HISTORY_WEEKS, LIKELY)
+        same_type = spreadsheet.cheapest_mix(site._replace(offers=site.offers[:1]), factor)
+        purchases[planner.name][case] = planned_purchase(case, HISTORY_WEEKS, planner.table_for(case))
+        purchases["Spreadsheet, cheapest mix"][case] = spreadsheet.cheapest_mix(site, factor)
+        purchases["Spreadsheet, today's type"][case] = (*same_type, 0)
+
+    def cell(bought: Mapping[Case, tuple[int, ...]], group: Sequence[Case]) -> str:
+        successes = sum(case.meets_target(bought[case]) for case in group)
+        cost = fmean(case.site.cost(bought[case]) / (PRICE * case.site.nodes) for case in group)
+        return f"{successes} at {cost:.0%}"
+
+    groups = {kind: [case for case in cases if case.recipe.kind == kind] for kind in SECOND_OFFERS}
+    groups["All"] = list(cases)
+    groups["Without stated chances"] = [case for case in cases if not has_chances(case, HISTORY_WEEKS)]
+    title = f"Two node types at {LIKELY:.0%}: successes, and the mean cost relative to today's cluster"
+    print_header(title, "Kind", "Sites", *purchases)
+    for name, group in groups.items():
+        if group:
+            print_row(name, len(group), *(cell(bought, group) for bought in purchases.values()))
+
+
+def verify(case: Case, weeks: int) -> None:
+    """Exit unless the real command offers the purchases that follow from the cached estimate and the shipped table."""
+    plan = case.run_command(weeks)
+    options = plan["chances"]["purchases"] if plan["chances"] else []
+    offered = [by_offer(case, option["add"]) for option in options]
+    levels = CHANCES if has_chances(case, weeks) else ()
+    scored = [planned_purchase(case, weeks, load_table(), level) for level in levels]
+    recommended = by_offer(case, plan["recommendation"]["add"])
+    print(f"{case.recipe.name}, {weeks} weeks: the command offers {offered} and recommends {recommended}.")
+    if offered != scored:
+        sys.exit(f"The benchmark scored {scored} instead. If the planner has changed, use a new --label.")
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--half", choices=HALVES, default="development")
-    parser.add_argument("--repeats", type=int, default=4, help="The number of sites for each workload and kind.")
-    parser.add_argument("--only", nargs="+", default=[""], help="Select the sites whose names contain such a text.")
-    parser.add_argument("--checkout", type=Path, default=ROOT, help="The checkout whose planner is scored.")
+    parser.add_argument("--logs", nargs="+", choices=LOGS, default=list(LOGS), help="Use only these logs.")
     parser.add_argument("--cache", type=Path, default=ROOT / ".scratch/sites", help="The directory for the sites.")
-    parser.add_argument("--label", help="Store the plans under this name, and reuse those that are already stored.")
-    parser.add_argument("--no-planner", action="store_true", help="Score only the spreadsheet.")
+    parser.add_argument("--label", default="default", help="The name under which the planner's estimates are cached.")
+    parser.add_argument("--fit", type=Path, metavar="FILE", help="Write the table of margins, fitted on all logs.")
+    parser.add_argument("--verify", type=int, default=0, metavar="N", help="Check N random plans with the command.")
     options = parser.parse_args()
-    if not (options.checkout / "node/cli").is_dir():
-        parser.error(f"{options.checkout} is not a checkout of Fofoca")
+    if len(set(options.logs)) < 2:
+        parser.error("--logs needs at least two logs, because each is scored with the margins of the others.")
     return options
 
 
 def main() -> None:
     options = parse_options()
-    cache = options.cache.resolve() / generator_digest() / options.half
-    sites = []
-    planned: list[Advice] = []
-    for recipe in recipes(options.half, options.repeats):
-        if not any(text in recipe.name for text in options.only):
-            continue
-        site = load_site(recipe, cache / recipe.name)
-        sites.append(site)
-        line = (
-            f"{recipe.name:27} load {site.load:.0%} +{site.growth_percent}%, {site.metric} "
-            f"{site.recorded_s / HOUR_S:.1f}h, target {site.target_s / HOUR_S:g}h, "
-            f"has {site.nodes}, needs {site.nodes_needed}"
-        )
-        if not options.no_planner:
-            plan = run_planner(site, cache / recipe.name, options.checkout, options.label)
-            nodes = site.nodes + sum(plan["recommendation"]["add"].values())
-            planned.append((site, nodes if plan["verdict"] in ANSWERS else None))
-            line += f", planned {nodes} ({plan['verdict']})"
-        print(line, flush=True)
-    print_table(sites, planned)
-    print(f"\nThe plans took {os.times().children_user:.0f} CPU seconds. The sites are in {cache}.")
+
+    def load(per_log: int, *, has_choice: bool = False) -> list[Case]:
+        recipes = [Recipe(log, number, has_choice) for number in range(per_log) for log in options.logs]
+        return [Case(recipe, options.cache, options.label) for recipe in recipes]
+
+    sites = load(max(SITES_PER_LOG.values()))
+    cases = {weeks: sites[: count * len(options.logs)] for weeks, count in SITES_PER_LOG.items()}
+    stated = {weeks: [case for case in cases[weeks] if has_chances(case, weeks)] for weeks in cases}
+    planner = Adviser("Planner", Case.estimate, stated)
+    plain = Adviser("Spreadsheet", lambda case, weeks: spreadsheet.proportional(case.site, weeks), stated)
+    informed = Adviser("Spreadsheet with waits", lambda case, weeks: spreadsheet.with_waits(case.site, weeks), stated)
+    if options.fit:
+        options.fit.write_text(format_table(fit(planner.errors)))
+    for weeks in cases:
+        print_scores([planner, plain, informed], plain, stated[weeks], weeks)
+        print_logs(planner, plain, stated[weeks], weeks)
+        print_buying_nothing(planner, stated[weeks], weeks)
+        print_exceptions(planner, cases[weeks], weeks)
+    choices = load(CHOICE_SITES_PER_LOG, has_choice=True)
+    print_choices(planner, plain, choices)
+    plans = [(case, weeks) for weeks in cases for case in cases[weeks]]
+    plans += [(case, HISTORY_WEEKS) for case in choices]
+    Random(0).shuffle(plans)
+    for case, weeks in plans[: options.verify]:
+        verify(case, weeks)
 
 
 if __name__ == "__main__":

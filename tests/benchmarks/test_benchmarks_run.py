@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import shlex
 import shutil
@@ -10,11 +11,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from random import Random
 from xml.etree import ElementTree
 
 import pytest
 
 from benchmarks import chart
+from benchmarks.sim.sites.true_queue import WEEK_S
 from node.containers.runtime.factory import lxc_problems
 from node.lab.hosts import FORK_ABOVE_NODES, has_etcd
 
@@ -124,8 +127,17 @@ def test_replay_benchmark_runs(tmp_path):
 
 
 def test_purchase_benchmark_runs(tmp_path):
-    command = f"sim/purchase_advice.py --only campus-memory --repeats 1 --cache {tmp_path}"
-    assert "| Planner |" in run(command, benchmarks__sim__sites__workloads__JOBS_PER_WEEK=20)
+    rng = Random(0)
+    submits_s = range(0, 51 * WEEK_S, WEEK_S // 10)
+    log = "".join(f"1 {at_s} 0 {rng.randint(50_000, 170_000)} {rng.randint(1, 8)}{' -1' * 13}\n" for at_s in submits_s)
+    (tmp_path / "theta_2022.swf").write_text(log)
+    (tmp_path / KTH.name).write_bytes(gzip.compress(log.encode()))
+    command = f"sim/purchase_advice.py --logs kth theta --cache {tmp_path} --fit {tmp_path}/margins.json --verify 1"
+    output = run(command, {"FOFOCA_TRACES": str(tmp_path)}, SITES_PER_LOG={26: 3}, CHOICE_SITES_PER_LOG=0,
+                 benchmarks__sim__sites__workloads__JOBS_PER_WEEK=9)  # fmt: skip
+    assert "| Planner |" in output
+    assert "the command offers" in output
+    assert '"weeks": 26' in (tmp_path / "margins.json").read_text()
 
 
 @pytest.mark.parametrize(

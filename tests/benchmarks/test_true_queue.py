@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.sim.sites.true_queue import Closure, Job, Rules, TrueQueue
+from benchmarks.sim.sites.true_queue import Closure, Job, Node, Rules, TrueQueue
 
 
 def job(submit_s, run_s, nodes=1, cores=16, **more):
@@ -27,6 +27,13 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_jobs_on_two_nodes_start_when_the_rules_permit(case):
     jobs, rules, expected_s = CASES[case]
-    queue = TrueQueue(jobs, 2, rules)
+    queue = TrueQueue(jobs, [Node()] * 2, rules)
     queue.run_until(1000)
     assert queue.starts_s == dict(enumerate(expected_s))
+
+
+def test_jobs_use_only_the_node_types_that_they_fit():
+    jobs = [job(0, 10, cores=1, memory_gib=90)] * 3 + [job(0, 10, cores=8)]
+    queue = TrueQueue(jobs, [Node(8, 32, 0), Node(4, 192, 0)], Rules())
+    queue.run_until(1000)
+    assert queue.starts_s == {0: 0, 1: 0, 2: 10, 3: 0}

@@ -34,6 +34,14 @@ class Job(NamedTuple):
     hold_s: int = 0
 
 
+class Node(NamedTuple):
+    """The resources of a node. Each amount is below 512."""
+
+    cores: int = NODE_CORES
+    memory_gib: int = NODE_MEMORY_GIB
+    gpus: int = NODE_GPUS
+
+
 class Closure(NamedTuple):
     """A recurring time in which the first `nodes` nodes run no job. They drain beforehand."""
 
@@ -59,23 +67,23 @@ class Rules(NamedTuple):
 
 def pack(cores: int, memory_gib: int, gpus: int) -> int:
     """Store three amounts in one integer, so that one subtraction compares all of them."""
-    return cores << 16 | memory_gib << 8 | gpus
+    return cores << 20 | memory_gib << 10 | gpus
 
 
-GUARDS = pack(128, 128, 128)
+GUARDS = pack(512, 512, 512)
 """A subtraction clears one of these bits if the resource below it is insufficient."""
 
 
 class TrueQueue:
-    """Schedules jobs on identical nodes. `starts_s` has the start of each job that has started, by its index."""
+    """Schedules jobs on nodes. `starts_s` has the start of each job that has started, by its index."""
 
-    def __init__(self, jobs: Sequence[Job], nodes: int, rules: Rules) -> None:
+    def __init__(self, jobs: Sequence[Job], nodes: Sequence[Node], rules: Rules) -> None:
         self.starts_s: dict[int, int] = {}
         self._jobs = jobs
         self._rules = rules
         self._needs = [pack(job.cores, job.memory_gib, job.gpus) for job in jobs]
-        self._free = [GUARDS | pack(NODE_CORES, NODE_MEMORY_GIB, NODE_GPUS)] * nodes
-        self._free_cores = NODE_CORES * nodes
+        self._free = [GUARDS | pack(*node) for node in nodes]
+        self._free_cores = sum(node.cores for node in nodes)
         self._waiting: list[tuple[float, int]] = []
         self._running: dict[int, tuple[int, int, list[int]]] = {}
         self._user_jobs = Counter[int]()
