@@ -125,7 +125,9 @@ PARTS = {
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
     "alerts": ("end_to_end/test_alerts.py",),
     "packages": (
+        "end_to_end/test_bundled_package.py",
         "end_to_end/test_debian_package.py",
+        "end_to_end/test_package_upgrade.py",
         "end_to_end/test_pip_install.py",
         "end_to_end/test_three_machines.py",
     ),

@@ -14,9 +14,9 @@ from tests.end_to_end.command_line import eventually
 SYSTEMD = Path("/lib/systemd/systemd")
 CONFIG = """
 lxc.uts.name = {name}
-lxc.rootfs.path = overlay:/:{folder}/delta
+lxc.rootfs.path = overlay:{root}:{folder}/delta
 lxc.init.cmd = {systemd} --unit=basic.target
-lxc.mount.auto = proc:mixed sys:mixed cgroup:mixed
+lxc.mount.auto = proc:mixed sys:mixed cgroup:mixed:force
 lxc.mount.entry = tmpfs run tmpfs rw,nosuid,nodev,mode=755 0 0
 lxc.mount.entry = tmpfs tmp tmpfs rw,nosuid,nodev,mode=1777 0 0
 lxc.mount.entry = {shared} mnt none bind,ro 0 0
@@ -44,12 +44,14 @@ class ShellResult(NamedTuple):
 
 
 class BootedCopy:
-    """A container that boots from an overlay on this machine's root file system.
+    """A container that boots from an overlay on a root file system, by default this machine's.
 
     The container cannot see the host's processes. It has no network unless it is given a bridge.
     """
 
-    def __init__(self, directory: Path, name: str, shared: Path, bridge: str = "", extra_config: str = "") -> None:
+    def __init__(
+        self, directory: Path, name: str, shared: Path, bridge: str = "", extra_config: str = "", root: Path = Path("/")
+    ) -> None:
         """Start the container.
 
         The container's writes are stored in `directory`, and `shared` is mounted at /mnt. The interface eth0 is
@@ -62,7 +64,9 @@ class BootedCopy:
         network = f"veth\nlxc.net.0.link = {bridge}\nlxc.net.0.name = eth0" if bridge else "empty"
         (directory / "data").mkdir()
         config.write_text(
-            (CONFIG + extra_config).format(name=name, folder=directory, shared=shared, systemd=SYSTEMD, network=network)
+            (CONFIG + extra_config).format(
+                name=name, folder=directory, shared=shared, systemd=SYSTEMD, network=network, root=root
+            )
         )
         argv = [
             "lxc-start",

@@ -6,10 +6,8 @@ No job is lost, as the manual states.
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,9 +15,10 @@ from typing import TypeVar
 
 import pytest
 
-from tests.end_to_end.booted_copy import DATA, BootedCopy
-from tests.end_to_end.built_packages import MARKS, built_deb
+from tests.end_to_end.booted_copy import BootedCopy
+from tests.end_to_end.built_packages import MARKS, built_packages
 from tests.end_to_end.command_line import eventually
+from tests.end_to_end.fresh_systems import address, connected_machines, debian, fix_errors, options
 from tests.end_to_end.transcript import run_transcript
 
 JOBS = 40
@@ -31,50 +30,9 @@ pytestmark = MARKS
 
 @pytest.fixture
 def machines(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[BootedCopy]]:
-    """Yield three machines that can reach only each other, because their bridge has no address on this machine."""
-    bridge, shared = f"ft{os.getpid()}", tmp_path / "shared"
-    shared.mkdir()
-    shutil.copy(built_deb(tmp_path_factory), shared)
-    subprocess.run(["ip", "link", "add", bridge, "type", "bridge"], check=True)
-    copies: list[BootedCopy] = []
-    try:
-        subprocess.run(["ip", "link", "set", bridge, "up"], check=True)
-        for number in (1, 2, 3):
-            directory = tmp_path / f"n{number}"
-            directory.mkdir()
-            copies.append(BootedCopy(directory, f"n{number}", shared, bridge, DATA))
-        for number, machine in enumerate(copies, start=1):
-            machine.boot()
-            machine.ok(f"ip address add {address(number)}/24 dev eth0 && ip link set eth0 up")
-        yield copies
-    finally:
-        for machine in copies:
-            machine.kill()
-        subprocess.run(["ip", "link", "delete", bridge], check=False)
-
-
-def address(number: int) -> str:
-    return f"10.78.99.{number}"
-
-
-def options(number: int) -> str:
-    """Return explicit name and address options. The copies share this machine's host name and have no default route."""
-    return f"--name n{number} --address {address(number)}"
-
-
-def fix_errors(machine: BootedCopy) -> set[str]:
-    """Run the fixes that `fofoca node check` suggests until it reports no errors, and return the names of the
-    errors.
-    """
-    fixed: set[str] = set()
-    while errors := [
-        each for each in json.loads(machine("fofoca node check --json").text) if each["severity"] == "error"
-    ]:
-        for each in errors:
-            assert each["name"] not in fixed, each
-            machine.ok(each["fix"])
-            fixed.add(each["name"])
-    return fixed
+    roots = [debian(tmp_path_factory, 13)] * 3
+    with connected_machines(tmp_path, built_packages(tmp_path_factory), roots) as machines:
+        yield machines
 
 
 class Operator:

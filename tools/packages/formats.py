@@ -34,7 +34,8 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
     for name in ("preinst", "postinst", "prerm", "postrm"):
         write(root / "DEBIAN" / name, render(f"deb/{name}", IS_BUNDLED=str(tree.is_bundled).lower()), 0o755)
     package = scratch / f"fofoca_{tree.version}_{architecture}.deb"
-    run("dpkg-deb", "--root-owner-group", "-Zzstd", f"-z{_level(is_fast)}", "--build", root, package)
+    # gzip lets even an old dpkg run preinst, which explains why the host is not supported.
+    run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1" if is_fast else "-z6", "--build", root, package)
     return package
 
 
@@ -46,7 +47,7 @@ def rpm(tree: Tree, scratch: Path, is_fast: bool) -> Path:
         "rpm/fofoca.spec",
         VERSION=tree.version,
         ROOT=str(root),
-        LEVEL=str(_level(is_fast)),
+        LEVEL="1" if is_fast else "12",
         LIFECYCLE=LIFECYCLE.read_text().replace("%", "%%"),
     )
     run("rpmbuild", "-bb", "--define", f"_topdir {scratch}", write(scratch / "fofoca.spec", spec))
@@ -74,11 +75,6 @@ def sources(tree: Tree, scratch: Path, is_fast: bool) -> Path:
     archive = scratch / f"{root.name}.tar"
     run(*TAR, "--file", archive, root.name, cwd=scratch)
     return archive
-
-
-def _level(is_fast: bool) -> int:
-    """Return the compression level for zstd."""
-    return 1 if is_fast else 12
 
 
 def render(template: str, **values: str) -> str:

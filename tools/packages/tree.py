@@ -68,7 +68,7 @@ def bundled(root: Path) -> Tree:
     for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer()):
         link_tree(layer, root)
     for python in DISTRIBUTION_PYTHONS - {tree.python}:
-        copy(PACKAGING / "host/former_python.py", root / PREFIX / "lib" / python / "site-packages/node/__init__.py")
+        copy(PACKAGING / "host/former-python.py.in", root / PREFIX / "lib" / python / "site-packages/node/__init__.py")
     _add_host_files(tree)
     _add_documentation(tree)
     return tree

@@ -1,0 +1,157 @@
+"""Upgrade a running HA cluster from the previous release's package, as docs/operations/upgrade.md describes.
+
+The machines are copies of this one, so the old package uses its Python, LXC, etcd, restic and Caddy. On Debian 12, etcd
+goes from 3.4 to 3.5. The tests run in order.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.end_to_end import fresh_systems
+from tests.end_to_end.booted_copy import BootedCopy
+from tests.end_to_end.built_packages import MARKS, built_deb, released_deb
+from tests.end_to_end.fresh_systems import (
+    SMALL_CONTAINER,
+    executable_of,
+    in_volume,
+    wait_for_output,
+    wait_for_redundancy,
+)
+
+pytestmark = MARKS
+SURVIVORS = "pgrep --exact 'etcd|httpd|tail'; pgrep --full '^caddy run'"
+PASSPHRASE = "--passphrase-file /root/passphrase"
+BATCH_SCRIPT = "echo started; cat gate; srun echo step; squeue --noheader --format=%j"
+CLIENT = """
+import sys, fofoca
+with fofoca.Executor(cpu=0.1, memory="128M") as executor:
+    print(executor.submit(lambda: sys.version).result() == sys.version)
+"""
+
+
+class OldCluster(NamedTuple):
+    machines: list[BootedCopy]
+    running_jobs: list[str]
+    held_job: str
+
+
+def install(machine: BootedCopy, name: str) -> None:
+    machine.ok(f"dpkg --force-unsafe-io --install /mnt/{name}.deb")
+
+
+def submit(machine: BootedCopy, arguments: str) -> str:
+    return machine.ok(f"fofoca submit {SMALL_CONTAINER} {arguments} 2>/dev/null").strip()
+
+
+def restart_etcd(machine: BootedCopy, expected_program: str) -> None:
+    machine.ok("kill $(pgrep --full '[e]tcd --data-dir=/var/lib/fofoca/')")
+    wait_for_output(machine, "pgrep --list-full --exact etcd", expected_program)
+    wait_for_redundancy(machine)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
+    shared = tmp_path_factory.mktemp("packages")
+    shutil.copy(released_deb(tmp_path_factory), shared / "old.deb")
+    shutil.copy(built_deb(tmp_path_factory), shared / "new.deb")
+    with fresh_systems.connected_machines(tmp_path_factory.mktemp("cluster"), shared, [Path("/")] * 3) as machines:
+        for machine in machines:
+            install(machine, "old")
+        fresh_systems.form_cluster(machines)
+        first = machines[0]
+        first.ok("fofoca cluster version --hold && fofoca ingress set --nodes n1")
+        fresh_systems.deploy_web_server(first, "web")
+        fresh_systems.wait_for_https(first, "web")
+        in_volume(first, "echo saved >/data/file")
+        first.ok("fofoca volume backup set data --every never && fofoca volume backup create data")
+        held_job = submit(first, "--hold --name held -- echo released")
+        first.ok(f"echo a long passphrase >/root/passphrase && fofoca cluster backup {PASSPHRASE} /root/old.backup")
+        jobs = [submit(first, f"--constraint node=n{number} -- tail -f /etc/passwd") for number in (1, 2, 3)]
+        for job in jobs:
+            wait_for_output(first, f"fofoca logs {job}", "root:")
+        first.ok("fofoca slurm install /usr/local/bin && cp -r /usr/lib/fofoca/lib/*/site-packages /opt/client")
+        first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
+        wait_for_output(first, "cat /home/ana/out", "started")
+        yield OldCluster(machines, jobs, held_job)
+
+
+def test_node_rolls_back_after_it_has_run_the_bundled_etcd(cluster: OldCluster) -> None:
+    machine = cluster.machines[2]
+    install(machine, "new")
+    restart_etcd(machine, "/usr/lib/fofoca/libexec/etcd")
+    machine.ok("systemctl stop fofoca && kill $(pgrep --exact etcd)")
+    install(machine, "old")
+    machine.ok("systemctl start fofoca")
+    wait_for_redundancy(machine)
+    assert executable_of(machine, "etcd") == "/usr/bin/etcd"
+
+
+def test_tasks_etcd_and_caddy_survive_the_upgrade_and_the_removal_of_old_dependencies(cluster: OldCluster) -> None:
+    for machine, job in zip(cluster.machines, cluster.running_jobs, strict=True):
+        before = machine(SURVIVORS).text
+        install(machine, "new")
+        machine.ok("dpkg --remove --force-depends lxc liblxc-common etcd-server restic caddy")
+        wait_for_redundancy(machine)
+        assert machine(SURVIVORS).text == before
+        assert machine.ok(f"fofoca exec {job} -- echo inside") == "inside\n"
+    cluster.machines[0].ok("fofoca cluster version --release")
+
+
+def test_old_slurm_launchers_and_running_batch_job_keep_working(cluster: OldCluster) -> None:
+    first = cluster.machines[0]
+    assert "batch" in first.ok("su - ana -c /usr/local/bin/squeue")
+    first.ok("echo opened >/home/ana/gate")
+    wait_for_output(first, "cat /home/ana/out", "batch")
+    assert first.ok("cat /home/ana/out").startswith("started\nopened\nstep\n")
+
+
+def test_function_runs_with_the_python_of_its_client(cluster: OldCluster) -> None:
+    first = cluster.machines[0]
+    first.ok(f"echo '{CLIENT}' >/home/ana/client.py")
+    assert first.ok("su - ana -c 'PYTHONPATH=/opt/client /usr/bin/python3 client.py'") == "True\n"
+
+
+def test_bundled_caddy_reloads_and_then_replaces_the_old_one(cluster: OldCluster) -> None:
+    first = cluster.machines[0]
+    fresh_systems.deploy_web_server(first, "second")
+    fresh_systems.wait_for_https(first, "second")
+    first.ok("kill $(pgrep --full '^caddy run')")
+    wait_for_output(first, "readlink /proc/$(pgrep --full '^caddy run')/exe", "/usr/lib/fofoca/libexec/caddy")
+    fresh_systems.wait_for_https(first, "web")
+
+
+def test_bundled_etcd_takes_over_the_data_of_each_member(cluster: OldCluster) -> None:
+    for machine in cluster.machines:
+        identity = "find /var/lib/fofoca/etcd -name wal -printf '%i %p'"
+        before = machine.ok(identity)
+        restart_etcd(machine, "/usr/lib/fofoca/libexec/etcd")
+        assert machine.ok(identity) == before != "", "the member must not be rebuilt"
+    first = cluster.machines[0]
+    first.ok("systemctl restart fofoca")
+    wait_for_redundancy(first)
+    job = cluster.held_job
+    assert first.ok(f"fofoca release {job} && fofoca wait {job} && fofoca logs {job}").endswith("\nreleased\n")
+
+
+def test_old_volume_backup_is_restored_and_continued(cluster: OldCluster) -> None:
+    first = cluster.machines[0]
+    in_volume(first, "echo overwritten >/data/file")
+    first.ok("fofoca volume restore data")
+    assert in_volume(first, "cat /data/file") == "saved\n"
+    first.ok("fofoca volume backup create data")
+
+
+def test_old_cluster_backup_is_restored_on_a_new_installation(cluster: OldCluster) -> None:
+    first, *others = cluster.machines
+    for machine in others:
+        machine.kill()
+    first.ok("dpkg --purge fofoca")
+    install(first, "new")
+    first.ok(f"fofoca cluster restore {PASSPHRASE} {fresh_systems.options(1)} /root/old.backup")
+    wait_for_output(first, "fofoca job ls --name held", cluster.held_job)
