@@ -136,7 +136,7 @@ def test_bundled_etcd_takes_over_the_data_of_each_member(cluster: OldCluster) ->
     first.ok("systemctl restart fofoca")
     wait_for_redundancy(first)
     job = cluster.held_job
-    assert first.ok(f"fofoca release {job} && fofoca wait {job} && fofoca logs {job}").endswith("\nreleased\n")
+    assert first.ok(f"fofoca release {job} && fofoca wait {job} && fofoca logs {job}") == "released\n"
 
 
 def test_old_volume_backup_is_restored_and_continued(cluster: OldCluster) -> None:

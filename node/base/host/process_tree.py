@@ -30,15 +30,16 @@ def find_by_command_prefix(arguments: Sequence[str]) -> Iterator[int]:
 def find_own_by_first_argument(argument: str) -> Iterator[int]:
     """Yield the pids of this account's processes that have this argument directly after the program's name."""
     for pid, words in _command_lines():
-        if words[1:2] == [argument] and _uid_of(pid) == os.getuid():
+        if words[1:2] == [argument] and uid_of(pid) == os.getuid():
             yield pid
 
 
-def _uid_of(pid: int) -> int | None:
+def uid_of(pid: int) -> int | None:
+    """Return a process's real user ID, or None if it has exited."""
     try:
         return int(psutil.Process(pid).uids().real)
     except psutil.Error:
-        return None  # The process has exited.
+        return None
 
 
 def is_child_of(pid: int, script_name: str) -> bool:

@@ -20,7 +20,7 @@ import trio
 from node.base.errors import Conflict
 from node.base.host import bundled_programs
 from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
-from node.base.host.process_tree import find_by_command_prefix
+from node.base.host.process_tree import find_by_command_prefix, uid_of
 from node.base.processes import proxy_variables, start_process
 from node.gateway.ingress import acme_log
 from node.gateway.ingress.caddy_config import ACME_ROOT, ADMIN, STORAGE
@@ -64,15 +64,23 @@ class CaddyProcess:
         if self._child is not None:
             self._child.poll()
         with suppress(psutil.Error):  # The process has exited.
-            if self._pid and psutil.Process(self._pid).cmdline() == self._arguments():
+            if self._pid and self._owns_state(self._pid) and psutil.Process(self._pid).cmdline() == self._arguments():
                 return True
-        self._pid = next(find_by_command_prefix(self._arguments()), 0)
+        self._pid = next(filter(self._owns_state, find_by_command_prefix(self._arguments())), 0)
         return bool(self._pid)
+
+    def _owns_state(self, pid: int) -> bool:
+        """Return whether a process runs as Caddy's account. Any user can start one with Caddy's arguments."""
+        state = self._directory / "state"
+        return state.exists() and uid_of(pid) == state.stat().st_uid
+
+    def _program(self) -> str:
+        """Return the running program, which is older than the installed one after an upgrade, or else that one."""
+        return f"/proc/{self._pid}/exe" if self.is_running() else _installed_program()
 
     def preserves_websockets(self) -> bool:
         """Return whether Caddy can reload without closing WebSockets. Raises Conflict or OSError."""
-        # After an upgrade, the running program is older than the installed one.
-        program = f"/proc/{self._pid}/exe" if self.is_running() else _installed_program()
+        program = self._program()
         if not self._pid or self._pid != self._version_pid:
             self._version = _version_of(program, self._directory)
             self._version_pid = self._pid
@@ -124,12 +132,11 @@ class CaddyProcess:
     def _environment(self) -> dict[str, str]:
         return {"PATH": bundled_programs.search_path(), "HOME": str(self._directory / "state")}
 
-    def _run(self, command: list[str], content: bytes, *, as_root: bool = False) -> None:
-        prefix = [] if as_root else _unprivileged(self._directory)
+    def _run(self, command: list[str], content: bytes, pass_fds: Sequence[int] = ()) -> None:
         try:
             result = subprocess.run(
-                [*prefix, *command], input=content, capture_output=True, check=False,
-                cwd=self._directory, env=self._environment(), timeout=TIMEOUT_S,
+                [*_unprivileged(self._directory), *command], input=content, capture_output=True, check=False,
+                cwd=self._directory, env=self._environment(), pass_fds=pass_fds, timeout=TIMEOUT_S,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise Conflict(f"Caddy did not accept its configuration within {TIMEOUT_S:g} s") from None
@@ -159,12 +166,15 @@ class CaddyProcess:
         try:
             # This waits for the initial load, and then changes nothing.
             self._reload(self._config.read_bytes())
-        except Conflict:
+        except (Conflict, OSError):
             return False  # The process exits, and its log has the reason.
         return True
 
     def _reload(self, config: bytes, *options: str) -> None:
-        self._run(["caddy", "reload", *options, "--config", "/dev/stdin", "--address", ADMIN], config, as_root=True)
+        # Caddy 2.6 rejects the Host header that later versions send, so the client must be the running program.
+        with open(self._program(), "rb") as program:
+            command = [f"/proc/self/fd/{program.fileno()}", "reload", *options, "--config", "-", "--address", ADMIN]
+            self._run(command, config, [program.fileno()])
 
     def discard(self, names: Sequence[str]) -> None:
         """Delete files of Caddy's storage. Raises Conflict or OSError."""
