@@ -139,8 +139,10 @@ $others"
     stop_agent
     if has_systemd; then stop_containers_unit; fi
     # A removal never deletes users' volumes, so they do not prevent it.
-    fofoca node shutdown --for-good --leave-volumes --config $config ||
+    if ! fofoca node shutdown --for-good --leave-volumes --config $config; then
+        if grep -qsx active $former_state; then systemctl start --no-block fofoca.service || true; fi
         fail "not removed: fix the error above, then remove it again"
+    fi
 }
 
 stop_containers_unit() {

@@ -215,6 +215,6 @@ def test_job_survives_while_its_home_node_and_etcd_member_are_down(cluster: Clus
 def test_removal_stops_all_programs_and_keeps_the_key(cluster: Cluster, node: str) -> None:
     machine = cluster[node]
     machine.ok(SYSTEMS[node].remove)
-    assert machine("pgrep --list-name --exact 'caddy|etcd|fofoca|lxc-execute|python3|sleep'").text == ""
+    assert machine("pgrep --list-name --exact 'caddy|etcd|fofoca|lxc-execute|python3|sleep' 2>/dev/null").text == ""
     assert machine.ok("find /usr -name '*fofoca*' ! -path '/usr/local/*'") == ""
     machine.ok("test -s /etc/fofoca/cluster.key")

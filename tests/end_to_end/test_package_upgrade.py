@@ -39,6 +39,7 @@ class OldCluster(NamedTuple):
     machines: list[BootedCopy]
     running_jobs: list[str]
     held_job: str
+    spare: BootedCopy
 
 
 def install(machine: BootedCopy, name: str) -> None:
@@ -60,7 +61,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
     shared = tmp_path_factory.mktemp("packages")
     shutil.copy(released_deb(tmp_path_factory), shared / "old.deb")
     shutil.copy(built_deb(tmp_path_factory), shared / "new.deb")
-    with fresh_systems.connected_machines(tmp_path_factory.mktemp("cluster"), shared, [Path("/")] * 3) as machines:
+    with fresh_systems.connected_machines(tmp_path_factory.mktemp("cluster"), shared, [Path("/")] * 4) as booted:
+        *machines, spare = booted
         for machine in machines:
             install(machine, "old")
         fresh_systems.form_cluster(machines)
@@ -78,7 +80,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
         first.ok("fofoca slurm install /usr/local/bin && cp -r /usr/lib/fofoca/lib/*/site-packages /opt/client")
         first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
         wait_for_output(first, "cat /home/ana/out", "started")
-        yield OldCluster(machines, jobs, held_job)
+        yield OldCluster(machines, jobs, held_job, spare)
 
 
 def test_node_rolls_back_after_it_has_run_the_bundled_etcd(cluster: OldCluster) -> None:
@@ -148,10 +150,12 @@ def test_old_volume_backup_is_restored_and_continued(cluster: OldCluster) -> Non
 
 
 def test_old_cluster_backup_is_restored_on_a_new_installation(cluster: OldCluster) -> None:
-    first, *others = cluster.machines
-    for machine in others:
+    files = cluster.machines[0].ok("tar -czC /root old.backup passphrase | base64 --wrap=0")
+    for machine in cluster.machines:
         machine.kill()
-    first.ok("dpkg --purge fofoca")
-    install(first, "new")
-    first.ok(f"fofoca cluster restore {PASSPHRASE} {fresh_systems.options(1)} /root/old.backup")
-    wait_for_output(first, "fofoca job ls --name held", cluster.held_job)
+    spare = cluster.spare
+    spare.ok(f"echo {files} | base64 --decode | tar -xzC /root")
+    install(spare, "new")
+    fresh_systems.fix_errors(spare)
+    spare.ok(f"fofoca cluster restore {PASSPHRASE} {fresh_systems.options(4)} /root/old.backup")
+    wait_for_output(spare, "fofoca job ls --name held", cluster.held_job)
