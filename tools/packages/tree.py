@@ -68,7 +68,8 @@ def bundled(root: Path) -> Tree:
     for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer()):
         link_tree(layer, root)
     for python in DISTRIBUTION_PYTHONS - {tree.python}:
-        copy(PACKAGING / "host/former-python.py.in", root / PREFIX / "lib" / python / "site-packages/node/__init__.py")
+        library = root / PREFIX / "lib" / python / "site-packages"
+        copy(PACKAGING / "host/former-python", library / "node/__init__.py")
     _add_host_files(tree)
     _add_documentation(tree)
     return tree
