@@ -16,7 +16,7 @@ CONFIG = """
 lxc.uts.name = {name}
 lxc.rootfs.path = overlay:{root}:{folder}/delta
 lxc.init.cmd = {systemd} --unit=basic.target
-lxc.mount.auto = proc:mixed sys:mixed cgroup:mixed:force
+lxc.mount.auto = proc:mixed sys:mixed cgroup:mixed
 lxc.mount.entry = tmpfs run tmpfs rw,nosuid,nodev,mode=755 0 0
 lxc.mount.entry = tmpfs tmp tmpfs rw,nosuid,nodev,mode=1777 0 0
 lxc.mount.entry = {shared} mnt none bind,ro 0 0
@@ -25,8 +25,14 @@ lxc.apparmor.profile = unconfined
 lxc.cap.drop = sys_module sys_boot sys_time mac_admin mac_override
 lxc.pty.max = 64
 """
-DATA = "lxc.mount.entry = {folder}/data var/lib/fofoca none bind,create=dir 0 0\n"
-"""Mounts a data directory that can hold container layers, which the overlay file system cannot."""
+DATA = """
+lxc.mount.entry = {folder}/data var/lib/fofoca none bind,create=dir 0 0
+lxc.mount.auto = cgroup:mixed:force
+"""
+"""The mounts for running containers: a data directory outside the overlay, and all of this machine's cgroups.
+
+Debian 13's systemd would mount only cgroup v2, which has no controllers on a machine that uses v1.
+"""
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
