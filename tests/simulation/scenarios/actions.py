@@ -6,6 +6,7 @@ import json
 import random
 import re
 import shlex
+import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -259,6 +260,20 @@ class Actions:
         self._root.advance(1)
         self._root.call(host.kernel.call, restore)
         self.do_start(node)
+
+    def do_copy_data(self, node: str) -> None:
+        host = self.cluster.hosts[node]
+        shutil.copytree(host.data_dir, host.disk.root / "copy", symlinks=True)
+
+    def do_start_from_copy(self, node: str) -> None:
+        """Restart an agent with the data directory that `copy-data` has saved."""
+        host = self.cluster.hosts[node]
+        host.crash()
+        self._root.advance(1)
+        host.data_dir.rename(host.disk.root / "original")
+        (host.disk.root / "copy").rename(host.data_dir)
+        host.start()
+        self._root.call(host.wait_ready)
 
     def do_restore_cluster(self, name: str, passphrase: str) -> None:
         """Replace all hosts with n4, and restore a cluster backup there. The command itself needs a real host."""
