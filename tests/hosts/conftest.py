@@ -25,22 +25,25 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="module")
-def boot() -> Iterator[Callable[..., list[Host]]]:
-    """Yield a function that replaces the hosts with new ones, and gives each the package file of a commit."""
+def site() -> Iterator[Site]:
+    yield SITE
+    if "FOFOCA_HOSTS_KEEP" not in os.environ:
+        SITE.down()
+
+
+@pytest.fixture(scope="module")
+def boot(site: Site) -> Callable[..., list[Host]]:
+    """Return a function that replaces the hosts with new ones, and gives each the package file of a commit."""
 
     def boot_hosts(count: int, commit: str | None = None, *, checkout: bool = False) -> list[Host]:
         with ThreadPoolExecutor() as background:
             building = background.submit(Image(RELEASE).package, commit)
-            hosts = SITE.up(RELEASE, count, checkout=checkout)
+            hosts = site.up(RELEASE, count, checkout=checkout)
         on_each(hosts, remember_own_state)
         on_each(hosts, lambda host: host.upload_package(building.result()))
         return hosts
 
-    try:
-        yield boot_hosts
-    finally:
-        if "FOFOCA_HOSTS_KEEP" not in os.environ:
-            SITE.down()
+    return boot_hosts
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-"""Build and cache the disk image of an emulated host, and Fofoca's package for the same Debian release.
+"""Build and cache the disk image of an emulated host, and Fofoca's packages.
 
 All builds run natively on this machine, because they would take many times longer under emulation.
 """
@@ -12,23 +12,29 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 CHECKOUT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("FOFOCA_HOSTS_CACHE") or Path.home() / ".cache/fofoca/hosts")
 RELEASES = {"12": "bookworm", "13": "trixie"}
-PACKAGES_KEPT = 3
-"""The number of earlier builds that stay cached, because a run from another checkout may still need its own."""
-CONFIGURE = Path(__file__).with_name("configure.sh")
-INSTALLED = (
+CONFIGURE = Path(__file__).with_name("configure")
+COMMON = (
     "linux-image-cloud-amd64,systemd-sysv,udev,dbus,libpam-systemd,apparmor,kmod,openssh-server,sudo,procps,iproute2,"
-    "curl,ca-certificates,nfs-kernel-server,autofs,slapd,ldap-utils,sssd-ldap,libnss-sss,libpam-sss,openmpi-bin,"
-    "libopenmpi-dev,lxc,lxcfs,dnsmasq-base,iptables,nftables,uidmap,e2fsprogs,busybox-static,mmdebstrap,python3,"
-    "python3-venv,make,git,gcc,libc6-dev,zstd,squashfs-tools,acl,attr,fuse3,bindfs,gdb,strace,linux-perf,bubblewrap"
+    "curl,ca-certificates,nftables,e2fsprogs,python3,zstd,strace"
 )
-"""LXC and lxcfs are preinstalled, so that the mounts and firewall rules of their services count as the host's own."""
+INSTALLED = {
+    # LXC and lxcfs are preinstalled, so that the mounts and firewall rules of their services count as the host's own.
+    "full": (
+        f"{COMMON},nfs-kernel-server,autofs,slapd,ldap-utils,sssd-ldap,libnss-sss,libpam-sss,openmpi-bin,"
+        "libopenmpi-dev,lxc,lxcfs,dnsmasq-base,iptables,uidmap,busybox-static,mmdebstrap,python3-venv,make,git,gcc,"
+        "libc6-dev,squashfs-tools,acl,attr,fuse3,bindfs,gdb,linux-perf,bubblewrap"
+    ),
+    "minimal": f"{COMMON},python3-apt,xz-utils,firewalld,network-manager,xfsprogs,rpm,dnf",
+}
+"""The packages of each variant of the image. The minimal one has no compiler, and no program that Fofoca bundles."""
 DOWNLOADED = "etcd-server restic caddy"
-"""The hosts install these packages from a local repository, as dependencies of Fofoca or for the ingress."""
+"""The full image has these packages in a local repository, for a checkout and for earlier releases of Fofoca."""
 SYSTEM_IMAGE = "/srv/debian.tar"
 """The path on each host of a Debian root file system with systemd, for system containers."""
 LOCAL_REPOSITORY = f"""
@@ -64,12 +70,25 @@ def working_files() -> list[str]:
     return sorted({name for name in names if name and (CHECKOUT / name).is_file()})
 
 
+def current_package(suffix: str) -> Path:
+    """Return the working tree's "deb" or "rpm", or the one in the directory FOFOCA_HOSTS_PACKAGES."""
+    directory = Path(os.environ.get("FOFOCA_HOSTS_PACKAGES") or _make_packages())
+    return max(directory.resolve().glob(f"fofoca*.{suffix}"), key=os.path.getmtime)
+
+
+@cache
+def _make_packages() -> Path:
+    run("make", "-C", CHECKOUT, "packages", "FORMATS=deb rpm", "FAST=1")
+    return CHECKOUT / "dist"
+
+
 class Image:
     """The cached files for one Debian release, such as "13". Each method builds only what is missing or outdated."""
 
-    def __init__(self, release: str) -> None:
+    def __init__(self, release: str, variant: str = "full") -> None:
+        self.variant = variant
         self.code_name = RELEASES[release]
-        self.directory = CACHE / self.code_name
+        self.directory = CACHE / f"{self.code_name}-{variant}"
         self.root = self.directory / "root"
         self.key = self.directory / "key"
         self._builder = self.directory / "builder"
@@ -77,7 +96,7 @@ class Image:
 
     def disk(self) -> Path:
         """Return the base disk of all hosts."""
-        disk = self.directory / f"disk-{_digest(INSTALLED, LOCAL_REPOSITORY, CONFIGURE.read_bytes())}"
+        disk = self.directory / f"disk-{_digest(INSTALLED[self.variant], LOCAL_REPOSITORY, self._script())}"
         with self._locked("disk"):
             if not disk.exists():
                 self._install()
@@ -88,18 +107,16 @@ class Image:
         return disk
 
     def package(self, commit: str | None = None) -> Path:
-        """Return the result of `make deb` for a commit, or for the working tree."""
-        shipped = [name for name in working_files() if not name.startswith("tests/")]
-        digest = _digest(commit) if commit else _digest(*shipped, *((CHECKOUT / name).read_bytes() for name in shipped))
-        packages = self.directory / "packages" / (commit or "working-tree")
+        """Return the .deb of the working tree, or that of an earlier commit, which fits only this Debian release."""
+        if commit is None:
+            return current_package("deb")
+        packages = self.directory / "packages" / commit
         with self._locked("builder"):
-            if not (packages / digest).exists():
+            if not packages.exists():
                 self._make("deb", commit)
-                packages.mkdir(parents=True, exist_ok=True)
-                for older in sorted(packages.iterdir(), key=os.path.getmtime)[:-PACKAGES_KEPT]:
-                    shutil.rmtree(older)
-                (self._clone / "dist").rename(packages / digest)
-        return next((packages / digest).glob("*.deb"))
+                packages.parent.mkdir(exist_ok=True)
+                (self._clone / "dist").rename(packages)
+        return next(packages.glob("*.deb"))
 
     def write_checkout_disk(self, disk: Path) -> None:
         """Write a file system that holds the working tree after `make setup`. It works at /root/fofoca."""
@@ -108,16 +125,20 @@ class Image:
             _make_file_system(self._clone, disk, "3G")
 
     def _install(self) -> None:
-        stamp, wanted = self.directory / "installed", _digest(INSTALLED, LOCAL_REPOSITORY)
+        stamp, wanted = self.directory / "installed", _digest(INSTALLED[self.variant], LOCAL_REPOSITORY)
         if stamp.exists() and stamp.read_text() == wanted:
             return
         stamp.unlink(missing_ok=True)
         run("rm", "-rf", "--one-file-system", self.root)
-        self._bootstrap(self.root, "--variant=apt", f"--include={INSTALLED}", "--skip=cleanup/apt/lists")
+        self._bootstrap(self.root, "--variant=apt", f"--include={INSTALLED[self.variant]}", "--skip=cleanup/apt/lists")
+        if self.variant == "full":
+            self._add_downloads()
+        stamp.write_text(wanted)
+
+    def _add_downloads(self) -> None:
         self._in_root(LOCAL_REPOSITORY)
         unused = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
         self._bootstrap(self.root / SYSTEM_IMAGE[1:], "--variant=essential", "--include=systemd-sysv", *unused)
-        stamp.write_text(wanted)
 
     def _bootstrap(self, target: Path, *options: str) -> None:
         # The namespaces remove mmdebstrap's mounts even if it is killed.
@@ -128,7 +149,10 @@ class Image:
         if not self.key.exists():
             run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
         run("install", "-D", "-m", "600", f"{self.key}.pub", self.root / "root/.ssh/authorized_keys")
-        self._in_root(CONFIGURE.read_text())
+        self._in_root(self._script())
+
+    def _script(self) -> str:
+        return "".join((CONFIGURE / f"{name}.sh").read_text() for name in ("common", self.variant))
 
     def _in_root(self, script: str) -> None:
         enter = ("unshare", "--mount", "--pid", "--fork", f"--root={self.root}", "--mount-proc")

@@ -12,7 +12,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -26,9 +25,10 @@ TIMEOUT_S = 900.0
 """The limit for every command and wait. It only ends a test that hangs, so it allows for a very busy machine."""
 HOSTS_MAX = 3
 USER = "ana@corp.example"
-"""The directory user that configure.sh creates."""
+"""The directory user that configure/full.sh creates."""
 KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 nokaslr no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
+LIKE_ENTERPRISE_LINUX = "psi=0 apparmor=0"
 WITHOUT_CMPXCHG16B = "clearcpuid=cx16"
 """QEMU 7.2 corrupts the flags register in this instruction, which makes the kernel's allocator panic now and then."""
 CPU = "SandyBridge"
@@ -68,7 +68,7 @@ class Site:
 
     @property
     def image(self) -> Image:
-        return Image((self.directory / "release").read_text())
+        return Image(*(self.directory / "release").read_text().split())
 
     @property
     def hosts(self) -> list[Host]:
@@ -79,15 +79,15 @@ class Site:
         running = next((host for host in self.hosts if host.is_connected), None)
         return running.run("date --utc +%FT%T").strip() if running else "utc"
 
-    def up(self, release: str, count: int, *, checkout: bool = False) -> list[Host]:
+    def up(self, release: str, count: int, *, checkout: bool = False, variant: str = "full") -> list[Host]:
         """Replace the site with new hosts that have no Fofoca package, and boot them.
 
         With `checkout`, n1 also gets the working tree in /root/fofoca, as it is after `make setup`.
         """
         self.down()
-        base = Image(release).disk()
+        base = Image(release, variant).disk()
         self.directory.mkdir(parents=True)
-        (self.directory / "release").write_text(release)
+        (self.directory / "release").write_text(f"{release} {variant}")
         os.link(base, self.directory / "base")  # a later rebuild of the image must not affect running hosts
         self._create_network(count)
         for number in range(1, count + 1):
@@ -144,13 +144,16 @@ class Host:
             drives.append(f"file={checkout},if=virtio,cache=unsafe,format=raw")
         # A guest's core spins while it waits for the other. If cores are scarce, one thread therefore runs both.
         threads = "multi" if 4 * len(self._site.hosts) <= (os.cpu_count() or 1) else "single"
+        options = f"{KERNEL_OPTIONS} {WITHOUT_CMPXCHG16B} {SLOW_CLOCK} systemd.hostname={self.name}"
+        if (self._site.image.variant, self.name) == ("minimal", "n3"):
+            options += f" {LIKE_ENTERPRISE_LINUX}"
         run(
             "ip", "netns", "exec", self._site.namespace,
             "qemu-system-x86_64", "-accel", f"tcg,thread={threads}", "-cpu", CPU, "-smp", "2", "-m", "3072",
             "-nodefaults", "-no-reboot", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
             "-serial", f"file:{self.console}", "-device", "virtio-rng-pci",
             "-kernel", max(boot.glob("vmlinuz-*")), "-initrd", max(boot.glob("initrd.img-*")),
-            "-append", f"{KERNEL_OPTIONS} {WITHOUT_CMPXCHG16B} {SLOW_CLOCK} systemd.hostname={self.name}",
+            "-append", options,
             "-rtc", f"base={self._site.time()}",
             "-netdev", f"tap,id=lan,ifname={self.name},script=no,downscript=no",
             "-device", f"virtio-net-pci,netdev=lan,mac={self._mac},romfile=",
@@ -193,12 +196,15 @@ class Host:
 
     def wait_until(self, script: str, *, user: str = "root") -> str:
         """Repeat a shell script until it succeeds, and return its standard output."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline:
-            if (done := self.attempt(script, user=user)).returncode == 0:
-                return done.stdout
-            time.sleep(2)
-        return self.run(script, user=user)
+
+        def successful_attempt() -> subprocess.CompletedProcess[str] | None:
+            done = self.attempt(script, user=user)
+            return done if done.returncode == 0 else None
+
+        try:
+            return wait_for(successful_attempt, script).stdout
+        except AssertionError:
+            return self.run(script, user=user)  # This reports the output of the failure.
 
     def write(self, path: str, content: str | bytes, *, user: str = "root") -> None:
         data = content.encode() if isinstance(content, str) else content
@@ -218,7 +224,7 @@ class Host:
 
         The agent is restarted if any file changed. Changes to C code, units or dependencies need a new package.
         """
-        library = self.run("echo /usr/lib/fofoca/lib/python3*/site-packages").strip()
+        library = self.run("dirname /usr/lib/fofoca/lib/python3*/site-packages/scheduler").strip()
         packages = ("cluster/", "fofoca/", "node/", "scheduler/", "sim/")
         names = [name for name in working_files() if name.startswith(packages) and name.endswith(".py")]
         sums = run("env", "-C", CHECKOUT, "md5sum", *names)

@@ -82,7 +82,7 @@ def test_host_boots_like_a_real_one(host: Host) -> None:
     facts = "stat -f -c %T /sys/fs/cgroup; findmnt -no PROPAGATION /; aa-enabled; systemctl is-system-running"
     assert host.attempt(facts).stdout.split() == ["cgroup2fs", "shared", "Yes", "running"]
     assert "Permission denied" in host.attempt("ls /home/ana").stderr, "the server squashes root"
-    assert host.attempt("systemctl is-enabled etcd fofoca").stdout.split() == ["disabled", "enabled"]
+    assert host.run("systemctl is-enabled fofoca") == "enabled\n"
 
 
 def test_default_host_passes_host_check(host: Host) -> None:

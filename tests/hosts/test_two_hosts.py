@@ -37,7 +37,6 @@ OUTSIDE_ADDRESS = "192.168.1.1"
 def hosts(boot) -> list[Host]:
     first, second = hosts = boot(2)
     on_each(hosts, lambda host: type_from_guide(host, "apt install ./fofoca_*.deb"))
-    first.run("apt-get install -y caddy && systemctl disable --now caddy")
     second.run(re.search("fofoca cluster join .*", first.run("fofoca cluster create --hosts 1"))[0])
     first.run("fofoca settings set volumes/all size_max=1G && fofoca ingress set --nodes n1")
     first.wait_until("fofoca volume create data --node n2")

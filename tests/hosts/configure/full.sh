@@ -1,33 +1,5 @@
 #!/bin/sh
-# Configures a Debian root file system as a host of a small site. It runs in a chroot, and can run again after a change.
-#
-# All hosts use the same image. The host n1 is also the site's file server and directory server.
-set -eu
-write() { mkdir -p "$(dirname "$1")" && cat >"$1"; }
-only_on_server() { printf '[Unit]\nConditionHost=n1\n' | write "/etc/systemd/system/$1.service.d/server.conf"; }
-
-# Identity and network. The kernel's command line supplies the host name.
-rm -f /etc/hostname /var/lib/dbus/machine-id
-: >/etc/machine-id
-: >/etc/resolv.conf
-printf '127.0.0.1 localhost\n192.168.1.11 n1 server\n192.168.1.12 n2\n192.168.1.13 n3\n' >/etc/hosts
-for n in 1 2 3; do
-    write "/etc/systemd/network/n$n.network" <<END
-[Match]
-MACAddress=52:54:00:00:00:0$n
-[Network]
-Address=192.168.1.1$n/24
-Gateway=192.168.1.1
-END
-done
-systemctl --quiet enable systemd-networkd systemd-networkd-wait-online
-# The hosts cannot reach a mirror, and periodic maintenance only slows down the emulation.
-systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service \
-    fstrim.timer systemd-firstboot.service ldconfig.service
-# AppArmor 4 has a hundred profiles for desktop programs, which take half a minute to compile at the first boot.
-find /etc/apparmor.d -maxdepth 1 -type f ! -name '*lxc*' ! -name unprivileged_userns -delete
-# An emulated host on a busy machine can exceed systemd's default timeouts.
-printf '[Manager]\nDefaultTimeoutStartSec=10min\nDefaultDeviceTimeoutSec=10min\n' | write /etc/systemd/system.conf.d/slow.conf
+# Adds NFS, a directory and MPI. The host n1 is the site's file server and directory server.
 
 # Storage: a static NFS mount, home directories under autofs, and a local file system.
 mkdir -p /data /srv/apps /export/data /export/home/ana /export/home/bo /export/projects/genome
@@ -51,7 +23,7 @@ for map in home projects; do
 done
 # On the server itself, the home directories must be unmounted before the NFS server stops.
 printf '[Unit]\nAfter=nfs-server.service\n' | write /etc/systemd/system/autofs.service.d/server.conf
-only_on_server nfs-server
+only_on n1 nfs-server
 
 # Accounts: two directory users with large uids. The first is a member of 300 groups.
 rm -rf /etc/ldap/slapd.d/* /var/lib/ldap/*
@@ -82,7 +54,7 @@ mkdir -p /run/slapd
 slaptest -f /tmp/slapd.conf -F /etc/ldap/slapd.d
 rm -r /tmp/slapd.conf /run/slapd
 chown -R openldap: /etc/ldap/slapd.d /var/lib/ldap
-only_on_server slapd
+only_on n1 slapd
 install -d -m 770 -g 1234700300 /export/data/project300
 write /etc/sssd/sssd.conf <<END
 [sssd]
