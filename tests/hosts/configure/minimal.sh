@@ -24,4 +24,6 @@ chmod 600 /etc/NetworkManager/system-connections/lan.nmconnection
 
 # Debian's rpm uses a database in the home directory by default.
 echo '%_dbpath /var/lib/rpm' | write /etc/rpm/macros
+# It also runs scripts without a network, through a plugin of rpm 4.20 that EL 9 and 10 do not have.
+echo '%__transaction_unshare %{nil}' >>/etc/rpm/macros
 echo 9 | write /etc/dnf/vars/releasever
