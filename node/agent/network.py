@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 
@@ -11,7 +12,9 @@ import trio
 from node.agent import dns
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
+from node.base.config.node_address import with_own_pool
 from node.base.config.sections import BRIDGE
+from node.base.errors import InvalidConfig
 from node.containers.runtime.runtime import Runtime
 from node.network import docker, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
@@ -50,6 +53,8 @@ def remove(config: AgentConfig, root: Path) -> None:
 
     This is for a node that is shut down permanently. The call blocks.
     """
+    with suppress(InvalidConfig):  # A host that has lost its address must still be able to remove the rules.
+        config = with_own_pool(config)
     settings = settings_of(config)
     for dns_socket in take_sockets(root / dns.DIRECTORY):
         dns_socket.close()

@@ -71,3 +71,14 @@ assert "fofoca-hidden" not in sh("ip link")
 """)
     labels = ("fofoca-hidden:0", "fofoca-hidden:0", "fofoca0")
     assert output.splitlines() == [f"inet 10.77.0.1/24 scope global {label} True" for label in labels]
+
+
+def test_removal_finds_the_pool_that_the_node_derived_from_a_range() -> None:
+    output = run_in_network_namespace("""
+opened()
+tables = {"node": {"address": "127.0.0.4"}, "runtime": {"address_pool": "10.9.0.0/24"}}
+tables["runtime"]["address_pool_range"] = "10.77.0.0/22"
+remove(from_tables(tables), Path(tempfile.mkdtemp()))
+print(sh("ip link"))
+""")
+    assert "fofoca" not in output
