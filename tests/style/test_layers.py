@@ -50,6 +50,7 @@ socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
 ONLY_USERS = {
     "httpx": {
+        "node/gateway/ingress/renewal_info.py",
         "node/images/registry/client.py",
         "node/ledger/etcd/connection.py",
         "fofoca/transport/async_agents.py",
