@@ -107,6 +107,22 @@ def test_files_of_a_former_acme_server_are_ignored():
     assert list(files_of_authority(dict.fromkeys(current + others, b""), "https://CA.example:8443/acme/dir")) == current
 
 
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_process_of_another_account_is_not_adopted(tmp_path):
+    state = tmp_path / "state"
+    state.mkdir()
+    (tmp_path / "run").write_text("echo started; read line")
+    command = ["caddy", "run", "--config", str(tmp_path / "caddy.json")]
+    with subprocess.Popen(
+        command, executable="/bin/sh", cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline() == b"started\n"
+        assert CaddyProcess(tmp_path).is_running()
+        os.chown(state, 65534, 65534)
+        assert not CaddyProcess(tmp_path).is_running()
+
+
 if __name__ == "__main__":
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     application = http.server.ThreadingHTTPServer(("127.0.0.1", 8000), Application)
