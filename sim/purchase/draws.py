@@ -34,6 +34,8 @@ class Measured(NamedTuple):
     falls_behind: bool
     """Whether the waits rise throughout, and leave a large backlog. Limits or poor packing can do so at any load."""
     unrunnable: int = 0
+    means_s: Sequence[float] = ()
+    """The mean wait of the jobs to which each metric applies."""
 
     def represented(self, periods: Periods) -> Measured:
         """Return the waits with the row of each period replaced by that of its representative."""
@@ -126,7 +128,8 @@ class Draw:
             for row in self._rows
         ]
         falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in self._rows[0])
-        return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind)
+        means_s = [mean(_known(waits_s, jobs)) for jobs in self._rows[0]]
+        return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind, means_s=means_s)
 
     def _falls_behind(self, waits_s: Sequence[float | None], jobs: Sequence[int]) -> bool:
         if self._span_s < DAY_S:
