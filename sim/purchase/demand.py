@@ -149,7 +149,8 @@ def with_unserved(source: BatchTrace) -> Workload:
     """Return the jobs that ran and those that waited in vain. Raises BadValue if there are too many of the latter.
 
     Such a job runs for the share of its time limit that the other jobs used, or else for their median run time. Its
-    recorded wait lasts until it was cancelled, or until the last submission.
+    recorded wait lasts until it was cancelled, or until the last submission. A job that was already waiting when the
+    history began is carried over to that time, because the export lacks the other jobs of those earlier weeks.
     """
     ran = source.workload
     unserved = [each for each in source.unserved or () if each.need]
@@ -166,9 +167,13 @@ def with_unserved(source: BatchTrace) -> Workload:
         run_s = ceil(each.limit_s * used_share) or typical_s
         user = users.setdefault(each.details.user, len(ran) + len(users))
         details = each.details if knows_memory else each.details._replace(memory_mib=0)
+        submit_s = each.submit_s
+        if submit_s < ran.submit_s[0] - DAY_S:
+            submit_s = ran.submit_s[0]
+            details = details._replace(carried=True)
         for _ in range(each.count_of_jobs):
-            work.append(Job(0, each.submit_s, run_s, max(each.limit_s, run_s), each.need, user))
+            work.append(Job(0, submit_s, run_s, max(each.limit_s, run_s), each.need, user))
             work.details += [details] * bool(ran.details)
-            work.recorded_waits_s += [each.waited_s or end_s - each.submit_s] * bool(ran.recorded_waits_s)
+            work.recorded_waits_s += [each.waited_s or end_s - submit_s] * bool(ran.recorded_waits_s)
     work.sort()
     return work

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -88,11 +88,7 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
         )
         yield Doubt(reason, ["former_nodes"])
     if _lacks_gpu_requests(scenario):
-        with_gpus = {each.name for each in scenario.hosts if each.gpus}
-        members = partition_members(scenario) or {"": [each.name for each in scenario.hosts]}
-        used = {"", *(each.partition for each in work.details)}
-        if any(name in used and nodes and with_gpus.issuperset(nodes) for name, nodes in members.items()):
-            yield Doubt("Jobs ran on nodes with GPUs, but no job in the history requests a GPU.", ["gpu_requests"])
+        yield Doubt("Jobs ran on nodes with GPUs, but no job in the history requests a GPU.", ["gpu_requests"])
 
 
 def _share_beyond_capacity(scenario: Scenario) -> float:
@@ -121,13 +117,15 @@ def contradicts_inputs(scenario: Scenario, validation: Validation) -> bool:
 def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules, outcome: str) -> Doubt:
     """Return the doubt for a target that a purchase meets in a plain replay, but not if the record is trusted."""
     sentences = ["Jobs waited for reasons that the inputs lack, and that new nodes do not remove.", *rules.describe()]
+    if not any(rules):
+        sentences = ["Jobs waited much longer than in a replay, and the history shows no limit, hold or downtime."]
     if rules.limits:
         sentences.append("If such a limit exists, raise it before you buy nodes.")
     if outcome:
         sentences.append(outcome)
     signs = {
         "limits": bool(rules.limits),
-        "gpu_requests": _lacks_gpu_requests(scenario),
+        "gpu_requests": _lacks_gpu_requests(scenario, any),
         "memory_requests": not (scenario.source.knows_memory or rules.limits or rules.downtime),
         "holds": bool(rules.downtime or rules.holds_s) or not rules.limits,
     }
@@ -236,6 +234,13 @@ def _paired_waits(
     return [each[0] for each in pairs], [each[1] for each in pairs]
 
 
-def _lacks_gpu_requests(scenario: Scenario) -> bool:
+def _lacks_gpu_requests(scenario: Scenario, quantifier: Callable[[Iterable[bool]], bool] = all) -> bool:
+    """Return whether no job requests a GPU, although all (or any) nodes of a partition with jobs have GPUs."""
     work = scenario.source.workload
-    return bool(len(work)) and any(each.gpus for each in scenario.hosts) and not any(each.gpus for each in work.details)
+    if not len(work) or any(each.gpus for each in work.details):
+        return False
+    has_gpus = {each.name: bool(each.gpus) for each in scenario.hosts}
+    members = partition_members(scenario) or {"": list(has_gpus)}
+    used = {"", *(each.partition for each in work.details)}
+    groups = [nodes for name, nodes in members.items() if nodes and name in used]
+    return any(quantifier(has_gpus[node] for node in nodes) for nodes in groups)

@@ -49,39 +49,50 @@ def latest_weeks(source: BatchTrace) -> BatchTrace:
 
 
 class WeeklyDemand(NamedTuple):
-    """The core time that was submitted in each complete week, as a mean number of cores."""
+    """The resource time that was submitted in each complete week, as a mean number of cores or GPUs."""
 
-    cores: Sequence[float] = ()
+    amounts: Sequence[float] = ()
     growth: float = 0.0
     """The growth of all accounts together that the request assumes."""
     is_regular: bool = False
     """Whether every week repeats the previous one, as with scheduled jobs."""
+    unit: str = "cores"
+
+    def months_from_middle(self, months: int) -> float:
+        """Return the time in which the growth accrues. Growth is relative to the average of the history."""
+        return months + len(self.amounts) / MONTH_WEEKS / 2
 
     def contradicting_trend(self, months: int) -> float | None:
         """Return the monthly change as a share of the mean demand, if it clearly differs from the assumed growth."""
-        if len(self.cores) < TREND_WEEKS_MIN or not any(self.cores):
+        if len(self.amounts) < TREND_WEEKS_MIN or not any(self.amounts):
             return None
-        times = [week / MONTH_WEEKS for week in range(len(self.cores))]
-        shares = [cores / fmean(self.cores) for cores in self.cores]
+        times = [week / MONTH_WEEKS for week in range(len(self.amounts))]
+        shares = [amount / fmean(self.amounts) for amount in self.amounts]
         slope, _ = linear_regression(times, shares)
         residuals = [share - slope * time for time, share in zip(times, shares, strict=True)]
         error = stdev(residuals) / stdev(times) / sqrt(len(times) - 2)
-        return slope if abs(slope - self.growth / months) > max(TREND_MIN, TREND_ERRORS * error) else None
+        # Few weeks make the error itself uncertain. This is the first-order correction for Student's t distribution.
+        error *= 1 + (TREND_ERRORS**2 + 1) / (4 * (len(times) - 2))
+        assumed = self.growth / self.months_from_middle(months)
+        return slope if abs(slope - assumed) > max(TREND_MIN, TREND_ERRORS * error) else None
 
 
-def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float]) -> WeeklyDemand:
+def weekly_demand(
+    work: Workload, periods: Periods, growth: Mapping[str, float], *, of_gpus: bool = False
+) -> WeeklyDemand:
     edges_s = [periods.first_s + day * DAY_S for day in range(floor(periods.span_s / DAY_S + ROUNDING) + 1)]
     daily = [0.0] * len(edges_s)
     grown = 0.0
     for day, jobs in enumerate(split(work, edges_s)):
         for job in jobs:
             details = work.details_of(job)
-            cores = 0.0 if details.carried else (details.cpu_milli / 1000 or work.needs[job]) * work.run_s[job] / DAY_S
-            daily[day] += cores
-            grown += cores * growth_factor(growth, details.account, 1.0)
+            size = details.gpus if of_gpus else details.cpu_milli / 1000 or work.needs[job]
+            amount = 0.0 if details.carried else size * work.run_s[job] / DAY_S
+            daily[day] += amount
+            grown += amount * growth_factor(growth, details.account, 1.0)
     if not grown:
         return WeeklyDemand()
     weekly = [fmean(daily[day : day + WEEK_DAYS]) for day in range(0, len(daily) - WEEK_DAYS + 1, WEEK_DAYS)]
     changes = [abs(later - earlier) for earlier, later in zip(daily, daily[WEEK_DAYS:-1], strict=False)]
     is_regular = bool(changes) and fmean(changes) < REGULAR_SPREAD * fmean(daily)
-    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular)
+    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular, "GPUs" if of_gpus else "cores")

@@ -17,6 +17,8 @@ from sim.planning.cluster import Cluster, NodeType, UnknownKey, parse_node_type
 from sim.planning.scenario import Scenario
 
 EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
+PARTITIONS_HELP = "with --settings, as shown under 'Plan for another scheduler' in docs/guides/purchase-planning.md"
+NO_PARTITIONS = f"The cluster has no partitions. Remove partitions=, or describe them {PARTITIONS_HELP}."
 
 
 class Offer(NamedTuple):
@@ -98,7 +100,7 @@ class Expansion:
 
     def _partitions_of(self, offer: Offer) -> tuple[str, ...]:
         if unknown := [name for name in offer.partitions if name not in self._members]:
-            known = f"Use one of {', '.join(self._members)}." if self._members else "The cluster has no partitions."
+            known = f"Use one of {', '.join(self._members)}." if self._members else NO_PARTITIONS
             raise BadValue("node-type", f"the partition {unknown[0]!r} of {offer.node.name}", known)
         if offer.partitions:
             return offer.partitions

@@ -7,6 +7,7 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from sim.purchase.history import WeeklyDemand
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
@@ -39,24 +40,21 @@ def overview(plan: PurchasePlan) -> list[Table]:
     return [table for table in (_options(plan), _recorded_waits(plan)) if table is not None]
 
 
-def describe_demand(plan: PurchasePlan) -> str:
-    """Return the caption of the chart of weekly demand, or an empty string if the history is too short for one."""
-    cores = plan.demand.cores
-    if len(cores) < 2 or not any(cores):
-        return ""
+def describe_demand(demand: WeeklyDemand, months: int) -> str:
+    """Return the caption of a chart of weekly demand."""
     return (
-        f"Jobs requested {fmean(cores):,.1f} cores on average, and {max(cores):,.1f} in the busiest week. The plan "
-        f"assumes {plan.demand.growth:+.0%} in {plural(plan.request.months, 'month')}."
+        f"Jobs requested {fmean(demand.amounts):,.1f} {demand.unit} on average, and {max(demand.amounts):,.1f} in the "
+        f"busiest week. The plan assumes {demand.growth:+.0%} in {plural(months, 'month')}."
     )
 
 
-def demand_lines(plan: PurchasePlan) -> list[str]:
+def demand_lines(demand: WeeklyDemand) -> list[str]:
     """Return the weekly demand as a text chart, before and after the growth."""
-    rows = {"recorded": plan.demand.cores}
-    if plan.demand.growth:
-        rows["with growth"] = [cores * (1 + plan.demand.growth) for cores in plan.demand.cores]
+    rows = {"recorded": demand.amounts}
+    if demand.growth:
+        rows["with growth"] = [amount * (1 + demand.growth) for amount in demand.amounts]
     step = max(max(row) for row in rows.values()) / (len(BLOCKS) - 1)
-    return [f"{name:13}" + "".join(BLOCKS[round(cores / step)] * 2 for cores in row) for name, row in rows.items()]
+    return [f"{name:13}" + "".join(BLOCKS[round(amount / step)] * 2 for amount in row) for name, row in rows.items()]
 
 
 def _recorded_waits(plan: PurchasePlan) -> Table | None:

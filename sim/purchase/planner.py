@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from sim.planning.fleet_search import Fleet
+from sim.planning.fleet_search import Fleet, with_count
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
 from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of
@@ -24,6 +24,7 @@ from sim.purchase.future import Future, future_of, place_services, retired_nodes
 from sim.purchase.growth import pattern_share
 from sim.purchase.history import HISTORY_WEEKS, weekly_demand
 from sim.purchase.margin import load_table
+from sim.purchase.offers import PARTITIONS_HELP, partition_members
 from sim.purchase.options import (
     CHEAPER,
     EXTRA_DEMAND,
@@ -146,6 +147,7 @@ class _Planner(Study):
             chances=None if self._estimate is None else self._chances(self._estimate),
             no_chance_reason=self._no_chance_reason(),
             demand=self._demand,
+            gpu_demand=weekly_demand(source.workload, self.periods, self.request.growth, of_gpus=True),
             shortage=None if self.is_declined or choice.needed else self._remaining_shortage(history, chosen),
         )
 
@@ -172,11 +174,26 @@ class _Planner(Study):
         budget = self.request.budget
         if budget is None or self.request.cost(wanted) <= budget:
             self.choice = self.choice._replace(fleet=wanted)
-        elif self.choice.needed is None:
+            return
+        fleet = self.choice.fleet or self.nothing
+        if self.choice.needed is None:
             affordable = [fleet for fleet in reversed(advice.ladder) if self.request.cost(fleet) <= budget]
-            self.choice = self.choice._replace(fleet=self._first_confident(affordable, estimate), needed=wanted)
-        else:
-            self.choice = self.choice._replace(needed=wanted)
+            fleet = self._first_confident(affordable, estimate)
+        self.choice = self.choice._replace(fleet=self._cheapest_equal(fleet, estimate), needed=wanted)
+
+    def _cheapest_equal(self, fleet: Fleet, estimate: Estimate) -> Fleet:
+        """Remove the nodes that neither raise the chance nor are needed to meet the targets in the replays."""
+        goal = self.forecaster.get(self.trial, fleet)
+        for kind in range(len(fleet)):
+            while fleet[kind]:
+                smaller = with_count(fleet, kind, fleet[kind] - 1)
+                if estimate.capacity_ratio(smaller) < estimate.capacity_ratio(fleet):
+                    break
+                outlook = self.forecaster.get(self.trial, smaller)
+                if not outlook.forecast.score.met or outlook.is_confident < goal.is_confident:
+                    break
+                fleet = smaller
+        return fleet
 
     def _first_confident(self, fleets: Sequence[Fleet], estimate: Estimate) -> Fleet:
         """Return the first fleet that reaches the confidence. More nodes can fail a replay by the chance of packing."""
@@ -427,6 +444,12 @@ class _Planner(Study):
             for each in request.offers
             if each.partitions
         ]
+        queues = {details.partition for details in self.today.source.workload.details}
+        if len(queues) > 1 and not partition_members(self.today):
+            notes.append(
+                f"The history's {len(queues)} queues or partitions share all nodes. If they have their own nodes, "
+                f"describe them {PARTITIONS_HELP}."
+            )
         if self.today.policy != AGENTS:
             notes.append("The trace records only processors, so the nodes are simulated as one pool of processors.")
         if self.today.uses_fast_queue and self.failures is None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Any
 
-from sim.purchase.history import MONTH_WEEKS
+from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
 from sim.purchase.outlook import Forecast
 from sim.purchase.overview import describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
@@ -29,7 +29,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
     is_warning = omits_jobs or not plan.meets_targets
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
-    if charts := [*_cost_chart(plan), *_demand_chart(plan)]:
+    if charts := [*_cost_chart(plan), *(_demand_chart(demand, plan.request.months) for demand in plan.demands)]:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
     if plan.verdict != CANNOT_TELL:
@@ -100,19 +100,16 @@ def _chart(title: str, text: str, label: str, unit: str, series: Sequence[dict[s
     return {"kind": "plot", "title": title, "text": text, "steps": False, **axes, "series": series}
 
 
-def _demand_chart(plan: PurchasePlan) -> list[Part]:
-    caption = describe_demand(plan)
-    if not caption:
-        return []
-    cores = plan.demand.cores
-    months = plan.request.months
-    recorded = [((week + 1 - len(cores)) / MONTH_WEEKS, value) for week, value in enumerate(cores)]
-    assumed = [(month, fmean(cores) * (1 + plan.demand.growth) ** (month / months)) for month in range(months + 1)]
+def _demand_chart(demand: WeeklyDemand, months: int) -> Part:
+    amounts = demand.amounts
+    recorded = [((week + 1 - len(amounts)) / MONTH_WEEKS, value) for week, value in enumerate(amounts)]
+    assumed = [(month, fmean(amounts) * (1 + demand.growth) ** (month / months)) for month in range(months + 1)]
     series: list[dict[str, Any]] = [
-        {"name": "recorded cores", "points": recorded, "dots": 2},
+        {"name": f"recorded {demand.unit}", "points": recorded, "dots": 2},
         {"name": "assumed average", "points": assumed, "dashed": True},
     ]
-    return [_chart("Weekly demand", caption, "months after the end of the history", "amount", series)]
+    caption = describe_demand(demand, months)
+    return _chart(f"Weekly demand for {demand.unit}", caption, "months after the end of the history", "amount", series)
 
 
 def _cost_chart(plan: PurchasePlan) -> list[Part]:

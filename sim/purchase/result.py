@@ -193,6 +193,7 @@ class PurchasePlan(Record):
     no_chance_reason: str = ""
     """Why the measured errors do not apply to a plan that meets its targets."""
     demand: WeeklyDemand = field(default_factory=WeeklyDemand)
+    gpu_demand: WeeklyDemand = field(default_factory=WeeklyDemand)
     robust_alternatives: Sequence[str] = ()
     """The keys of `alternatives` that also meet the targets with the margin."""
     begin_unix_s: float = 0.0
@@ -202,6 +203,11 @@ class PurchasePlan(Record):
     def chance(self) -> float | None:
         """The probability that the recommendation meets the targets, or None if it is unknown."""
         return self.options[RECOMMENDED].chance if self.chances else None
+
+    @property
+    def demands(self) -> list[WeeklyDemand]:
+        """The demand for cores and for GPUs, where there is enough of it for a chart."""
+        return [each for each in (self.demand, self.gpu_demand) if len(each.amounts) > 1 and any(each.amounts)]
 
     def meets(self, waits_s: Sequence[float]) -> bool:
         """Return whether one value for each metric meets all targets."""
@@ -253,16 +259,17 @@ class PurchasePlan(Record):
             return "The plan chooses other nodes at the same cost."
         if proportional.cost > self.recommendation.cost:
             return "The plan costs less, because the targets can be met at a higher load than today's."
-        return f"The plan costs more, because {self._shortfall(proportional.forecast)}."
+        return f"The plan costs more, because {self._shortfall(proportional)}."
 
-    def _shortfall(self, proportional: Forecast) -> str:
-        if proportional.score.unrunnable:
-            return "some jobs or replicas would not fit on those nodes"
+    def _shortfall(self, proportional: Purchase) -> str:
+        nodes = "those nodes" if proportional.add else "today's nodes"
+        if proportional.forecast.score.unrunnable:
+            return f"some jobs or replicas would not fit on {nodes}"
         if not self.today.score.met:
             return "today's cluster already misses the targets"
         if (self.options[SPREADSHEET].risk or 0.0) <= 1 - self.request.confidence and self.margin:
-            return "those nodes leave too little margin for the error of the forecast"
-        return "those nodes would miss the targets too often in busy periods"
+            return f"{nodes} leave too little margin for the error of the forecast"
+        return f"{nodes} would miss the targets too often in busy periods"
 
     @property
     def main_cause(self) -> str:
@@ -347,7 +354,8 @@ class PurchasePlan(Record):
             "options": {name: self._option(option) for name, option in self.options.items()},
             "chances": self.chances and self._chances(self.chances),
             "demand": {
-                "weekly_cores": list(self.demand.cores),
+                "weekly_cores": list(self.demand.amounts),
+                "weekly_gpus": list(self.gpu_demand.amounts),
                 "growth": self.demand.growth,
                 "contradicting_trend": self.demand.contradicting_trend(self.request.months),
             },

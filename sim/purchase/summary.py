@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from sim.purchase.advice import LIKELY
@@ -13,12 +14,13 @@ from sim.purchase.evidence import RECORDED
 from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
 from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.outlook import Forecast
+from sim.purchase.request import GROWTH_MAX
 from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
 from sim.purchase.wording import describe_chance, describe_nodes, describe_period, money, plural
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
-MONTH_S = 365.25 * 86_400 / 12
+DECLINE_MAX = -0.9
 SHORT_HISTORY_S = 13 * 86_400.0
 """Two weeks of submissions span a little less than 14 days."""
 NOTABLE_SHARE = 0.05
@@ -109,6 +111,9 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
+    lines += _trend_cautions(plan)
+    if best.add:
+        lines += _busy_periods(plan)
     lines.append(f"With {'the purchase and ' * bool(best.add)}{describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
     lines += _chance(plan)
@@ -132,7 +137,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines += _shortage(plan)
     lines += _free_changes(plan)
     lines += [f"Caution: {each.reason}" for each in plan.doubts]
-    return [*lines, *_trend_caution(plan), *_cautions(plan)]
+    return [*lines, *_cautions(plan)]
 
 
 def _chance(plan: PurchasePlan) -> list[str]:
@@ -158,7 +163,7 @@ def _chance(plan: PurchasePlan) -> list[str]:
             f"Chances were measured {chances.table.horizon_weeks} weeks ahead on public logs. They are less certain "
             f"for {plural(plan.request.months, 'month')}."
         )
-    if chances.saving and round(chances.weeks) < HISTORY_WEEKS:
+    if chances.saving and plan.needed is None and round(chances.weeks) < HISTORY_WEEKS:
         lines.append(
             f"A history of {chances.weeks:.0f} weeks needs a wide margin. If {HISTORY_WEEKS} weeks show the same need, "
             f"their smaller margin saves {money(chances.saving)}."
@@ -166,13 +171,25 @@ def _chance(plan: PurchasePlan) -> list[str]:
     return lines
 
 
-def _trend_caution(plan: PurchasePlan) -> list[str]:
-    trend = plan.demand.contradicting_trend(plan.request.months)
-    if trend is None:
+def _trend_cautions(plan: PurchasePlan) -> Iterator[str]:
+    for demand in plan.demands:
+        trend = demand.contradicting_trend(plan.request.months)
+        if trend is not None:
+            growth = min(GROWTH_MAX, max(DECLINE_MAX, trend * demand.months_from_middle(plan.request.months)))
+            yield (
+                f"Caution: the demand for {demand.unit} changed by {trend:+.1%} of its average per month, but the plan "
+                f"assumes {demand.growth:+.0%} in total. If the trend continues, use --growth={growth:.0%}."
+            )
+
+
+def _busy_periods(plan: PurchasePlan) -> list[str]:
+    """Explain a purchase for a load that does not change, and that today's cluster serves well enough overall."""
+    missed = sum(not period.score.met for period in plan.today.periods)
+    if not (missed and plan.request.targets and plan.today.score.met and len(plan.by_month) == 1):
         return []
     return [
-        f"Caution: the recorded demand changed by {trend:+.1%} of its average per month, but the plan assumes "
-        f"{plan.demand.growth / plan.request.months:+.1%}. Check --growth."
+        f"Today's cluster meets the targets over the history as a whole, but misses them in {missed} of "
+        f"{len(plan.today.periods)} periods. If that is acceptable, buy nothing, or plan with a lower --confidence."
     ]
 
 
@@ -398,23 +415,22 @@ def _spread(plan: PurchasePlan) -> list[str]:
 
 
 def _month(plan: PurchasePlan, month: int) -> str:
-    if not plan.end_unix_s:
-        return f"month {month}"
-    return f"{datetime.fromtimestamp(plan.end_unix_s + month * MONTH_S, UTC):%B %Y}"
+    """Return a time relative to the history, which may have ended long ago."""
+    end = f" in {datetime.fromtimestamp(plan.end_unix_s, UTC):%B %Y}" if plan.end_unix_s else ""
+    return f"{plural(month, 'month')} after the end of the history{end}"
 
 
 def _without_purchase(plan: PurchasePlan) -> list[str]:
     lines, first, last = [], plan.first_miss_month, max(plan.by_month)
     if first is not None:
-        when = f"first misses the targets in {_month(plan, first)}" if first else "already misses the targets"
+        when = f"first misses the targets {_month(plan, first)}" if first else "already misses the targets"
         lines.append(f"Over all periods together, today's cluster {when}.")
-    elif plan.has_goal and last:
-        lines.append(
-            f"Over all periods together, today's cluster meets the targets until at least {_month(plan, last)}."
-        )
+    elif plan.has_goal:
+        until = f" until at least {_month(plan, last)}" if last else ""
+        lines.append(f"Over all periods together, today's cluster meets the targets{until}.")
     missed = sum(not period.score.met for period in plan.today.periods)
     if missed and first != 0 and plan.has_goal:
-        lines.append(f"It already misses them in {missed} of {len(plan.today.periods)} single periods.")
+        lines.append(f"Today's cluster already misses the targets in {missed} of {len(plan.today.periods)} periods.")
     lines.append(f"With today's load, {_waits(plan, plan.today)}.")
     return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
 

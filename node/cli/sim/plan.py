@@ -174,8 +174,9 @@ def _print_plan(result: PurchasePlan) -> None:
         "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
         for table in overview(result)
     ]
-    if caption := describe_demand(result):
-        tables.insert(1, "Weekly demand\n" + _indent("\n".join([*demand_lines(result), caption])))
+    for position, demand in enumerate(result.demands, 1):
+        lines = [*demand_lines(demand), describe_demand(demand, result.request.months)]
+        tables.insert(position, f"Weekly demand for {demand.unit}\n" + _indent("\n".join(lines)))
     print("\n\n".join([recommendation, *tables, "Appendix\n--------", *appendix]))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from itertools import product
 from random import Random
 
@@ -20,7 +21,7 @@ from sim.purchase.planner import estimate_need
 from sim.purchase.summary import summary
 from sim.replay.workload import Details
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace
+from sim.traces.batch_trace import BatchTrace, Unserved
 
 HOUR_S = 3600
 TABLE = MarginTable(
@@ -159,7 +160,7 @@ def test_trend_that_contradicts_the_growth_has_a_caution(weekly_rise, growth, wa
     rng = Random(1)
     demand = WeeklyDemand([rng.gauss(100 + weekly_rise * (week - 13), 10) for week in range(26)], growth)
     plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demand=demand)
-    assert ("Check --growth" in first_section(plan)) == warns
+    assert ("use --growth=" in first_section(plan)) == warns
 
 
 def test_new_nodes_remove_a_backlog_that_the_sampled_periods_lack(monkeypatch):
@@ -174,3 +175,49 @@ def test_new_nodes_remove_a_backlog_that_the_sampled_periods_lack(monkeypatch):
     sampled = estimate_need(today, request())
     assert sampled.is_reliable
     assert sampled.capacity_ratio((complete,)) == pytest.approx(1, abs=0.1)
+
+
+def test_suggested_growth_agrees_with_the_trend():
+    demand = WeeklyDemand(range(10, 36), unit="GPUs")
+    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(gpu_demand=demand)
+    [percent] = re.findall(r"demand for GPUs .* --growth=(\d+)%", first_section(plan))
+    assert demand._replace(growth=int(percent) / 100).contradicting_trend(12) is None
+
+
+def test_new_nodes_remove_the_waits_of_a_site_without_backfilling():
+    today = site(8)
+    work = today.source.workload
+    work.needs[:] = Random(1).choices([1, 4, 32], [5, 4, 1], k=len(work))
+    starts_s = today._replace(policy="fcfs").replay().starts_s
+    work.recorded_waits_s = [start_s - at_s for start_s, at_s in zip(starts_s, work.submit_s, strict=True)]
+    plan = sim.plan_purchase(today, request(0.01, ["huge:cpu=512,memory=1T,price=1"], growth=0))
+    assert (plan.verdict, plan.model) == ("buy", "recorded")
+    assert plan.recommendation.forecast.waits_s == pytest.approx([0], abs=1e-6)
+
+
+def test_job_that_was_pending_before_the_export_does_not_lengthen_the_history():
+    today = site(2)
+    pending = Unserved(-3 * WEEK_S, 26 * HOUR_S, 8, Details("ana", nodes=1), 5)
+    today = today._replace(source=today.source._replace(unserved=[pending]))
+    assert estimate_need(today, request()).weeks == pytest.approx(2, abs=0.1)
+
+
+def test_budget_is_not_spent_on_nodes_that_add_no_chance():
+    today = site(gpus=8)
+    work = today.source.workload
+    work.details[::8] = [Details("ana", partition="cpu.q", nodes=1)] * len(work.details[::8])
+    offers = (CPU, "gpu:cpu=8,memory=32G,gpus=8,price=100")
+    ample = sim.plan_purchase(today, request(offers=offers, budget=320))
+    smaller = sim.plan_purchase(today, request(offers=offers, budget=ample.recommendation.cost - 1))
+    assert ample.verdict == "low_confidence"
+    assert smaller.chance < ample.chance or not smaller.is_feasible
+    assert "margin saves" not in first_section(ample)
+    assert "2 queues or partitions share all nodes" in str(ample.assumptions)
+    assert "Weekly demand for GPUs" in sim.purchase_report(ample, "site")
+
+
+def test_purchase_without_growth_names_the_periods_that_miss():
+    overall_s = sim.plan_purchase(site(), request(100, growth=0)).today.waits_s[0]
+    plan = sim.plan_purchase(site(), request(1.01 * overall_s / HOUR_S, growth=0))
+    assert plan.verdict == "buy"
+    assert "as a whole, but misses them in" in first_section(plan)
