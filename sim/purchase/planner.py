@@ -13,9 +13,7 @@ from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of
 from sim.purchase.backtest import COVERAGE
 from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, without_limits
 from sim.purchase.demand import Load, service_loads, unknown_jobs
-from sim.purchase.doubts import (
-    confidence_doubts,
-)
+from sim.purchase.doubts import confidence_doubts
 from sim.purchase.draws import can_replay
 from sim.purchase.estimate import Estimate
 from sim.purchase.evidence import Method
@@ -47,6 +45,7 @@ from sim.results.measures import percentile
 
 ALL_MODELS_JOBS_MAX = 500
 RETRIES_MAX = 4
+NEGLIGIBLE_CHANCE = 0.01
 CURVE_POINTS_MAX = 500
 
 
@@ -184,10 +183,15 @@ class _Planner(Study):
     def _cheapest_equal(self, fleet: Fleet, estimate: Estimate) -> Fleet:
         """Remove the nodes that neither raise the chance nor are needed to meet the targets in the replays."""
         goal = self.forecaster.get(self.trial, fleet)
+        chance = chance_of(estimate, self._table, fleet)
+        # Below the measured chances, only the capacity distinguishes purchases.
+        ratio_min = estimate.capacity_ratio(fleet)
+        if chance:
+            ratio_min = self._table.ratio(estimate.weeks, chance - NEGLIGIBLE_CHANCE)
         for kind in range(len(fleet)):
             while fleet[kind]:
                 smaller = with_count(fleet, kind, fleet[kind] - 1)
-                if estimate.capacity_ratio(smaller) < estimate.capacity_ratio(fleet):
+                if estimate.capacity_ratio(smaller) < ratio_min:
                     break
                 outlook = self.forecaster.get(self.trial, smaller)
                 if not outlook.forecast.score.met or outlook.is_confident < goal.is_confident:

@@ -205,12 +205,12 @@ def test_job_that_was_pending_before_the_export_does_not_lengthen_the_history():
 def test_budget_is_not_spent_on_nodes_that_add_no_chance():
     today = site(gpus=8)
     work = today.source.workload
-    work.details[::8] = [Details("ana", partition="cpu.q", nodes=1)] * len(work.details[::8])
+    work.details[::2] = [Details("ana", partition="cpu.q", nodes=1)] * len(work.details[::2])
     offers = (CPU, "gpu:cpu=8,memory=32G,gpus=8,price=100")
-    ample = sim.plan_purchase(today, request(offers=offers, budget=320))
+    ample = sim.plan_purchase(today, request(offers=offers, budget=120))
     smaller = sim.plan_purchase(today, request(offers=offers, budget=ample.recommendation.cost - 1))
     assert ample.verdict == "low_confidence"
-    assert smaller.chance < ample.chance or not smaller.is_feasible
+    assert smaller.chance < ample.chance - 0.01
     assert "margin saves" not in first_section(ample)
     assert "2 queues or partitions share all nodes" in str(ample.assumptions)
     assert "Weekly demand for GPUs" in sim.purchase_report(ample, "site")
