@@ -32,16 +32,14 @@ OFFSET_SHARE = 0.1
 
 
 class Errors(NamedTuple):
-    """The distribution of a model's error in the next period. The default has no error."""
+    """The distribution of a model's error in the next period. It needs at least `ERRORS_MIN` values."""
 
-    offset_s: float = NEGLIGIBLE_S
-    values: Sequence[float] = ()
+    offset_s: float
+    values: Sequence[float]
 
     def correct(self, wait_s: float, quantile: float) -> float:
         """Return the quantile of the real wait, given the simulated wait."""
         recent = self.values[-ERRORS_MAX:]
-        if len(recent) < ERRORS_MIN:
-            return wait_s
         error = fmean(recent) + _student(quantile, len(recent) - 1) * stdev(recent) * sqrt(1 + 1 / len(recent))
         return max(0.0, wait_s * exp(error) + self.offset_s * (exp(error) - 1))
 
@@ -51,7 +49,7 @@ class Errors(NamedTuple):
     @property
     def factor(self) -> float:
         """The typical factor, at least 1, between the recorded and the simulated wait."""
-        return exp(fmean(map(abs, self.values[-ERRORS_MAX:]))) if self.values else 1.0
+        return exp(fmean(map(abs, self.values[-ERRORS_MAX:])))
 
 
 def _student(quantile: float, degrees: int) -> float:
@@ -73,8 +71,6 @@ class Prediction(NamedTuple):
 class Backtest(NamedTuple):
     """The results for one metric."""
 
-    errors: Mapping[str, Errors]
-    """The errors of each model in all periods, which apply to the future."""
     predictions: Sequence[Prediction]
     unchanged: Sequence[Prediction]
     """The forecasts that the recorded waits of the recent periods continue."""
@@ -101,7 +97,7 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
         for job, (recorded, *simulated) in enumerate(zip(work.recorded_waits_s, *starts_s.values(), strict=False))
     ]
     if sum(is_known) < JOBS_MIN:
-        return Backtest(dict.fromkeys(starts_s, Errors()), (), ())
+        return Backtest((), ())
     count = 2 * max(PERIODS_MIN // 2, round(covered_s(work) / PERIOD_S / 2))
     first_s, span_s = work.submit_s[0], work.submit_s[-1] - work.submit_s[0]
     history: dict[str, list[float]] = {name: [] for name in starts_s}
@@ -123,7 +119,7 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
         levels.append(log(recorded_s / offset_s + 1))
         for name, wait_s in simulated_s.items():
             history[name].append(log((recorded_s + offset_s) / (wait_s + offset_s)))
-    return Backtest({name: Errors(offset_s, values) for name, values in history.items()}, predictions, unchanged)
+    return Backtest(predictions, unchanged)
 
 
 def _predict(errors: Errors, simulated_s: float, recorded_s: float) -> Prediction:

@@ -1,4 +1,4 @@
-"""The first screen of a plan: the options, the weekly demand and the recorded waits."""
+"""The tables and the weekly demand of a plan, which the text output and the HTML report share."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from sim.purchase.demand import SERVICES
 from sim.purchase.history import WeeklyDemand
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
 from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
-from sim.purchase.wording import describe_chance, describe_nodes, money, plural
+from sim.purchase.wording import RESOURCE_LABELS, describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
 
@@ -38,6 +39,39 @@ class Table(NamedTuple):
 def overview(plan: PurchasePlan) -> list[Table]:
     """Return the tables that follow the recommendation."""
     return [table for table in (_options(plan), _recorded_waits(plan)) if table is not None]
+
+
+def appendix_tables(plan: PurchasePlan) -> list[Table]:
+    return [table for table in (_loads(plan), _alternatives(plan)) if table is not None]
+
+
+def _loads(plan: PurchasePlan) -> Table | None:
+    columns = ["today", f"in {plural(plan.request.months, 'month')}"]
+    if plan.recommendation.add and plan.verdict != CANNOT_TELL:
+        columns.append("with the purchase")
+    rows = []
+    for (kind, partition, resource), shares in plan.load_table.items():
+        name = "services" if kind == SERVICES else f"partition {partition}" if partition else "all jobs"
+        cells = ["no capacity" if share is None else f"{share:.0%}" for share in shares[: len(columns)]]
+        rows.append([f"{name}, {RESOURCE_LABELS[resource]}", *cells])
+    text = "The load is the demand divided by the capacity."
+    if plan.basis.jobs:
+        text += " From 100%, the cluster cannot keep up."
+    return Table("Demand and capacity", text, columns, rows) if rows else None
+
+
+def _alternatives(plan: PurchasePlan) -> Table | None:
+    if not plan.alternatives or plan.verdict == CANNOT_TELL:
+        return None
+    columns = [metric.label for metric in plan.metrics]
+    rows = [[change, *map(format_wait, forecast.waits_s)] for change, forecast in plan.alternatives.items()]
+    text = "The waits are those of the history as a whole."
+    if plan.request.targets:
+        text += " A change suffices only if it reaches the confidence."
+        columns.append("suffices")
+        for row, forecast in zip(rows, plan.alternatives.values(), strict=True):
+            row.append("yes" if forecast.score.met else "no")
+    return Table("Alternatives to buying", text, columns, rows)
 
 
 def describe_demand(demand: WeeklyDemand, months: int) -> str:

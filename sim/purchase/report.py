@@ -7,25 +7,17 @@ from statistics import fmean
 from typing import Any
 
 from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
-from sim.purchase.outlook import Forecast
-from sim.purchase.overview import describe_demand, overview
+from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
-from sim.purchase.summary import (
-    describe_causes,
-    describe_load,
-    load_rows,
-    ranked_causes,
-    summary,
-)
+from sim.purchase.summary import describe_load, summary
 from sim.purchase.wording import money
-from sim.results.measures import format_wait
 from sim.results.report import Part, page
 
 
 def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -> str:
     """Return a self-contained HTML report. `notes` are added to the plan's assumptions."""
-    texts = dict(summary(plan))
-    headline, _, rest = texts["Recommendation"].partition("\n")
+    (_, recommendation), *appendix = summary(plan)
+    headline, _, rest = recommendation.partition("\n")
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
     is_warning = omits_jobs or not plan.meets_targets
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
@@ -35,24 +27,8 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     if plan.verdict != CANNOT_TELL:
         parts += _order(plan)
     parts.append({"kind": "divider", "title": "Appendix"})
-    if rows := load_rows(plan):
-        columns = ["today", f"in {plan.request.months} months", "with the purchase"][: len(rows[0]) - 1]
-        parts.append(_table("Demand and capacity", texts["Demand and capacity"].partition("\n")[0], columns, rows))
-    parts.append(
-        {"kind": "answers", "pairs": [[name, texts[name]] for name in ("Uncertainty", "Basis") if name in texts]}
-    )
-    if plan.verdict != CANNOT_TELL:
-        parts.append({"kind": "answers", "pairs": [["Without a purchase", texts["Without a purchase"]]]})
-    if any(plan.causes.values()):
-        about = describe_causes(plan)
-        parts.append({"kind": "bars", "title": "Causes of waiting", "text": about, "bars": ranked_causes(plan)})
-    if plan.alternatives and plan.verdict != CANNOT_TELL:
-        rows = [[change, *_cells(plan, each)] for change, each in plan.alternatives.items()]
-        about = "The waits are those of the history as a whole."
-        about += " A change meets the targets only if it reaches the confidence." * bool(plan.request.targets)
-        parts.append(_table("Alternatives to buying", about, _columns(plan), rows))
-    if plan.validation.jobs:
-        parts.append(_accuracy(plan))
+    parts += [_table(*table) for table in appendix_tables(plan)]
+    parts.append({"kind": "answers", "pairs": appendix})
     about = f"For {describe_load(plan)}. Costs are in the currency of the quoted prices."
     return page(
         f"Capacity plan for {title}",
@@ -65,14 +41,6 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
 def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> Part:
     body = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows]
     return {"kind": "table", "title": title, "text": text, "columns": ["", *columns], "rows": body}
-
-
-def _columns(plan: PurchasePlan) -> list[str]:
-    return [*(each.label for each in plan.metrics), *["meets the targets"] * bool(plan.request.targets)]
-
-
-def _cells(plan: PurchasePlan, forecast: Forecast) -> list[str]:
-    return [*map(format_wait, forecast.waits_s), *["yes" if forecast.score.met else "no"] * bool(plan.request.targets)]
 
 
 def _order(plan: PurchasePlan) -> list[Part]:
@@ -133,13 +101,3 @@ def _cost_chart(plan: PurchasePlan) -> list[Part]:
     ]
     caption = "Only the marked purchases were replayed. Use --budget to find the best purchase for another cost."
     return [_chart("Cost and waiting time", caption, "cost", "seconds", series)]
-
-
-def _accuracy(plan: PurchasePlan) -> Part:
-    results = {"all jobs": plan.validation} | {f"partition {name}": each for name, each in plan.validation.partitions}
-    rows = [
-        [name, each.jobs, format_wait(each.recorded_mean_wait_s), format_wait(each.replayed_mean_wait_s), each.verdict]
-        for name, each in results.items()
-    ]
-    columns = ["jobs", "recorded mean wait", "replayed mean wait", "accuracy"]
-    return _table("Accuracy on past jobs", "A plain replay on today's cluster.", columns, rows)

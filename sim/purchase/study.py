@@ -25,10 +25,9 @@ from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
 from sim.purchase.result import Purchase
 from sim.purchase.search import PurchaseSearch
 from sim.purchase.useful_offers import ample_cluster, useful_offers
-from sim.purchase.wording import describe_nodes
+from sim.purchase.wording import describe_nodes, describe_waits
 from sim.replay.fast_queue import JobCache
 from sim.replay.jobs import AGENTS
-from sim.results.measures import format_wait
 
 JOB_REPLAYS = 600_000
 """The default effort of a search, as the number of jobs in all draws times the number of purchases."""
@@ -182,8 +181,7 @@ class Study:
         if self.choice.closest is None:
             return ""
         purchase = self.purchase(self.trial, self.choice.closest)
-        pairs = zip(self.metrics, purchase.forecast.waits_s, strict=True)
-        waits = " and ".join(f"the {metric.label} is {format_wait(wait_s)}" for metric, wait_s in pairs)
+        waits = describe_waits(self.metrics, purchase.forecast.waits_s)
         return (
             f"If the causes remain and you buy {describe_nodes(purchase)}, {waits}. More nodes shorten a wait that "
             f"misses its target by at most {1 - 1 / NEAR_FLOOR:.0%}."

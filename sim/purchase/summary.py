@@ -1,4 +1,4 @@
-"""Present a purchase plan to a budget holder, as sentences. `report.py` adds tables and charts."""
+"""Present a purchase plan to a budget holder, as sentences. `overview.py` has the tables."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
-from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
+from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY
 from sim.purchase.doubts import MISSING_INPUTS, UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
 from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
@@ -16,7 +16,15 @@ from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.outlook import Forecast
 from sim.purchase.request import GROWTH_MAX
 from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
-from sim.purchase.wording import describe_chance, describe_nodes, describe_period, money, plural
+from sim.purchase.wording import (
+    RESOURCE_LABELS,
+    describe_chance,
+    describe_nodes,
+    describe_period,
+    describe_waits,
+    money,
+    plural,
+)
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
@@ -39,19 +47,16 @@ MAIN_CAUSES = {
     OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
     BURSTS: "The cores suffice on average, but not at busy times.",
 }
-RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 
 
 def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     """Return the plan's main statements as (heading, text), starting with the recommendation."""
     sections = [
         ("Recommendation", _recommendation(plan)),
-        ("Demand and capacity", _demand(plan)),
         ("Uncertainty", _uncertainty(plan) if plan.basis.jobs else []),
         ("Basis", _basis(plan)),
         ("Without a purchase", [] if plan.verdict == CANNOT_TELL else _without_purchase(plan)),
         ("Causes of waiting", _causes(plan)),
-        ("Alternatives to buying", [] if plan.verdict == CANNOT_TELL else _no_alternative(plan)),
     ]
     return [(heading, "\n".join(lines)) for heading, lines in sections if lines]
 
@@ -61,8 +66,7 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
     if not plan.basis.jobs:
         text = f"no node has room for {plural(unrunnable, 'service replica')}" if unrunnable else "all services fit"
         return text + " while nodes are down" * (plan.basis.failures is not None)
-    pairs = zip(plan.metrics, forecast.waits_s, strict=True)
-    text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
+    text = describe_waits(plan.metrics, forecast.waits_s)
     stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"
     if unrunnable and not any(forecast.waits_s):
         return stuck
@@ -320,29 +324,6 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     return lines
 
 
-def load_rows(plan: PurchasePlan) -> list[list[str]]:
-    """Return a name and the loads of today, without a purchase and, if something is bought, with it."""
-    columns = 3 if plan.recommendation.add and plan.verdict != CANNOT_TELL else 2
-    rows = []
-    for (kind, partition, resource), shares in plan.load_table.items():
-        name = "services" if kind == SERVICES else f"partition {partition}" if partition else "all jobs"
-        cells = ["no capacity" if each is None else f"{each:.0%}" for each in shares[:columns]]
-        rows.append([f"{name}, {RESOURCE_LABELS[resource]}", *cells])
-    return rows
-
-
-def _demand(plan: PurchasePlan) -> list[str]:
-    lines = []
-    for name, today, future, *bought in load_rows(plan):
-        line = f"{name[0].upper()}{name[1:]}: {today} today"
-        line += f", {future} in {plural(plan.request.months, 'month')}" * (len(plan.by_month) > 1)
-        lines.append("".join([line, *(f", {each} with the purchase" for each in bought), "."]))
-    about = "The load is the demand divided by the capacity." + " From 100%, the cluster cannot keep up." * bool(
-        plan.basis.jobs
-    )
-    return [about, *lines] if lines else []
-
-
 def _basis(plan: PurchasePlan) -> list[str]:
     basis = plan.basis
     gpus = f" and {plural(basis.gpus, 'GPU')}" if basis.gpus else ""
@@ -370,25 +351,22 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
         and max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s) < NEGLIGIBLE_S
     ):
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
-    elif plan.model == RECORDED:
-        lines.append(
-            "The forecasts start from the recorded waits, and take only the effect of growth and new nodes from "
-            f"replays. A plain replay gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
-            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}."
-        )
     elif plan.model == PLAIN:
         jobs = "past jobs of all partitions together" if plan.validation.partitions else "past jobs"
         lines.append(f"The accuracy on {jobs} is {plan.validation.verdict}. {plan.validation.describe()}")
     else:
+        method = "use a model that was fitted to the first half of the history"
+        if plan.model == RECORDED:
+            method = "start from the recorded waits, and take only the effect of growth and new nodes from replays"
         lines.append(
-            f"A plain replay of the past gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
-            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}. The plan uses a model "
-            "that was fitted to the first half of the history."
+            f"The forecasts {method}. A plain replay gives a mean wait of "
+            f"{format_wait(plan.validation.replayed_mean_wait_s)}, against a recorded "
+            f"{format_wait(plan.validation.recorded_mean_wait_s)}."
         )
     lines += [
         f"In partition {name}, the accuracy of the plain replay is {each.verdict}."
         for name, each in plan.validation.partitions
-        if each.verdict != plan.validation.verdict and any(name == metric.partition for metric in plan.metrics)
+        if each.verdict != plan.validation.verdict
     ]
     if plan.recommendation.add and not plan.exhaustive and plan.verdict != CANNOT_TELL:
         lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")
@@ -416,7 +394,7 @@ def _spread(plan: PurchasePlan) -> list[str]:
 
 def _month(plan: PurchasePlan, month: int) -> str:
     """Return a time relative to the history, which may have ended long ago."""
-    end = f" in {datetime.fromtimestamp(plan.end_unix_s, UTC):%B %Y}" if plan.end_unix_s else ""
+    end = f", whose last job is from {datetime.fromtimestamp(plan.end_unix_s, UTC):%B %Y}" if plan.end_unix_s else ""
     return f"{plural(month, 'month')} after the end of the history{end}"
 
 
@@ -435,25 +413,19 @@ def _without_purchase(plan: PurchasePlan) -> list[str]:
     return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
 
 
-def ranked_causes(plan: PurchasePlan) -> list[tuple[str, float]]:
-    return [(CAUSE_LABELS[name], share) for name, share in sorted(plan.causes.items(), key=lambda pair: -pair[1])]
-
-
 def _causes(plan: PurchasePlan) -> list[str]:
-    shares = [f"{share:.0%}: {label}" for label, share in ranked_causes(plan) if share >= NOTABLE_SHARE]
+    ranked = sorted(plan.causes.items(), key=lambda pair: -pair[1])
+    shares = [f"{share:.0%}: {CAUSE_LABELS[name]}" for name, share in ranked if share >= NOTABLE_SHARE]
     is_for_cores = bool(plan.loads[0]) and plan.causes[CPU] >= plan.causes[FRAGMENTATION]
     main = [MAIN_CAUSES[plan.main_cause]] if is_for_cores and plan.main_cause in MAIN_CAUSES else []
     if plan.verdict == CANNOT_TELL and not _finding(plan):
         main = ["These shares are unreliable too. For example, the backlog after an outage counts as a shortage."]
     if plan.recorded and plan.recorded.rules.limits and plan.causes[UNEXPLAINED] >= NOTABLE_SHARE:
         main.append("The unexplained share includes the waiting at the limits that the history suggests.")
-    return [describe_causes(plan), *shares, *main] if shares else []
-
-
-def describe_causes(plan: PurchasePlan) -> str:
+    waiting = f"the simulated waiting without a purchase, with {describe_load(plan)}"
     if plan.causes_are_recorded:
-        return f"These are shares of all recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job."
-    return f"These are shares of the simulated waiting without a purchase, with {describe_load(plan)}."
+        waiting = f"all recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job"
+    return [f"These are shares of {waiting}.", *shares, *main] if shares else []
 
 
 def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
@@ -471,9 +443,3 @@ def _free_changes(plan: PurchasePlan) -> list[str]:
                 f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{limit}."
             )
     return lines
-
-
-def _no_alternative(plan: PurchasePlan) -> list[str]:
-    if not plan.alternatives or _free_changes(plan):
-        return []
-    return [f"None of the {len(plan.alternatives)} changes of settings that were tried is sufficient by itself."]

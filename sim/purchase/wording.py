@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from sim.purchase.demand import CPU, GPUS, MEMORY
+from sim.purchase.request import WaitTarget
 from sim.purchase.result import Chances, Purchase, PurchasePlan
+from sim.results.measures import format_wait
+
+RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 
 
 def money(amount: float) -> str:
@@ -16,6 +23,11 @@ def plural(number: int, noun: str) -> str:
 def describe_nodes(purchase: Purchase) -> str:
     *others, last = [plural(count, f"{name} node") for name, count in purchase.add.items()] or ["nothing"]
     return f"{', '.join(others)} and {last}" if others else last
+
+
+def describe_waits(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> str:
+    pairs = zip(metrics, waits_s, strict=True)
+    return " and ".join(f"the {metric.label} is {format_wait(wait_s)}" for metric, wait_s in pairs)
 
 
 def describe_period(plan: PurchasePlan) -> str:

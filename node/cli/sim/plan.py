@@ -166,14 +166,15 @@ def _rare_garbage_collection() -> Iterator[None]:
 
 
 def _print_plan(result: PurchasePlan) -> None:
-    from sim.purchase.overview import demand_lines, describe_demand, overview
+    from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
     from sim.purchase.summary import summary
 
+    def format_table(table: Table) -> str:
+        return "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
+
     recommendation, *appendix = (f"{heading}\n{_indent(text)}" for heading, text in summary(result))
-    tables = [
-        "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
-        for table in overview(result)
-    ]
+    appendix = [*map(format_table, appendix_tables(result)), *appendix]
+    tables = list(map(format_table, overview(result)))
     for position, demand in enumerate(result.demands, 1):
         lines = [*demand_lines(demand), describe_demand(demand, result.request.months)]
         tables.insert(position, f"Weekly demand for {demand.unit}\n" + _indent("\n".join(lines)))
