@@ -216,6 +216,7 @@ async def test_task_in_reused_container_survives_agent_restart(
     (container,) = await restarted_runtime.recover()
     assert (container.name, container.running) == (running.name, True)
     assert len(containers(restarted_runtime)) == 1, "the idle one is of no use any more"
+    assert set(restarted_runtime.meter.usage()) == {running.name}, "the agent reads each name as a task's ID"
     await restarted_runtime.stop(running.name, 30)
     assert (await restarted_runtime.wait(running.name)).exit_code == 3
     assert restarted_runtime.output.read_log(running.name, "stdout", 0, 100).data == b"done\n"

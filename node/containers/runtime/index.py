@@ -13,6 +13,9 @@ from node.containers.runtime.spec import (
     NAME_PATTERN,
 )
 
+WARM_PREFIX = "kept."
+"""The start of a warm container's name."""
+
 
 class ContainerIndex:
     """The containers below `root`. The runtime updates the index, and its parts read it."""
@@ -22,6 +25,11 @@ class ContainerIndex:
         self.running: set[str] = set()
         self.prepared: dict[str, ContainerDirectory] = {}
         """The directories that this agent has created, which need no check on disk."""
+
+    def add_running(self, name: str) -> None:
+        """Record a running task. A warm container is omitted, because its usage is attributed to its guests."""
+        if not name.startswith(WARM_PREFIX):
+            self.running.add(name)
 
     def directory(self, name: str) -> ContainerDirectory:
         if name in self.prepared:

@@ -179,7 +179,7 @@ class Runtime(ABC):
         except OSError as error:
             raise StartError(spec.name, f"cannot start its supervisor: {error}") from error
         self._children[spec.name] = spawned
-        self._index.running.add(spec.name)
+        self._index.add_running(spec.name)
         if await spawned.started():
             await self._check_started(spec, directory)
         elif (exit_ := await self.wait(spec.name)).started_unix_s is None:
@@ -192,7 +192,7 @@ class Runtime(ABC):
 
     def adopt(self, name: str) -> RecoveredContainer:
         """Track a long-running task that has left its range. Its worker has created its directory and supervises it."""
-        self._index.running.add(name)
+        self._index.add_running(name)
         directory = self._index.directory(name)
         return RecoveredContainer(name, running=True, spec=directory.spec(), started_unix_s=directory.started_unix_s())
 
@@ -313,7 +313,10 @@ class Runtime(ABC):
         self._spares.remove_all()
         finish_removals(self._root)
         containers = [self._recover_one(directory) for directory in all_directories(self._root)]
-        self._index.running = {container.name for container in containers if container.running}
+        self._index.running.clear()
+        for container in containers:
+            if container.running:
+                self._index.add_running(container.name)
         return containers
 
     def _recover_one(self, directory: ContainerDirectory) -> RecoveredContainer:

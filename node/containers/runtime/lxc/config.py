@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator
 from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
+from node.containers.runtime.index import WARM_PREFIX
 from node.containers.runtime.lxc import apparmor, limits, login_mounts, network, rootfs_config, security, systemd
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
-from node.containers.runtime.lxc.warm_containers import PREFIX
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 
 SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
@@ -40,7 +40,7 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
         *limits.lines(spec, paths.devices, host),
         *security.lines(spec, paths, host),
         *_environment(spec),
-        *(_reuse_lines(spec) if spec.name.startswith(PREFIX) else ()),
+        *(_reuse_lines(spec) if spec.name.startswith(WARM_PREFIX) else ()),
     ]
     return "".join(map(_format_line, lines))
 
@@ -70,7 +70,7 @@ def _format_line(line: Line) -> str:
 
 def runs_launcher(spec: ContainerSpec) -> bool:
     """Return whether LXC starts `launch run`. In a warm container, the command server does that instead."""
-    return spec.session is not None and not spec.name.startswith(PREFIX) and not spec.within
+    return spec.session is not None and not spec.name.startswith(WARM_PREFIX) and not spec.within
 
 
 def arguments(spec: ContainerSpec) -> list[str]:

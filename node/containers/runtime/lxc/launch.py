@@ -7,11 +7,12 @@ from node.containers.runtime.directives import (
     supervisor_options,
 )
 from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.index import WARM_PREFIX
 from node.containers.runtime.lxc import config
 from node.containers.runtime.lxc.output import steps_file
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
-from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET
+from node.containers.runtime.lxc.warm_containers import SOCKET
 from node.containers.runtime.spec import ContainerSpec
 
 START_TIMEOUT_S = 30.0
@@ -68,7 +69,7 @@ class Launches:
         if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
             join = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
             command = [*launcher.writer_prefix(self._files.launcher, spec.session, join), *command]
-        if spec.name.startswith(PREFIX):
+        if spec.name.startswith(WARM_PREFIX):
             command = [str(self._files.launcher), "listen", SOCKET, *command]
         return command + config.arguments(with_groups_launcher(spec)), {
             "PATH": str(self._files.empty),

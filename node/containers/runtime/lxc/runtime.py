@@ -51,7 +51,7 @@ from node.containers.runtime.lxc.shared_network import SharedNetworks
 from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
 from node.containers.runtime.lxc.throttling import CgroupThrottler
 from node.containers.runtime.lxc.updates import LxcLimits
-from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET, WarmContainers
+from node.containers.runtime.lxc.warm_containers import SOCKET, WarmContainers
 from node.containers.runtime.lxc.workers import LxcWorkers, guest_files
 from node.containers.runtime.protocol import Exit, RecoveredContainer
 from node.containers.runtime.runtime import Runtime, run_inline
@@ -195,12 +195,6 @@ class LxcRuntime(Runtime):
             await run_inline(work, *arguments)
         else:
             await super()._run_blocking(name, work, *arguments)
-
-    async def start(self, spec: ContainerSpec) -> int:
-        pid = await super().start(spec)
-        if spec.name.startswith(PREFIX):
-            self._index.running.discard(spec.name)  # its usage is attributed to its guests
-        return pid
 
     async def wait(self, name: str) -> Exit:
         exit_ = await super().wait(name)

@@ -26,6 +26,7 @@ from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.access import ProcessAccess
 from node.containers.runtime.errors import StartError
+from node.containers.runtime.index import WARM_PREFIX as PREFIX
 from node.containers.runtime.lxc import mounts
 from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
@@ -34,7 +35,6 @@ from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
 
 log = logs.get("runtime")
 
-PREFIX = "kept."
 SOCKET = "kept"
 """The name of the socket in a warm container's directory that receives commands."""
 RUNNER_TIMEOUT_S = 10.0
