@@ -125,9 +125,21 @@ def lasting_cause(body: Mapping[str, Any], nodes: Sequence[NodeDocument], foreca
             return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
         if operator == "node not in" and names <= set(listed.split(", ")):
             return "--exclude excludes all nodes"
+    if cause := _unschedulable_cause(forecast):
+        return cause + _describe_even_spread(body)
     # The forecast has no cause if all nodes are drained, although a missing feature still rejects the job.
     missing = _missing_features(body, nodes)
-    return _unschedulable_cause(forecast) or (f"--constraint: no node has the feature {missing[0]}" if missing else "")
+    return f"--constraint: no node has the feature {missing[0]}" if missing else ""
+
+
+def _describe_even_spread(body: Mapping[str, Any]) -> str:
+    """Return the reason why unequal nodes may not suffice although their total size does, or ""."""
+    gang = body.get("gang", {})
+    node_count = gang.get("nodes", 1)
+    task_count = body.get("script", {}).get("tasks", 1)
+    if gang.get("components") or not 1 < node_count < task_count:
+        return ""
+    return f". Tasks are spread evenly, so each node needs capacity for {-(-task_count // node_count)} of them"
 
 
 def _missing_features(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> list[str]:
