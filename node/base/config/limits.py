@@ -42,8 +42,8 @@ class LimitsSection(
         None,
         "Whether the unset fields of the cluster setting `policy/default` are strict. A regular user's batch job then "
         "has a stop grace period of at most 30 seconds, and a user with a maximum time or a budget cannot run "
-        "services. New installations and labs enable this setting, and `fofoca cluster join` copies it from the "
-        "inviting node.",
+        "services. The package and labs enable this setting. `fofoca cluster create` resets it, and "
+        "`fofoca cluster join` copies it from the inviting node.",
         unset="false",
     )
     disks: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)

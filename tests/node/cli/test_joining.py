@@ -65,6 +65,14 @@ def files_in(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
+def test_create_reports_that_it_resets_strict_defaults(welcoming, fofoca, tmp_path):
+    path = tmp_path / "agent.toml"
+    path.write_text("[limits]\nstrict_defaults = true\n")
+    created = fofoca("cluster", "create", "--address", "192.168.1.11", "--config", str(path))
+    assert not agent_config.load(path).limits.strict_defaults
+    assert "set limits.strict_defaults = true" in created.err
+
+
 def test_repeated_create_changes_nothing(welcoming, fofoca, tmp_path):
     path = tmp_path / "agent.toml"
     create_key(tmp_path / "cluster.key")  # A newly installed package has a key, but is no cluster yet.
@@ -164,7 +172,9 @@ def test_manual_config_example_matches_generated_config(tmp_path):
     by_hand = re.search(r"^ {4}\[node\]\n.*?^(?=\w)", page, re.MULTILINE | re.DOTALL)[0]
     (tmp_path / "by-hand.toml").write_text(textwrap.dedent(by_hand))
     path, seeds = tmp_path / "agent.toml", ("192.168.1.11:7946", "192.168.1.12:7946")
-    welcome = Welcome("main", KEY, seeds, 7946, 8642, "10.77.1.0/24", routed=True)
+    welcome = Welcome(
+        "main", KEY, seeds, 7946, 8642, "10.77.1.0/24", routed=True, dedicated_cores=True, login_profile=True
+    )
     host_setup.write(path, host_setup.existing_config(path), None, "192.168.1.11", welcome)
     written = path.read_text().replace(str(tmp_path), "/etc/fofoca")
     path.write_text(written)
