@@ -25,7 +25,13 @@ _UNAVAILABLE = Resources(-1, -1)
 
 def count_gpus(amount: Resources) -> int:
     """Return the number of GPUs in an amount, which may list them in total, by type, or both."""
-    return amount.get(GPU) or sum(count for name, count in amount.extra if name.startswith(f"{GPU}/"))
+    by_type = 0
+    for name, count in amount.extra:
+        if name == GPU:
+            return count  # Even if it is 0, because a task that accepts any type reduces only the free total.
+        if name.startswith(f"{GPU}/"):
+            by_type += count
+    return by_type
 
 
 def _within_headroom(node: Node) -> Resources:
