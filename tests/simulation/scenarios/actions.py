@@ -30,8 +30,9 @@ HOSTS = {
     "n2": (4, "b", {"gpu": "1", "gpu/t4": "1"}),
     "n3": (8, "a", {"gpu": "2", "gpu/a100": "2"}),
     "n4": (4, "b", {}),
+    "n5": (1, "a", {}),
 }
-"""The cores, rack and GPUs of each host. The last one exists only after `install n4`."""
+"""The cores, rack and GPUs of each host. n4 and n5 exist only after `install`."""
 SLURM_COMMANDS = ("sbatch", "scancel", "scontrol", "squeue", "sacct", "sacctmgr")
 DONE = CommandResult(0, "", "")
 
@@ -76,8 +77,9 @@ class Actions:
         verb, *words = shlex.split(self.expand(step.command))
         self._step = step
         if action := getattr(self, f"do_{verb.replace('-', '_')}", None):
-            return action(*words) or DONE
-        result = self._run(verb, *words)
+            result = action(*words) or DONE
+        else:
+            result = self._run(verb, *words)
         for pattern in step.outputs:
             if match := re.search(pattern, result.out):
                 self._variables |= match.groupdict()
@@ -110,6 +112,12 @@ class Actions:
 
     def do_deploy(self, target: str, *options: str) -> CommandResult:
         return self._run("service", "deploy", *_with_defaults(target, ("--detach", *options)))
+
+    def do_worker(self, name: str, pool: str, node: str) -> CommandResult:
+        """Submit a pool worker with one core, which exits when it is requested to yield."""
+        body = {"name": name, "image": IMAGE, "argv": ["traps", "WINCH", "0"], "cpu_milli": 1000}
+        body |= {"constraints": [f"node={node}"], "queueing": {"worker_pool": pool}}
+        return self.do_http("POST", "/v1/jobs", json.dumps(body))
 
     def do_every(self, times: str, target: str, *options: str) -> CommandResult:
         return self._run("submit", "--every", times, "--name", *_with_defaults(target, options))
@@ -272,6 +280,24 @@ class Actions:
         self._root.advance(1)
         host.data_dir.rename(host.disk.root / "original")
         (host.disk.root / "copy").rename(host.data_dir)
+        host.start()
+        self._root.call(host.wait_ready)
+
+    def do_roll_back(self, node: str) -> None:
+        """Like `overwrite-data`, but also restore the witness file's name, as a disk snapshot would."""
+        host = self.cluster.hosts[node]
+        pattern = f"{DataDirectory(host.data_dir).ledger_witness.name}.*"
+        (current,) = host.data_dir.rglob(pattern)
+        (saved,) = (host.disk.root / "copy").rglob(pattern)
+        current.rename(current.with_name(saved.name))
+        self.do_overwrite_data(node)
+
+    def do_overwrite_data(self, node: str) -> None:
+        """Restart an agent with the contents that `copy-data` has saved. The inodes and any newer files stay."""
+        host = self.cluster.hosts[node]
+        host.crash()
+        self._root.advance(1)
+        shutil.copytree(host.disk.root / "copy", host.data_dir, symlinks=True, dirs_exist_ok=True)
         host.start()
         self._root.call(host.wait_ready)
 
