@@ -7,6 +7,7 @@ from math import floor, sqrt
 from statistics import fmean, linear_regression, stdev
 from typing import NamedTuple
 
+from sim.purchase.demand import CPU, GPUS, MEMORY
 from sim.purchase.growth import growth_factor
 from sim.purchase.periods import ROUNDING, WEEK_DAYS, WEEK_S, Periods, split
 from sim.replay.workload import DAY_S, Workload
@@ -49,14 +50,14 @@ def latest_weeks(source: BatchTrace) -> BatchTrace:
 
 
 class WeeklyDemand(NamedTuple):
-    """The resource time that was submitted in each complete week, as a mean number of cores or GPUs."""
+    """The resource time that was submitted in each complete week, as a mean number of cores, GiB or GPUs."""
 
     amounts: Sequence[float] = ()
     growth: float = 0.0
     """The growth of all accounts together that the request assumes."""
     is_regular: bool = False
     """Whether every week repeats the previous one, as with scheduled jobs."""
-    unit: str = "cores"
+    resource: str = CPU
 
     def months_from_middle(self, months: int) -> float:
         """Return the time in which the growth accrues. Growth is relative to the average of the history."""
@@ -77,16 +78,15 @@ class WeeklyDemand(NamedTuple):
         return slope if abs(slope - assumed) > max(TREND_MIN, TREND_ERRORS * error) else None
 
 
-def weekly_demand(
-    work: Workload, periods: Periods, growth: Mapping[str, float], *, of_gpus: bool = False
-) -> WeeklyDemand:
+def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float], resource: str = CPU) -> WeeklyDemand:
     edges_s = [periods.first_s + day * DAY_S for day in range(floor(periods.span_s / DAY_S + ROUNDING) + 1)]
     daily = [0.0] * len(edges_s)
     grown = 0.0
     for day, jobs in enumerate(split(work, edges_s)):
         for job in jobs:
             details = work.details_of(job)
-            size = details.gpus if of_gpus else details.cpu_milli / 1000 or work.needs[job]
+            cores = details.cpu_milli / 1000 or work.needs[job]
+            size = {CPU: cores, MEMORY: details.memory_mib / 1024, GPUS: details.gpus}[resource]
             amount = 0.0 if details.carried else size * work.run_s[job] / DAY_S
             daily[day] += amount
             grown += amount * growth_factor(growth, details.account, 1.0)
@@ -95,4 +95,4 @@ def weekly_demand(
     weekly = [fmean(daily[day : day + WEEK_DAYS]) for day in range(0, len(daily) - WEEK_DAYS + 1, WEEK_DAYS)]
     changes = [abs(later - earlier) for earlier, later in zip(daily, daily[WEEK_DAYS:-1], strict=False)]
     is_regular = bool(changes) and fmean(changes) < REGULAR_SPREAD * fmean(daily)
-    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular, "GPUs" if of_gpus else "cores")
+    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular, resource)

@@ -13,7 +13,7 @@ from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
 from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
-from sim.purchase.wording import RESOURCE_LABELS, describe_chance, describe_nodes, money, plural
+from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
 
@@ -76,8 +76,9 @@ def _alternatives(plan: PurchasePlan) -> Table | None:
 
 def describe_demand(demand: WeeklyDemand, months: int) -> str:
     """Return the caption of a chart of weekly demand."""
+    unit = RESOURCE_UNITS[demand.resource]
     return (
-        f"Jobs requested {fmean(demand.amounts):,.1f} {demand.unit} on average, and {max(demand.amounts):,.1f} in the "
+        f"Jobs requested {fmean(demand.amounts):,.1f} {unit} on average, and {max(demand.amounts):,.1f} in the "
         f"busiest week. The plan assumes {demand.growth:+.0%} in {plural(months, 'month')}."
     )
 
@@ -165,6 +166,7 @@ def _options(plan: PurchasePlan) -> Table | None:
     lines = []
     if plan.chances:
         columns["chance"] = [describe_chance(plan.chances, option.chance or 0.0) for option in options]
+        lines.append("The waits assume that demand grows as planned. The chance also allows for busier periods.")
         if plan.recommendation.add:
             lines.append(
                 f"Without a purchase, the chance is {describe_chance(plan.chances, plan.chances.curve[0][1])}."

@@ -12,7 +12,7 @@ from sim.planning.scenario import Scenario
 from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of
 from sim.purchase.backtest import COVERAGE
 from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, without_limits
-from sim.purchase.demand import Load, service_loads, unknown_jobs
+from sim.purchase.demand import BATCH, Load, service_loads, unknown_jobs
 from sim.purchase.doubts import confidence_doubts
 from sim.purchase.draws import can_replay
 from sim.purchase.estimate import Estimate
@@ -20,7 +20,7 @@ from sim.purchase.evidence import Method
 from sim.purchase.forecasts import Trial
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
 from sim.purchase.growth import pattern_share
-from sim.purchase.history import HISTORY_WEEKS, weekly_demand
+from sim.purchase.history import HISTORY_WEEKS, WeeklyDemand, weekly_demand
 from sim.purchase.margin import load_table
 from sim.purchase.offers import PARTITIONS_HELP, partition_members
 from sim.purchase.options import (
@@ -145,9 +145,8 @@ class _Planner(Study):
             margin=self._margin,
             chances=None if self._estimate is None else self._chances(self._estimate),
             no_chance_reason=self._no_chance_reason(),
-            demand=self._demand,
-            gpu_demand=weekly_demand(source.workload, self.periods, self.request.growth, of_gpus=True),
-            shortage=None if self.is_declined or choice.needed else self._remaining_shortage(history, chosen),
+            demands=self._demands(),
+            shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
 
     # --- The recommendation
@@ -322,6 +321,11 @@ class _Planner(Study):
             simulate((low + high) // 2)
         return dict(sorted(results.items()))
 
+    def _demands(self) -> list[WeeklyDemand]:
+        loads = sorted(self._loads(self.future, self.nothing), key=lambda load: -load.share)
+        resources = dict.fromkeys(load.resource for load in [*loads, *self._loads_today()] if load.kind == BATCH)
+        return [weekly_demand(self.today.source.workload, self.periods, self.request.growth, key) for key in resources]
+
     def _loads_today(self) -> list[Load]:
         return self._loads(future_of(self.today, self.request, 0), self.nothing)
 
@@ -339,10 +343,10 @@ class _Planner(Study):
         return Attribution(scenario).replayed()
 
     def _remaining_shortage(self, history: Trial, chosen: Fleet) -> Shortage | None:
-        """Return the shortage that prevents the targets even with many nodes of every offered type."""
+        """Return the shortage that prevents the targets within the budget, or even with many nodes of each type."""
         if not self.request.targets or self.forecaster.get(history, chosen).is_confident:
             return None
-        fleets = [self.search.first_guess, *self.forecaster.tried(history)]
+        fleets = [chosen] if self.choice.needed else [self.search.first_guess, *self.forecaster.tried(history)]
         largest = tuple(max(counts) for counts in zip(*fleets, strict=True))
         scenario = self.forecaster.bought(self.future, largest)[0].with_workload(history.draws[0].work)
         if not can_replay(scenario):

@@ -10,7 +10,7 @@ from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
 from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
-from sim.purchase.wording import money
+from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, money
 from sim.results.report import Part, page
 
 
@@ -21,7 +21,10 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
     is_warning = omits_jobs or not plan.meets_targets
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
-    if charts := [*_cost_chart(plan), *(_demand_chart(demand, plan.request.months) for demand in plan.demands)]:
+    charts = _cost_chart(plan)
+    if plan.demand:
+        charts.append(_demand_chart(plan.demand, plan.request.months))
+    if charts:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
     if plan.verdict != CANNOT_TELL:
@@ -73,11 +76,12 @@ def _demand_chart(demand: WeeklyDemand, months: int) -> Part:
     recorded = [((week + 1 - len(amounts)) / MONTH_WEEKS, value) for week, value in enumerate(amounts)]
     assumed = [(month, fmean(amounts) * (1 + demand.growth) ** (month / months)) for month in range(months + 1)]
     series: list[dict[str, Any]] = [
-        {"name": f"recorded {demand.unit}", "points": recorded, "dots": 2},
+        {"name": f"recorded {RESOURCE_UNITS[demand.resource]}", "points": recorded, "dots": 2},
         {"name": "assumed average", "points": assumed, "dashed": True},
     ]
     caption = describe_demand(demand, months)
-    return _chart(f"Weekly demand for {demand.unit}", caption, "months after the end of the history", "amount", series)
+    title = f"Weekly demand for {RESOURCE_LABELS[demand.resource]}"
+    return _chart(title, caption, "months after the end of the history", "amount", series)
 
 
 def _cost_chart(plan: PurchasePlan) -> list[Part]:

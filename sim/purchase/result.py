@@ -188,12 +188,12 @@ class PurchasePlan(Record):
     options: Mapping[str, Option] = field(default_factory=dict)
     """The cheaper, recommended and safer purchases, and the one that grows capacity in proportion to demand."""
     shortage: Shortage | None = None
-    """The shortage that prevents the targets, if the offered nodes do not remove it."""
+    """The shortage that prevents the targets, if the offered nodes do not remove it within the budget."""
     chances: Chances | None = None
     no_chance_reason: str = ""
     """Why the measured errors do not apply to a plan that meets its targets."""
-    demand: WeeklyDemand = field(default_factory=WeeklyDemand)
-    gpu_demand: WeeklyDemand = field(default_factory=WeeklyDemand)
+    demands: Sequence[WeeklyDemand] = ()
+    """The demand for each resource, starting with the one that has the highest load without a purchase."""
     robust_alternatives: Sequence[str] = ()
     """The keys of `alternatives` that also meet the targets with the margin."""
     begin_unix_s: float = 0.0
@@ -205,9 +205,9 @@ class PurchasePlan(Record):
         return self.options[RECOMMENDED].chance if self.chances else None
 
     @property
-    def demands(self) -> list[WeeklyDemand]:
-        """The demand for cores and for GPUs, where there is enough of it for a chart."""
-        return [each for each in (self.demand, self.gpu_demand) if len(each.amounts) > 1 and any(each.amounts)]
+    def demand(self) -> WeeklyDemand | None:
+        """The demand for the most loaded resource, or None if the history is too short for a chart."""
+        return next((each for each in self.demands if len(each.amounts) > 1 and any(each.amounts)), None)
 
     def meets(self, waits_s: Sequence[float]) -> bool:
         """Return whether one value for each metric meets all targets."""
@@ -353,9 +353,10 @@ class PurchasePlan(Record):
             "recorded": self.recorded and self._recorded(self.recorded),
             "options": {name: self._option(option) for name, option in self.options.items()},
             "chances": self.chances and self._chances(self.chances),
-            "demand": {
-                "weekly_cores": list(self.demand.amounts),
-                "weekly_gpus": list(self.gpu_demand.amounts),
+            "demand": self.demand
+            and {
+                "resource": self.demand.resource,
+                "weekly": list(self.demand.amounts),
                 "growth": self.demand.growth,
                 "contradicting_trend": self.demand.contradicting_trend(self.request.months),
             },

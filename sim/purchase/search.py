@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from math import ceil
 from typing import NamedTuple
 
-from sim.planning.fleet_search import Fleet, FleetSearch, Score
+from sim.planning.fleet_search import PROGRESS, Fleet, FleetSearch, Score
 from sim.purchase.forecasts import Forecaster, Trial
 from sim.purchase.options import slightly_smaller
 from sim.purchase.outlook import Outlook
@@ -118,14 +118,14 @@ class PurchaseSearch:
         return fleet
 
     def _without_useless_nodes(self, trial: Trial, fleet: Fleet) -> Fleet:
-        """Remove the nodes that improve no metric, or that only improve a metric beyond its target."""
+        """Remove the nodes that hardly improve any metric, or that only improve a metric beyond its target."""
         goal = self._forecaster.get(trial, fleet).forecast
 
         def is_as_good(outlook: Outlook) -> Score:
             forecast = outlook.forecast
             runs_as_much = (forecast.score.unrunnable, forecast.unstable) <= (goal.score.unrunnable, goal.unstable)
             waits_as_little = all(
-                wait_s <= best_s or (target.is_met(wait_s) and not forecast.unstable)
+                wait_s * PROGRESS <= best_s or (target.is_met(wait_s) and not forecast.unstable)
                 for target, wait_s, best_s in zip(self._request.targets, forecast.waits_s, goal.waits_s, strict=True)
             )
             return forecast.score._replace(met=runs_as_much and waits_as_little)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from sim.purchase.advice import LIKELY
@@ -97,6 +96,8 @@ def _shortage(plan: PurchasePlan) -> list[str]:
         return []
     partition, resource = plan.shortage
     where = f" in partition {partition}" if partition else ""
+    if plan.needed:
+        return [f"Within the budget, jobs{where} still wait for {RESOURCE_LABELS[resource]}."]
     return [
         f"Jobs{where} wait for {RESOURCE_LABELS[resource]}, and the offered nodes do not remove this shortage. "
         f"Offer a node type that adds {RESOURCE_LABELS[resource]} for these jobs."
@@ -106,10 +107,12 @@ def _shortage(plan: PurchasePlan) -> list[str]:
 def _recommendation(plan: PurchasePlan) -> list[str]:
     if plan.verdict == CANNOT_TELL:
         remedies = dict.fromkeys(MISSING_INPUTS[name] for each in plan.doubts for name in each.missing)
-        override = "To plan nevertheless, choose an assumption about the waits with --model."
+        override = ["To plan nevertheless, choose an assumption about the waits with --model."]
+        if MISSING_INPUTS["offers"] in remedies:
+            override = []  # No model of waiting helps jobs that cannot run.
         reasons = [each.reason for each in plan.doubts]
         headline = _finding(plan) or "Cannot tell whether a purchase would help."
-        return [headline, *reasons, *remedies, override, *_cautions(plan)]
+        return [headline, *reasons, *remedies, *override, *_cautions(plan)]
     best, request, lines = plan.recommendation, plan.request, _headline(plan)
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
@@ -123,6 +126,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines += _chance(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
+        if plan.has_goal and best.add and (unspent := round(request.budget - best.cost, 2)):
+            lines.append(f"The remaining {money(unspent)} buys no node that clearly helps to meet the targets.")
         lines += _other_budget(plan)
     elif not plan.is_feasible:
         closest = min(plan.tried, key=lambda each: (each.forecast.score, not each.add, each.cost))
@@ -175,15 +180,17 @@ def _chance(plan: PurchasePlan) -> list[str]:
     return lines
 
 
-def _trend_cautions(plan: PurchasePlan) -> Iterator[str]:
+def _trend_cautions(plan: PurchasePlan) -> list[str]:
     for demand in plan.demands:
         trend = demand.contradicting_trend(plan.request.months)
         if trend is not None:
             growth = min(GROWTH_MAX, max(DECLINE_MAX, trend * demand.months_from_middle(plan.request.months)))
-            yield (
-                f"Caution: the demand for {demand.unit} changed by {trend:+.1%} of its average per month, but the plan "
+            label = RESOURCE_LABELS[demand.resource]
+            return [
+                f"Caution: the demand for {label} changed by {trend:+.1%} of its average per month, but the plan "
                 f"assumes {demand.growth:+.0%} in total. If the trend continues, use --growth={growth:.0%}."
-            )
+            ]
+    return []
 
 
 def _busy_periods(plan: PurchasePlan) -> list[str]:

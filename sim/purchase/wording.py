@@ -10,6 +10,7 @@ from sim.purchase.result import Chances, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 
 RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
+RESOURCE_UNITS = RESOURCE_LABELS | {MEMORY: "GiB"}
 
 
 def money(amount: float) -> str:

@@ -168,6 +168,7 @@ def _rare_garbage_collection() -> Iterator[None]:
 def _print_plan(result: PurchasePlan) -> None:
     from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
     from sim.purchase.summary import summary
+    from sim.purchase.wording import RESOURCE_LABELS
 
     def format_table(table: Table) -> str:
         return "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
@@ -175,9 +176,9 @@ def _print_plan(result: PurchasePlan) -> None:
     recommendation, *appendix = (f"{heading}\n{_indent(text)}" for heading, text in summary(result))
     appendix = [*map(format_table, appendix_tables(result)), *appendix]
     tables = list(map(format_table, overview(result)))
-    for position, demand in enumerate(result.demands, 1):
+    if demand := result.demand:
         lines = [*demand_lines(demand), describe_demand(demand, result.request.months)]
-        tables.insert(position, f"Weekly demand for {demand.unit}\n" + _indent("\n".join(lines)))
+        tables.insert(1, f"Weekly demand for {RESOURCE_LABELS[demand.resource]}\n" + _indent("\n".join(lines)))
     print("\n\n".join([recommendation, *tables, "Appendix\n--------", *appendix]))
 
 

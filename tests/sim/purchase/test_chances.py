@@ -6,6 +6,7 @@ import json
 import re
 from itertools import product
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -15,9 +16,11 @@ from sim.purchase.advice import advise, chance_of
 from sim.purchase.estimate import Estimate, PoolNeed
 from sim.purchase.history import WeeklyDemand, latest_weeks
 from sim.purchase.margin import MarginRow, MarginTable
+from sim.purchase.outlook import judge
 from sim.purchase.overview import overview
 from sim.purchase.periods import WEEK_S
 from sim.purchase.planner import estimate_need
+from sim.purchase.search import PurchaseSearch
 from sim.purchase.summary import summary
 from sim.replay.workload import Details
 from sim.text_files import Findings
@@ -84,6 +87,7 @@ def test_plan_offers_the_purchases_that_the_benchmark_scores():
     assert plan.recommendation.add == purchases[1]["add"]
     assert [row[0] for row in overview(plan)[0].rows] == ["50% option", "recommended", "90% option", "spreadsheet"]
     assert f"their smaller margin saves {plan.chances.saving:g}." in first_section(plan)
+    assert "The chance also allows for busier periods." in overview(plan)[0].text
     assert 0 == shares[0] < shares[-1] < 1
     assert shares == sorted(shares)
 
@@ -159,7 +163,7 @@ def test_sample_of_the_periods_finds_the_need_of_the_busy_ones(monkeypatch):
 def test_trend_that_contradicts_the_growth_has_a_caution(weekly_rise, growth, warns):
     rng = Random(1)
     demand = WeeklyDemand([rng.gauss(100 + weekly_rise * (week - 13), 10) for week in range(26)], growth)
-    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demand=demand)
+    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demands=[demand])
     assert ("use --growth=" in first_section(plan)) == warns
 
 
@@ -178,8 +182,8 @@ def test_new_nodes_remove_a_backlog_that_the_sampled_periods_lack(monkeypatch):
 
 
 def test_suggested_growth_agrees_with_the_trend():
-    demand = WeeklyDemand(range(10, 36), unit="GPUs")
-    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(gpu_demand=demand)
+    demand = WeeklyDemand(range(10, 36), resource="gpus")
+    plan = sim.plan_purchase(site(), request(100, growth=0))._replace(demands=[WeeklyDemand([1] * 26), demand])
     [percent] = re.findall(r"demand for GPUs .* --growth=(\d+)%", first_section(plan))
     assert demand._replace(growth=int(percent) / 100).contradicting_trend(12) is None
 
@@ -213,7 +217,6 @@ def test_budget_is_not_spent_on_nodes_that_add_no_chance():
     assert smaller.chance < ample.chance - 0.01
     assert "margin saves" not in first_section(ample)
     assert "2 queues or partitions share all nodes" in str(ample.assumptions)
-    assert "Weekly demand for GPUs" in sim.purchase_report(ample, "site")
 
 
 def test_purchase_without_growth_names_the_periods_that_miss():
@@ -221,3 +224,37 @@ def test_purchase_without_growth_names_the_periods_that_miss():
     plan = sim.plan_purchase(site(), request(1.01 * overall_s / HOUR_S, growth=0))
     assert plan.verdict == "buy"
     assert "as a whole, but misses them in" in first_section(plan)
+
+
+def test_small_budget_buys_no_node_that_saves_only_seconds():
+    wanted = request(budget=3)
+
+    def outlook(_trial, fleet):
+        wait_s = {0: 30_000, 1: 22_000, 2: 19_274}.get(fleet[0], 19_270)
+        draw = SimpleNamespace(rows_s=[[wait_s]] * 2, mean_wait_s=wait_s / (1 + fleet[0]), unrunnable=0, falls_behind=0)
+        return judge([draw], [draw], wanted.targets, 0.9, is_overloaded=False)
+
+    forecaster = SimpleNamespace(get=outlook, all=lambda pairs: [outlook(*pair) for pair in pairs])
+    search = PurchaseSearch(forecaster, wanted, 64, 20, 0, strands_jobs=False)
+    assert search.choose(None, has_goal=False).fleet == (2,)
+
+
+@pytest.mark.parametrize(("memory_mib", "gpus", "label"), [(32_768, 1, "memory"), (1024, 8, "GPUs")])
+def test_chart_and_small_budget_name_the_scarce_resource(memory_mib, gpus, label):
+    today = site(gpus=8)
+    work = today.source.workload
+    work.needs[:] = [1] * len(work)
+    work.details[:] = [Details("ana", memory_mib=memory_mib, gpus=gpus, nodes=1)] * len(work)
+    plan = sim.plan_purchase(today, request(offers=["big:cpu=8,memory=32G,gpus=8,price=10"], budget=14))
+    assert re.findall(r"Weekly demand for (\w+)", sim.purchase_report(plan, "site")) == [label]
+    assert plan.document()["demand"]["resource"] == label.lower()
+    assert f"jobs still wait for {label}." in first_section(plan)
+    assert "The remaining 4 buys no node" in first_section(plan)
+
+
+def test_jobs_that_need_retired_nodes_get_no_suggestion_of_a_model():
+    today = site(gpus=8)
+    today.source.workload.details[5] = Details("ana", nodes=1)
+    text = first_section(sim.plan_purchase(today, request(retire=[host.name for host in today.hosts])))
+    assert "need the retired nodes" in text
+    assert "--model" not in text
