@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from node.agent.data_directory import DataDirectory
 from tests.simulation.cluster import Cluster
 
 COLLECTIONS = ("jobs", "nodes", "settings", "services", "schedules", "secrets", "suspensions", "volumes", "sites")
@@ -70,3 +71,7 @@ def view_errors(cluster: Cluster, views: dict[str, Any]) -> Iterator[str]:
             yield f"{name} reports {node['containers']} containers, but runs {counts[name]}"
         elif not counts[name] and any(node["committed"].values()):
             yield f"the idle node {name} has committed {node['committed']}"
+    for name, host in cluster.hosts.items():
+        directories = {path.name for path in DataDirectory(host.data_dir).work.glob("[0-9]*")}
+        if leftovers := directories - set(host.containers):
+            yield f"{name} still has the work directories {sorted(leftovers)}"
