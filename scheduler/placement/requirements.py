@@ -16,6 +16,7 @@ from scheduler.model.options import OPTIONS
 from scheduler.model.report import RANGES, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec import files, health, networking, security, user
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.limits import UNLIMITED, Limits, parse_cpu_list
 from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
@@ -204,6 +205,13 @@ def _has(label: str, value: str) -> Constraint:
     return Constraint(label, Operator.HAS, (value,))
 
 
+def _describe_missing_grant(label: str, value: str) -> str:
+    text = f"{MISSING_GRANTS[label]} {value}"
+    if label == "volumes-writable" and value != PERSONAL_VOLUMES_ROOT:
+        text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`)"
+    return text
+
+
 def describe_missing(constraint: Constraint) -> str:
     """Describe why a node does not satisfy a constraint."""
     if constraint.label == affinity.RUNNING_TAGS:
@@ -216,7 +224,7 @@ def describe_missing(constraint: Constraint) -> str:
         case Operator.HAS if constraint.label == LIMITS:
             return MISSING_LIMITS.get(value) or f"no {value.replace('hugetlb-', 'hugetlb controller with pages of ')}"
         case Operator.HAS if constraint.label in MISSING_GRANTS:
-            return f"{MISSING_GRANTS[constraint.label]} {value}"
+            return _describe_missing_grant(constraint.label, value)
         case Operator.HAS:
             return f"no {constraint.label.removesuffix('s')} named {value}"
         case Operator.EXISTS:
