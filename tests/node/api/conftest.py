@@ -215,6 +215,9 @@ class FakeJobs:
             if spec.kind is JobKind.SERVICE
         ]
 
+    async def check_resize(self, job_id, spec):
+        return []
+
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
         job_id, spec, tasks = change.job_id, change.spec, change.tasks
         await trio.lowlevel.checkpoint()
