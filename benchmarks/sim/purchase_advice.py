@@ -45,9 +45,10 @@ class Adviser:
         self.name = name
         self.estimate = estimate
         self.errors = [self._error(case, weeks) for weeks in cases for case in cases[weeks]]
+        self._tables = {log: fit_without(self.errors, log) for log in LOGS}
 
     def table_for(self, case: Case) -> MarginTable:
-        return fit_without(self.errors, case.recipe.log)
+        return self._tables[case.recipe.log]
 
     def outcomes(self, cases: Sequence[Case], weeks: int, levels: Sequence[float] = CHANCES) -> list[Outcome]:
         return [self._outcome(case, weeks, level) for case in cases for level in levels]
@@ -64,7 +65,8 @@ class Adviser:
         """Return the error on a site. Its need lies between the largest insufficient cluster and the next size."""
         estimate = self.estimate(case, weeks)
         added = (case.nodes_needed or SIZE_FACTOR_MAX * case.site.nodes + 1) - case.site.nodes
-        return Error(case.recipe.log, weeks, fmean(estimate.capacity_ratio((count,)) for count in (added - 1, added)))
+        ratio = fmean(estimate.capacity_ratio((count,)) for count in (added - 1, added))
+        return Error(case.recipe.log, weeks, ratio, estimate.capacity_ratio((0,)))
 
 
 def has_chances(case: Case, weeks: int) -> bool:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sim.planning.fleet_search import Fleet, with_count
-from sim.purchase.estimate import Estimate
-from sim.purchase.margin import MarginTable
+from sim.purchase.estimate import Estimate, PoolNeed
+from sim.purchase.margin import MarginTable, lull_factor
 
 CHANCES = EVEN, LIKELY, SAFE = 0.5, 0.8, 0.9
 
@@ -28,11 +28,12 @@ def chance_of(estimate: Estimate, table: MarginTable, fleet: Fleet) -> float:
     """Return the probability that a purchase meets the targets in the weeks after the history."""
     if not estimate.is_usable(fleet):
         return 0.0
-    return table.chance(estimate.weeks, estimate.capacity_ratio(fleet))
+    return table.chance(estimate.weeks, _without_lull(estimate, table).capacity_ratio(fleet))
 
 
 def advise(estimate: Estimate, table: MarginTable) -> Advice:
     """Return the purchases to offer. The recommendation is never smaller than the purchase that the replays require."""
+    estimate = _without_lull(estimate, table)
     ladder = sorted([*_smaller(estimate), estimate.fleet])
     estimate = replace(estimate, pools=[pool for pool in estimate.pools if any(pool.per_node)])
     if not estimate.pools:
@@ -46,6 +47,15 @@ def advise(estimate: Estimate, table: MarginTable) -> Advice:
         by_chance[chance] = next(fleet for fleet in usable if estimate.capacity_ratio(fleet) >= ratio)
     recommended = estimate.fleet if estimate.is_settled else max(estimate.fleet, by_chance[LIKELY])
     return Advice(recommended, by_chance, ladder)
+
+
+def _without_lull(estimate: Estimate, table: MarginTable) -> Estimate:
+    """Return the estimate without the spare capacity that a quiet spell can explain."""
+    pools = []
+    for pool in estimate.pools:
+        factor = lull_factor(pool.existing, table.lull(estimate.weeks))
+        pools.append(PoolNeed(pool.existing / factor, [added / factor for added in pool.per_node]))
+    return replace(estimate, pools=pools)
 
 
 def _smaller(estimate: Estimate) -> Iterator[Fleet]:

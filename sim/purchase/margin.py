@@ -25,6 +25,8 @@ class MarginRow(msgspec.Struct, frozen=True):
     sites: int
     ratios: Sequence[float]
     """The capacity ratio that sufficed with each of the table's chances."""
+    lull: float = 1.0
+    """Spare capacity up to this ratio does not count, because a history of this length can be a quiet spell."""
 
 
 class MarginTable(msgspec.Struct, frozen=True):
@@ -44,10 +46,20 @@ class MarginTable(msgspec.Struct, frozen=True):
         ratios = self._ratios(weeks)
         return 0.0 if ratio < ratios[0] else _interpolate(ratio, ratios, self.chances)
 
+    def lull(self, weeks: float) -> float:
+        return self._for_weeks(weeks, [row.lull for row in self.rows])
+
     def _ratios(self, weeks: float) -> list[float]:
-        lengths = [log(row.weeks) for row in self.rows]
         columns = zip(*(row.ratios for row in self.rows), strict=True)
-        return [_interpolate(log(max(1.0, weeks)), lengths, column) for column in columns]
+        return [self._for_weeks(weeks, column) for column in columns]
+
+    def _for_weeks(self, weeks: float, column: Sequence[float]) -> float:
+        return _interpolate(log(max(1.0, weeks)), [log(row.weeks) for row in self.rows], column)
+
+
+def lull_factor(existing: float, lull: float) -> float:
+    """Return the factor that raises a need toward the existing capacity, which is given as a share of that need."""
+    return min(max(1.0, existing), lull)
 
 
 def load_table() -> MarginTable:

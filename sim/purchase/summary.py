@@ -172,6 +172,11 @@ def _chance(plan: PurchasePlan) -> list[str]:
             f"Chances were measured {chances.table.horizon_weeks} weeks ahead on public logs. They are less certain "
             f"for {plural(plan.request.months, 'month')}."
         )
+    if not plan.recommendation.add and round(chances.weeks) < HISTORY_WEEKS:
+        lines.append(
+            "A short history can be a quiet spell. On public logs, the chance without a purchase was too high with "
+            f"six weeks or less. Export {HISTORY_WEEKS} weeks if you can."
+        )
     if chances.saving and plan.needed is None and round(chances.weeks) < HISTORY_WEEKS:
         lines.append(
             f"A history of {chances.weeks:.0f} weeks needs a wide margin. If {HISTORY_WEEKS} weeks show the same need, "

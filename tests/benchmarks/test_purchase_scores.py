@@ -41,6 +41,12 @@ def test_shorter_history_gets_no_smaller_margin():
     assert table.ratio(6, 0.8) == 1.8
 
 
+@pytest.mark.parametrize(("ratio", "lull"), [(1.0, 1.0), (1.8, 1.2)])
+def test_spare_capacity_is_discounted_only_if_it_was_misleading(ratio, lull):
+    errors = [Error("a", 6, 1.5)] * 20 + [Error("a", 6, ratio, existing=1.2)] * 5
+    assert fit(errors).lull(6) == lull
+
+
 def test_written_table_can_be_loaded():
     table = fit(ERRORS)
     assert msgspec.json.decode(format_table(table), type=MarginTable) == table

@@ -119,6 +119,18 @@ def test_chance_of_buying_nothing_depends_on_the_headroom():
     assert tight.chances.purchases[0.8].purchase.add
     assert "too short to confirm --confidence 99%" in first_section(tight)
     assert not relaxed.doubts
+    assert "can be a quiet spell" in first_section(tight)
+
+
+@pytest.mark.parametrize(
+    ("weeks", "existing", "chance", "added"),
+    [(2, 1.2, 0.41, 6), (2, 2.6, 0.95, 0), (2, 0.6, 0.05, 9), (26, 1.2, 0.8, 0)],
+)
+def test_short_history_discounts_only_a_small_spare_capacity(weeks, existing, chance, added):
+    table = replace(TABLE, rows=[replace(TABLE.rows[0], lull=1.3), TABLE.rows[1]])
+    estimate = Estimate(["cpu"], [1], (0,), [PoolNeed(existing, (0.1,))], weeks)
+    assert chance_of(estimate, table, (0,)) == pytest.approx(chance)
+    assert advise(estimate, table).recommended == (added,)
 
 
 def test_nodes_that_the_large_jobs_do_not_fit_add_no_chance():
