@@ -353,13 +353,7 @@ class PurchasePlan(Record):
             "recorded": self.recorded and self._recorded(self.recorded),
             "options": {name: self._option(option) for name, option in self.options.items()},
             "chances": self.chances and self._chances(self.chances),
-            "demand": self.demand
-            and {
-                "resource": self.demand.resource,
-                "weekly": list(self.demand.amounts),
-                "growth": self.demand.growth,
-                "contradicting_trend": self.demand.contradicting_trend(self.request.months),
-            },
+            "demand": self.demand and self._demand(self.demand),
             "spreadsheet_difference": self.spreadsheet_difference,
             "basis": self.basis._asdict(),
             "validation": self.validation.document(),
@@ -395,6 +389,14 @@ class PurchasePlan(Record):
             "frontier": [self._purchase(each) for each in self.frontier],
             "warnings": self.warnings,
             "assumed": self.assumptions,
+        }
+
+    def _demand(self, demand: WeeklyDemand) -> dict[str, Any]:
+        return {
+            "resource": demand.resource,
+            "weekly": list(demand.amounts),
+            "growth": demand.growth,
+            "contradicting_trend": demand.contradicting_trend(self.request.months),
         }
 
     def _recorded(self, recorded: Recorded) -> dict[str, Any]:
