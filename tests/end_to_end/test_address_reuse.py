@@ -46,11 +46,14 @@ def test_first_packet_arrives_and_next_owner_of_its_address_is_isolated(owners: 
     anns, bobs = (
         owners.wait_until_running(owners.run(user, "n2", SERVE), user)["addresses"][0] for user in ("ann", "bob")
     )
-    assert connects("ann", anns)
+    # The client runs until n2's agent is dead, so that n2 cannot receive the withdrawal of its address.
+    client = owners.run("ann", "n1", f"nc -w 3 {anns} 80 </dev/null; exec sleep 600", "--stop-grace", "0s")
+    eventually("Ann reaches her own container", lambda: "served" in owners.output(client, "ann"))
     assert attempts("n1") == attempts("n2") > 0, "no packet was dropped"
     for node in ("n1", "n2"):
         owners.host(node, "nft", "delete table inet count")
     owners.lab.ok("lab", "kill", "n2")
+    owners.ann.ok("cancel", client)
     assert not connects("bob", anns)
     assert REUSED in elements("n2", "peers4"), "n2 still attributes the address to Ann"
     assert REUSED in elements("n1", "fenced4")
