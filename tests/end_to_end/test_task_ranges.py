@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.end_to_end.command_line import CommandLine, eventually
@@ -45,6 +44,17 @@ class Arrays:
                 if f"--range\0{self.data}/".encode() in words and f"/ranges/{job}.".encode() in words:
                     pids.append(int(path.parent.name))
         return pids
+
+    def kill_worker(self, job: int) -> bool:
+        """Kill the job's newest worker, and return whether there was one."""
+        for pid in sorted(self.workers(job), reverse=True):
+            with suppress(psutil.NoSuchProcess):
+                process = psutil.Process(pid)
+                # Until it calls exec, a plain task has its worker's command line, but no children.
+                if (self.runtime == "lxc" or process.children()) and "--range" in process.cmdline():
+                    process.kill()
+                    return True
+        return False
 
 
 @pytest.fixture(scope="module", params=["process", "lxc"])
@@ -104,7 +114,7 @@ def test_missing_command_is_reported_for_each_range_task(arrays: Arrays) -> None
 
 def test_killed_workers_and_agents_lose_no_task_and_rerun_only_their_own(arrays: Arrays) -> None:
     job = arrays.submit(100, "--constraint", "node=n2", line="echo $FOFOCA_ATTEMPT; sleep 0.1")
-    os.kill(max(eventually("they are at work", lambda: arrays.workers(job))), signal.SIGKILL)
+    eventually("a worker is killed", lambda: arrays.kill_worker(job))
     eventually("others are", lambda: arrays.workers(job))
     arrays.fofoca.ok("lab", "kill", "n2")
     arrays.fofoca.ok("lab", "start", "n2")
