@@ -223,9 +223,11 @@ def test_partially_failed_update_is_rolled_back(tmp_path: Path) -> None:
     assert (payload / "memory.max").read_text() == str(1 << 20)
 
 
-def test_v2_memory_limit_below_usage_is_rejected_instead_of_causing_oom_kill(tmp_path: Path) -> None:
+@pytest.mark.parametrize("reclaim_file", ["memory.reclaim", "memory.high"])
+def test_v2_memory_limit_below_usage_is_rejected_instead_of_causing_oom_kill(tmp_path: Path, reclaim_file: str) -> None:
     payload = tmp_path / "fofoca" / "a" / "payload"
     payload.mkdir(parents=True)
+    (payload / reclaim_file).write_text("max")
     for name, content in {"memory.max": 8 << 20, "memory.swap.max": 0, "memory.current": 5 << 20}.items():
         (payload / name).write_text(str(content))
     groups = Cgroups("fofoca", fake_v2(tmp_path))
