@@ -58,7 +58,7 @@ class Components:
         self.node, self.config, self.timers = node, config, Timers()
         self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
         self.diagnoses, self.releases = DiagnosisCache(self.view), ReleaseEstimates(self.view)
-        self.job_policy = JobPolicy(config, ClusterSettings(), WallClock())
+        self.job_policy = JobPolicy(config, ClusterSettings(), WallClock(), self.version)
         self.clock = self.job_policy.wall
         shared = Shared(config, self.view, self.timers, number, boot_epoch, self.job_policy, self.version)
         self.settings = SettingsTable(shared)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.settings import Partition, Reservation
+from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
+from scheduler.model.settings import Reservation
+from scheduler.settings.inherited import inherited_from, positions_of
 from scheduler.settings.job_policy import NODE
 from scheduler.settings.store import ClusterSettings
 
@@ -12,13 +13,7 @@ def imposed_constraints(settings: ClusterSettings, spec: JobSpec) -> tuple[int, 
     """Return the positions of the constraints that equal those of the job's partition and reservation."""
     if not spec.constraints:
         return ()
-    partition = settings.get(Partition, spec.queueing.partition)
-    imposed = list(partition.constraints) if partition is not None else []
+    imposed = inherited_from(settings, spec, spec.queueing.partition).constraints
     if (reservation := settings.get(Reservation, spec.queueing.reservation)) is not None:
-        imposed.append(Constraint(NODE, Operator.IN, reservation.nodes))
-    positions = []
-    for position, constraint in enumerate(spec.constraints):
-        if constraint in imposed:
-            imposed.remove(constraint)  # An equal constraint of the owner must remain.
-            positions.append(position)
-    return tuple(positions)
+        imposed += (format_constraint(Constraint(NODE, Operator.IN, reservation.nodes)),)
+    return tuple(sorted(positions_of(imposed, spec)))

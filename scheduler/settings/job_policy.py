@@ -14,6 +14,7 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.allocated import whole_node
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
@@ -38,6 +39,7 @@ from scheduler.settings.associations import (
     user_setting,
 )
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
+from scheduler.settings.inherited import inherit, inherited_from, positions_of, without_inherited
 from scheduler.settings.quotas import (
     Violation,
     check_partition_size,
@@ -64,7 +66,10 @@ RESERVED_AS = "reserved as"
 class JobPolicy:
     """Evaluates the cluster's settings for jobs."""
 
-    def __init__(self, config: SchedulerConfig, settings: ClusterSettings, wall: WallClock) -> None:
+    def __init__(
+        self, config: SchedulerConfig, settings: ClusterSettings, wall: WallClock, version: ActiveVersion | None = None
+    ) -> None:
+        self._version = version or ActiveVersion()
         self._config = config
         self.settings = settings
         self.wall = wall
@@ -97,8 +102,8 @@ class JobPolicy:
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)
         name, partition = self._partition(spec)
         qos = resolve_qos(self.settings, owner, charged_account(self.settings, owner, account), queueing.qos)
-        if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos):
-            queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos)
+        if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos) or queueing.inherited:
+            queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos, inherited=None)
             spec = msgspec.structs.replace(spec, queueing=queueing)
         spec = self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
         if partition is not None:
@@ -284,12 +289,8 @@ class JobPolicy:
         _check_time_limit(limit_s, name, partition)
         if partition.sandbox and spec.user is not None:
             spec = msgspec.structs.replace(spec, security=msgspec.structs.replace(spec.security, sandbox=True))
-        return msgspec.structs.replace(
-            spec,
-            time_limit_s=limit_s,
-            priority=spec.priority + partition.priority,
-            constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
-        )
+        spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
+        return inherit(spec, partition, may_record=self._version.allows(7))
 
     def _check_access(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> None:
         if expected := self._refusal(partition, name, owner, account, qos or DEFAULT_QOS):
@@ -346,18 +347,18 @@ class JobPolicy:
         The constraints and priority of the former partition are replaced with those of the new one. Raises InvalidSpec
         or OperationNotAllowed.
         """
-        former = self.settings.get(Partition, former_name) if former_name else Partition()
-        if former is None or not all(each in spec.constraints for each in former.constraints):
+        inherited = inherited_from(self.settings, spec, former_name)
+        is_deleted = bool(former_name) and self.settings.get(Partition, former_name) is None
+        has_changed = len(positions_of(inherited.constraints, spec)) < len(inherited.constraints)
+        if spec.queueing.inherited is None and (is_deleted or has_changed):
             raise OperationNotAllowed(
                 f"Cannot move the job: partition {former_name} has changed since the job was submitted. "
                 "Submit the job again."
             )
-        constraints = list(spec.constraints)
-        for each in former.constraints:
-            constraints.remove(each)
+        spec = without_inherited(spec, inherited)
         name, partition = self._partition(spec)
-        queueing, priority = msgspec.structs.replace(spec.queueing, partition=name), spec.priority - former.priority
-        spec = msgspec.structs.replace(spec, queueing=queueing, priority=priority, constraints=tuple(constraints))
+        queueing = msgspec.structs.replace(spec.queueing, partition=name)
+        spec = msgspec.structs.replace(spec, queueing=queueing)
         spec = self._apply_partition(owner, queueing.account, spec, name, partition or Partition())
         return msgspec.structs.replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority)))
 

@@ -6,25 +6,17 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE_NODE
-from scheduler.model.settings import Partition
+from scheduler.settings.inherited import inherited_from, without_inherited
 from scheduler.settings.store import ClusterSettings
 
 
 def as_submitted(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
-    """Return a stored spec without the effects of its partition, its nice value and `--exclusive`.
-
-    A partition that has changed since the submission is assumed to have had its current priority.
-    """
-    partition = settings.get(Partition, spec.queueing.partition) or Partition()
-    constraints = list(spec.constraints)
-    for each in partition.constraints:
-        if each in constraints:
-            constraints.remove(each)
+    """Return a stored spec without the effects of its partition, its nice value and `--exclusive`."""
+    spec = without_inherited(spec, inherited_from(settings, spec, spec.queueing.partition))
     if spec.queueing.has_default_time:
         spec = replace(spec, time_limit_s=None, queueing=replace(spec.queueing, has_default_time=False))
     return replace(
         spec,
-        priority=spec.priority - partition.priority + spec.queueing.nice,
-        constraints=tuple(constraints),
+        priority=spec.priority + spec.queueing.nice,
         request=replace(spec.request, extra=tuple(each for each in spec.request.extra if each[0] != WHOLE_NODE)),
     )

@@ -56,6 +56,14 @@ class Dependency(Part, frozen=True):
         return self.job, self.task
 
 
+class Inherited(Part, frozen=True):
+    """The values that a partition has added to a job."""
+
+    constraints: tuple[str, ...] = ()
+    """The constraints, in the syntax of `--constraint`."""
+    priority: int = 0
+
+
 class Queueing(Part, frozen=True):
     """A job's start time, dependencies, account, partition and licences."""
 
@@ -77,6 +85,8 @@ class Queueing(Part, frozen=True):
     """All partitions in which the job may start, if there are several. `partition` is the current one."""
     has_default_time: bool = False
     """Whether the time limit is a default, which follows the job's `partitions` and budgets while it waits."""
+    inherited: Inherited | None = None
+    """The values from `partition`. It is None without a partition, and for jobs from before cluster version 7."""
 
     @property
     def listed_partitions(self) -> tuple[str, ...]:

@@ -83,7 +83,7 @@ def test_partition_change_replaces_inherited_values_and_keeps_explicit_ones() ->
     )
     send_event(cluster, SetSetting("partition/theirs", Partition(users=("ben",)), 0.0))
     in_a = replace(SPEC, queueing=Queueing(partition="a"))
-    job, bound, late = (cluster.submit("n1", replace(in_a, constraints=own)) for own in ((), (IN_A,), ()))
+    job, bound = (cluster.submit("n1", replace(in_a, constraints=own)) for own in ((), (IN_A,)))
     assert_refused(cluster, make_update(cluster, job, {"partition": "theirs"}), InvalidSpec, "may use")
     assert_refused(
         cluster, make_update(cluster, job, {"partition": "b"}, time_limit_s=2 * LONG), InvalidSpec, "at most"
@@ -93,13 +93,22 @@ def test_partition_change_replaces_inherited_values_and_keeps_explicit_ones() ->
     spec = cluster.agent("n1").job(job).spec
     assert (spec.priority, spec.time_limit_s, nodes_of(cluster, job)) == (2, LONG, ["n2"])
     assert state(cluster, bound) is State.PENDING
-    send_event(cluster, SetSetting("partition/a", Partition(constraints=(IN_B,), open=False), 0.0))
-    assert_refused(
-        cluster,
-        make_update(cluster, late, {"partition": "b"}),
-        OperationNotAllowed,
-        "has changed since the job was submitted",
-    )
+
+
+@pytest.mark.parametrize("constraints", [(), (IN_B,)], ids=["removed", "replaced"])
+@pytest.mark.parametrize("listed", [(), ("a", "b")], ids=["by update", "by list"])
+def test_job_leaves_a_partition_that_has_changed(constraints, listed) -> None:
+    cluster = Cluster(run_mean_s=LONG)
+    send_event(cluster, SetSetting("partition/a", Partition(constraints=(IN_A,), priority=5, open=False), 0.0))
+    send_event(cluster, SetSetting("partition/b", Partition(constraints=(IN_B,), open=False), 0.0))
+    job = cluster.submit("n1", replace(SPEC, queueing=Queueing(partition="a", partitions=listed)))
+    send_event(cluster, SetSetting("partition/a", Partition(constraints=constraints, priority=1, open=False), 0.0))
+    send_event(cluster, SetSetting("partition/b", Partition(constraints=(IN_B,), priority=2), 0.0))
+    if not listed:
+        send_event(cluster, make_update(cluster, job, {"partition": "b"}))
+    assert nodes_of(cluster, job) == ["n2"]
+    spec = cluster.agent("n1").job(job).spec
+    assert (spec.priority, spec.constraints) == (2, (IN_B,))
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (4, None), (None, 3)])

@@ -1,0 +1,59 @@
+"""Add a partition's constraints and priority to a job, and remove them again even if the partition has changed."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from msgspec.structs import replace
+
+from scheduler.model.job import Constraint, JobSpec, format_constraint
+from scheduler.model.settings import Partition
+from scheduler.model.spec.queueing import Inherited
+from scheduler.settings.store import ClusterSettings
+
+
+def inherit(spec: JobSpec, partition: Partition, *, may_record: bool) -> JobSpec:
+    """Return the spec with the partition's constraints and priority. Earlier releases reject the record of them."""
+    record = _record(partition.constraints, partition.priority) if may_record else None
+    return replace(
+        spec,
+        priority=spec.priority + partition.priority,
+        constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
+        queueing=replace(spec.queueing, inherited=record),
+    )
+
+
+def inherited_from(settings: ClusterSettings, spec: JobSpec, name: str) -> Inherited:
+    """Return the values that a queued spec has from a partition. Without a record, assume the current ones."""
+    if spec.queueing.inherited is not None:
+        return spec.queueing.inherited
+    partition = settings.get(Partition, name) or Partition()
+    return _record(partition.constraints, partition.priority)
+
+
+def positions_of(added: tuple[str, ...], spec: JobSpec) -> list[int]:
+    """Return the positions of formatted constraints that a setting has added to the spec."""
+    remaining = list(added)
+    positions = []
+    for position in reversed(range(len(spec.constraints))):  # The owner's constraints come first.
+        text = format_constraint(spec.constraints[position])
+        if text in remaining:
+            remaining.remove(text)  # An equal constraint of the owner must remain.
+            positions.append(position)
+    return positions
+
+
+def without_inherited(spec: JobSpec, inherited: Inherited) -> JobSpec:
+    """Undo `inherit`."""
+    positions = positions_of(inherited.constraints, spec)
+    return replace(
+        spec,
+        priority=spec.priority - inherited.priority,
+        constraints=tuple(each for position, each in enumerate(spec.constraints) if position not in positions),
+        queueing=replace(spec.queueing, inherited=None),
+    )
+
+
+@lru_cache(maxsize=256)  # The jobs of a partition share one record, which can list hundreds of nodes.
+def _record(constraints: tuple[Constraint, ...], priority: int) -> Inherited:
+    return Inherited(constraints=tuple(map(format_constraint, constraints)), priority=priority)
