@@ -98,6 +98,7 @@ def test_package_lists_versions_and_has_licences_and_sources(
     for name in ("busybox-static", "caddy", "etcd-server", "lxc", "musl", "openssl", "python", "restic"):
         assert name in versions
         assert any(path.is_file() and path.name != "VERSION" for path in (licences / name).rglob("*")), name
+    assert "gRPC authors" in (licences / "etcd-server/libraries/golang-google-grpc-dev").read_text()
     assert versions["etcd-server"].startswith("3.5."), "only 3.5 opens the data of Debian 12's etcd"
     sources = run("tar", "--list", "--file", *built_packages(tmp_path_factory).glob("*-sources.tar"))
     assert set(re.findall(r"/(\w+)_.*\.orig\.tar", sources)) == {"busybox", "glibc", "lxc"}

@@ -7,6 +7,7 @@ import os
 import re
 import tempfile
 from email.message import Message
+from itertools import chain
 from pathlib import Path
 
 from tools.packages import pins
@@ -17,8 +18,11 @@ SUITE = "trixie"
 """This release has etcd 3.5. Debian 12's clusters have data of etcd 3.4, which 3.6 cannot open."""
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 BINARIES = ("busybox-static", "etcd-server", "libselinux1", "libselinux1-dev", "musl", "musl-dev")
+BUILT_USING = re.compile(r"(\S+) \(= (\S+)\)")
 BINARY_GROUP = "debian"
 SOURCE_GROUP = "debian-sources"
+ETCD_LIBRARY_GROUP = "etcd-libraries"
+"""One binary package for each Go library in etcd. The build uses only their copyright files."""
 
 
 def mirror() -> str:
@@ -51,9 +55,9 @@ def download(pin: Pin) -> Path:
     return cached(name, [pin], fetch) / name
 
 
-def unpacked(name: str) -> Path:
+def unpacked(name: str, group: str = BINARY_GROUP) -> Path:
     """Return a directory with the files of a binary package."""
-    (pin,) = pins.load(BINARY_GROUP, name)
+    (pin,) = pins.load(group, name)
     return cached(name, [pin], lambda directory: run("dpkg-deb", "--extract", download(pin), directory))
 
 
@@ -74,9 +78,20 @@ def copy_licence(pin: Pin, copyright_file: Path, root: Path) -> None:
     """Add a package's version and copyright file to the tree at `root`, with the licences that the file refers to."""
     target = root / LICENCES / pin.name
     write(target / "VERSION", f"{pin.version} (Debian)\n")
-    copy(copyright_file, target / "copyright")
+    _copy_copyright(copyright_file, target / "copyright")
+
+
+def copy_etcd_library_licences(root: Path) -> None:
+    """Add the copyright files of the libraries that are linked into etcd, which its own file does not cover."""
+    for pin in pins.load(ETCD_LIBRARY_GROUP):
+        copyright_file = unpacked(pin.name, ETCD_LIBRARY_GROUP) / "usr/share/doc" / pin.name / "copyright"
+        _copy_copyright(copyright_file, root / LICENCES / "etcd-server/libraries" / pin.name)
+
+
+def _copy_copyright(copyright_file: Path, target: Path) -> None:
+    copy(copyright_file, target)
     for path in map(Path, re.findall(r"/usr/share/common-licenses/[\w.-]*\w", copyright_file.read_text())):
-        copy(path, target / path.name)
+        copy(path, target.with_name(path.name))
 
 
 def resolve() -> dict[str, list[Pin]]:
@@ -86,17 +101,34 @@ def resolve() -> dict[str, list[Pin]]:
         binaries = {name: _records(options, "show", name)[0] for name in BINARIES}
         sources = [_records(options, "showsrc", name)[-1] for name in ("busybox", "lxc")]
         # The static busybox contains glibc, so the LGPL requires the source of exactly that version.
-        for name, version in re.findall(r"(\S+) \(= (\S+)\)", binaries["busybox-static"]["Built-Using"]):
+        for name, version in BUILT_USING.findall(binaries["busybox-static"]["Built-Using"]):
             (source,) = (record for record in _records(options, "showsrc", name) if record["Version"] == version)
             sources.append(source)
+        libraries = _linked_libraries(options, binaries["etcd-server"])
     return {
-        BINARY_GROUP: [Pin(name, each["Version"], each["Filename"], each["SHA256"]) for name, each in binaries.items()],
+        BINARY_GROUP: [_binary_pin(record) for record in binaries.values()],
+        ETCD_LIBRARY_GROUP: [_binary_pin(record) for record in libraries],
         SOURCE_GROUP: [
             Pin(source["Package"], source["Version"], f"{source['Directory']}/{name}", checksum)
             for source in sources
             for checksum, _, name in map(str.split, source["Checksums-Sha256"].strip().splitlines())
         ],
     }
+
+
+def _binary_pin(record: Message) -> Pin:
+    return Pin(record["Package"], record["Version"], record["Filename"], record["SHA256"])
+
+
+def _linked_libraries(options: list[str], program: Message) -> list[Message]:
+    """Return the smallest binary package of each source package that a Go program was built from."""
+    names = [name for name, _ in BUILT_USING.findall(program["Static-Built-Using"])]
+    # Each call of apt-cache reads a whole index, so one call gets all names.
+    sources = _records(options, "showsrc", "--only-source", *names)
+    products = {source["Package"]: source["Binary"].replace(",", " ").split() for source in sources}
+    binaries = _records(options, "show", *chain.from_iterable(products.values()))
+    binaries.sort(key=lambda record: int(record["Size"]))
+    return [next(record for record in binaries if record["Package"] in products[name]) for name in names]
 
 
 def _update_private_indexes(directory: Path) -> list[str]:
@@ -117,6 +149,6 @@ def _update_private_indexes(directory: Path) -> list[str]:
     return options
 
 
-def _records(options: list[str], command: str, name: str) -> list[Message]:
-    paragraphs = run("apt-cache", *options, command, name).strip().split("\n\n")
+def _records(options: list[str], *arguments: str) -> list[Message]:
+    paragraphs = run("apt-cache", *options, *arguments).strip().split("\n\n")
     return [email.message_from_string(paragraph) for paragraph in paragraphs]

@@ -35,6 +35,7 @@ def _copy_programs(root: Path) -> None:
     for name, package in DEBIAN_PROGRAMS.items():
         copy(debian.unpacked(package) / "usr/bin" / name, directory / name, 0o755)
         _copy_debian_licence(package, root)
+    debian.copy_etcd_library_licences(root)
 
 
 def _compile_helpers(root: Path) -> None:
