@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from math import inf
 from types import FrameType
 from typing import Protocol, Unpack
 
@@ -58,7 +59,8 @@ PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"}
 """The variables that `--preserve-env` leaves unchanged."""
 NO_LAUNCHER_TYPES = ("none", "openmpi", "")
 """The `--mpi` types that need no launcher."""
-STARTING_POLL_S = 0.5
+PART_COMMAND = (PROGRAM, "--part")
+TASK_POLL_S = 0.5
 ABORT_S = 1.0
 """Pressing Ctrl-C twice within this time aborts the step."""
 FORWARDED_SIGNALS = {
@@ -73,6 +75,7 @@ class JobContainers:
     def __init__(self, agents: Agents, allocation: SlurmAllocation) -> None:
         self._agents = agents
         self._job = int(allocation.job)
+        self.node_names = allocation.nodes
         variables = allocation.variables
         self._first = int(variables.get("SLURM_ARRAY_TASK_ID", 0))
         self._per_node = int(variables.get("FOFOCA_TASKS_PER_NODE", 1))
@@ -86,26 +89,37 @@ class JobContainers:
         Inside a job, this waits for a node that is still starting, because the script starts as soon as its own node is
         ready. It also waits for agents that restart or fail over, which must not fail the job.
         """
-        task = self._first + node_index * self._per_node
-        request: ExecBody = {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
-        open_session = partial(ExecSession, self._agents, self._job, request)
+        request = self._request(node_index, words, **more)
         if self.local_index is None:
-            return open_session()
-        deadline_s = time.monotonic() + SESSION_IDLE_S
+            return ExecSession(self._agents, self._job, request)
+        # While the home node does not respond, a task that is still starting is listed as running.
+        return self._open_while(("pending", "running") if node_index else (), request)
+
+    def wait_for_node(self, node_index: int) -> None:
+        """Inside a job, wait until a node's container responds again, or until the scheduler has given it up.
+
+        Otherwise the script would continue after an incomplete step, and finish before the job could be requeued.
+        """
+        if self.local_index is not None:
+            with suppress(ClientError):  # The caller has reported the loss.
+                self._open_while(("running",), self._request(node_index, PART_COMMAND)).close()
+
+    def _request(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecBody:
+        task = self._first + node_index * self._per_node
+        return {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+
+    def _open_while(self, states: Sequence[str], request: ExecBody) -> ExecSession:
+        """Open a session, and retry while its task is in one of `states`. The scheduler decides how long that is."""
         while True:
             try:
                 # A session whose response was lost never receives a step to launch, and expires.
-                return retry_while_unreachable(open_session, SESSION_IDLE_S)
+                return retry_while_unreachable(partial(ExecSession, self._agents, self._job, request), inf)
             except ApiProblem as problem:
-                if problem.status != 404 or not node_index:
+                if problem.status != 404:
                     raise
-                # While the home node does not respond, a task that is still starting is listed as running.
-                state = retry_while_unreachable(partial(self._state_of, task), SESSION_IDLE_S)
-                if state == "pending":
-                    deadline_s = time.monotonic() + SESSION_IDLE_S
-                elif state != "running" or time.monotonic() > deadline_s:
+                if retry_while_unreachable(partial(self._state_of, request["task"]), inf) not in states:
                     raise
-            time.sleep(STARTING_POLL_S)
+            time.sleep(TASK_POLL_S)
 
     def _state_of(self, task: int) -> str:
         tasks = self._agents.get_job(self._job, first=task).json()["tasks"]
@@ -152,12 +166,25 @@ class LocalPart:
 class RemotePart:
     """A part on another node, reached through the agents."""
 
-    def __init__(self, session: ExecSession) -> None:
-        self._session = session
-        self.feed = session.feed
-        self.end = session.close
+    def __init__(self, containers: JobContainers, node_index: int) -> None:
+        self._containers = containers
+        self._node_index = node_index
+        self._session = containers.session(node_index, PART_COMMAND)
+        self.feed = self._session.feed
+        self.end = self._session.close
 
     def wait(self) -> int:
+        try:
+            return self._relay_output()
+        except (ClientError, OSError) as error:
+            is_gone = isinstance(error, ApiProblem) and error.status == 404
+            reason = "the node has failed, or the job is ending" if is_gone else error
+            node = self._containers.node_names[self._node_index]
+            print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
+        self._containers.wait_for_node(self._node_index)
+        return 1
+
+    def _relay_output(self) -> int:
         for out, err, code in self._session.output():
             write_all(1, out)
             write_all(2, err)
@@ -308,7 +335,6 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
 
 def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
     """Start a part on each node. Remote sessions open concurrently because each takes some time."""
-    words = [PROGRAM, "--part"]
     others = [node for node in nodes if node != containers.local_index]
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if FILES_PER_NODE * len(others) > soft_limit // 2:
@@ -319,16 +345,16 @@ def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
             from concurrent.futures import ThreadPoolExecutor
 
             with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
-                for node, future in [(node, threads.submit(containers.session, node, words)) for node in others]:
-                    remote_parts[node] = RemotePart(future.result())
+                for node, future in [(node, threads.submit(RemotePart, containers, node)) for node in others]:
+                    remote_parts[node] = future.result()
         elif others:
-            remote_parts[others[0]] = RemotePart(containers.session(others[0], words))
+            remote_parts[others[0]] = RemotePart(containers, others[0])
     except BaseException:
         for part in remote_parts.values():
             part.end()
         raise
     # Start local parts on this thread, because a local part exits with the thread that started it.
-    return [remote_parts[node] if node in remote_parts else LocalPart(words) for node in nodes]
+    return [remote_parts[node] if node in remote_parts else LocalPart(PART_COMMAND) for node in nodes]
 
 
 def _feed(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
@@ -359,12 +385,7 @@ def _wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on
     codes: list[int] = []
 
     def wait(part: StepPart) -> None:
-        code = 1
-        try:
-            code = part.wait()
-        except (ClientError, OSError) as error:
-            reason = "its job is ending" if isinstance(error, ApiProblem) and error.status == 404 else error
-            print(f"srun: error: Lost the step's tasks on one node: {reason}", file=sys.stderr)
+        code = part.wait()
         codes.append(code if code >= 0 else 128 - code)
         if codes[-1] and kill_on_failure:
             for other in parts:

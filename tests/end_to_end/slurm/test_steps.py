@@ -420,3 +420,20 @@ def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: Us
     first = "trap 'sleep 2; echo saved >>order; exit 1' TERM; scontrol requeue $SLURM_JOB_ID; sleep 600 & wait"
     ana.write("twice.sh", f'#!/bin/bash\n[ -z "$SLURM_RESTART_COUNT" ] || exec echo again >>order\n{first}\n')
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
+
+
+def test_script_does_not_continue_after_a_step_that_lost_a_host(ana: User) -> None:
+    step = "srun bash -c '[ $SLURM_PROCID = 0 ] || [ -e on-n2 ] || { >on-n2; sleep 600; }'"
+    ana.write("job.sh", f"#!/bin/bash\n#SBATCH -N2 -w n1,n2 --mem=100M\n{step}\necho $? >>step-codes")
+    ana.fofoca.ok("settings", "set", "policy/default", "batch_lost_grace=1h")
+    try:
+        job = ana.shell("sbatch --parsable -o lost.out job.sh").out.strip()
+        eventually("the step runs", (ana.home / "on-n2").exists)
+        ana.fofoca.ok("lab", "kill", "n2", "--host")
+        eventually("srun reports the loss", lambda: "tasks on n2" in (ana.home / "lost.out").read_text())
+    finally:
+        ana.fofoca("lab", "start", "n2")
+        ana.fofoca.ok("settings", "set", "policy/default", "batch_lost_grace=0")
+    eventually("the job completes", lambda: ana.shell(f"sacct -nXP -o state -j {job}").out == "COMPLETED\n")
+    assert ana.shell(f"sacct -nXPD -o state -j {job}").out.split() == ["NODE_FAIL", "COMPLETED"]
+    assert (ana.home / "step-codes").read_text() == "0\n"
