@@ -138,10 +138,15 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
     if tree.fields("policy", "default").get("require_association") and "accountingstorageenforce" not in rules:
         imported["policy", "default"]["require_association"] = True
         yield "the absence of AccountingStorageEnforce (an import removes nothing, so require_association stays)"
-    if "killwait" not in rules and tree.fields("policy", "default").get("stop_grace_max_s") is not None:
-        del imported["policy", "default"]["stop_grace_max_s"]
-    if "slurmdtimeout" not in rules and tree.fields("policy", "default").get("batch_lost_grace_s"):
-        del imported["policy", "default"]["batch_lost_grace_s"]
+    policy = tree.fields("policy", "default")
+    for directive, field, current_s in (
+        ("KillWait", "stop_grace_max_s", policy.get("stop_grace_max_s")),
+        ("SlurmdTimeout", "batch_lost_grace_s", policy.get("batch_lost_grace_s") or None),
+    ):
+        if directive.lower() in rules or current_s is None:
+            continue
+        if imported["policy", "default"].pop(field) != current_s:
+            yield f"the absence of {directive} (an import removes nothing, so {field} stays {current_s:g})"
     mode = tree.fields("preemption", "default").get("mode", "off")
     if mode != "off" and "mode" not in imported.get(("preemption", "default"), {}):
         yield Hazard(f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})")

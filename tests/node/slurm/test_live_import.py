@@ -149,6 +149,15 @@ def test_repeated_import_keeps_the_rules_that_an_operator_added(tmp_path: Path):
     assert not settings["partition", "old"]["open"]
 
 
+@pytest.mark.parametrize(("grace_s", "is_reported"), [(30, True), (300, False)])
+def test_repeated_import_reports_a_retained_timeout(tmp_path: Path, grace_s, is_reported):
+    (path := tmp_path / "slurm.conf").write_text("NodeName=n1\nPartitionName=p Nodes=ALL")
+    tree = tree_of({("policy", "default"): {"batch_lost_grace_s": grace_s}})
+    settings, skipped = site_settings(str(path), None, None, tree)
+    assert settings["policy", "default"]["batch_lost_grace_s"] == grace_s
+    assert any("absence of SlurmdTimeout" in note for note in skipped) == is_reported
+
+
 def test_dump_names_the_fields_that_it_cannot_hold():
     settings = read_dump(DUMP, NOTHING)[0]
     assert not list(omitted_from_dump(tree_of(settings)))
