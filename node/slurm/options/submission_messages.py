@@ -94,6 +94,8 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
     if reason := refusal_reason(problem):
         detail = released_reasons.without_limit_tag(str(problem))
         return SubmissionRejected(VIOLATES_POLICY, failed, f"{reason}: {detail}")
+    if problem.code == "limit-exceeded":
+        return SubmissionRejected(VIOLATES_POLICY, failed, str(problem))
     if (problem.document.get("field"), problem.document.get("value")) == ("script.stdout", "/dev/null"):
         reason = "srun, salloc and --output need a local account. Submit on a node as a regular user, without a token."
         return SubmissionRejected(reason, failed)

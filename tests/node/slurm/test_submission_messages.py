@@ -32,6 +32,8 @@ def test_rejection_starts_with_cause_and_ends_with_slurms_message() -> None:
         "Batch job submission failed: Invalid partition name specified",
     ]
     assert str(rejection_for(ApiProblem(503, {"detail": "no leader"}))) == "Batch job submission failed: no leader"
+    too_large = ApiProblem(409, {"detail": "too many nodes", "code": "limit-exceeded"})
+    assert str(rejection_for(too_large)).startswith("too many nodes\nBatch job submission failed: Job violates")
 
 
 def unschedulable_message(*arguments, **options) -> str:
