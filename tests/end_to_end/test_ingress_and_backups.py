@@ -82,6 +82,10 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
 
 
 def test_new_acme_server_reaches_all_nodes_and_failing_names_are_reported(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "former").mkdir()
+    with pebble(lab, tmp_path / "former", validated_node=2, port=12000) as root:
+        deploy(lab, "blog", "blog.example:8000", "blog")
+        eventually("the first certificate", lambda: fetch(lab, "n2", "https://blog.example/", root).out == "blog\n")
     with pebble(lab, tmp_path, validated_node=2, port=13000) as root:
         record = '{"host": "early.example", "addresses": ["10.78.0.3"]}'  # n3 does not run the ingress.
         lab.ok("lab", "exec", "n1", "--", *CURL, "--data", record, "http://127.0.0.1:8055/add-a")
@@ -91,7 +95,7 @@ def test_new_acme_server_reaches_all_nodes_and_failing_names_are_reported(lab: C
         eventually("the error", lambda: "connection refused" in lab.ok("ingress", "ls").err)
         lab.ok("ingress", "set", "--trusted-proxies", "192.0.2.1")  # This reloads Caddy.
         for node in ("n1", "n2"):
-            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "two\n")
+            eventually(node, lambda node=node: fetch(lab, node, "https://blog.example/", root).out == "blog\n")
         summary = lab.ok("cluster", "show").out
         assert "cannot serve odd.example" in summary
         assert "cannot obtain a certificate for early.example" in summary
