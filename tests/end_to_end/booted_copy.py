@@ -88,7 +88,7 @@ class BootedCopy:
     def boot(self) -> None:
         """Wait until systemd has booted, then remove the host's policy that keeps packages from starting services."""
         up = ("running", "degraded")
-        eventually("it has booted", lambda: self("systemctl is-system-running").text.strip() in up, 60)
+        eventually("it has booted", lambda: self("systemctl is-system-running").text.strip() in up)
         self.ok("rm -f /usr/sbin/policy-rc.d /var/lib/man-db/auto-update")
 
     def __call__(self, line: str) -> ShellResult:

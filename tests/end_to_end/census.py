@@ -270,7 +270,7 @@ class Storm:
         eventually("the agent is gone", lambda: self.node.agent() == 0)
         time.sleep(self.rng.uniform(0.0, 0.5))
         self.node.lab.ok("lab", "start", "n1")
-        eventually("the agent is back", lambda: self.node.lab("nodes").code == 0, 60)
+        eventually("the agent is back", lambda: self.node.lab("nodes").code == 0)
         self.kills["agent"] += 1
 
     def cancel_all(self) -> None:

@@ -54,7 +54,7 @@ def pebble(
     ]
     try:
         request = (*on_n1, *CURL, "--cacert", pem, "https://127.0.0.1:15000/roots/0")
-        (root := directory / "pebble-root.pem").write_text(eventually("Pebble responds", lambda: lab(*request).out, 60))
+        (root := directory / "pebble-root.pem").write_text(eventually("Pebble responds", lambda: lab(*request).out))
         acme = ("--acme", f"https://127.0.0.1:{port}/dir", "--acme-root", pem, "--acme-key-id", "customer")
         CommandLine(lab.lab, {"ACME_MAC_KEY": MAC_KEY}).ok("ingress", "set", "--nodes", "n1,n2", *acme)
         yield root

@@ -237,7 +237,7 @@ def monitored_lab(fofoca: CommandLine, directory: Path, timing: AlertTiming) -> 
     try:
         lab = MonitoredLab(fofoca, directory, timing)
         try:
-            eventually("all agents are scraped", lab.all_agents_up, 60)
+            eventually("all agents are scraped", lab.all_agents_up)
             yield lab
         finally:
             lab.stop()

@@ -53,7 +53,7 @@ class SmallDisk:
         config.write_text(text.replace("[resources]\n", f"[resources]\n{settings}"))
         subprocess.run(self._inside(MOVE_TO_SMALL_DISK), check=True, capture_output=True, timeout=60)
         lab.ok("lab", "start", node)
-        eventually("the agent is back", lambda: lab(*probe_command).code == 0, 60)
+        eventually("the agent is back", lambda: lab(*probe_command).code == 0)
 
     @contextmanager
     def hanging(self, seconds: float) -> Iterator[None]:

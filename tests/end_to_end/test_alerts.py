@@ -72,8 +72,8 @@ def test_full_cluster_or_broken_user_program_does_not_page_the_operator(fofoca: 
         ends_unix_s = int(time.time()) + 20
         serves = f"[ $(date +%s) -lt {ends_unix_s} ] || exit 3; sleep $(({ends_unix_s} - $(date +%s))); exit 3"
         fofoca.ok("service", "deploy", "web", "--replicas", 2, *SMALL, "--", "sh", "-c", serves)
-        eventually("none of two is there", lambda: not fofoca.ok("service", "show", "web", "--json").json["ready"], 60)
-        eventually("its keeper tells it", lambda: alerts().get("FofocaServiceDown") == "page", 60)
+        eventually("none of two is there", lambda: not fofoca.ok("service", "show", "web", "--json").json["ready"])
+        eventually("its keeper tells it", lambda: alerts().get("FofocaServiceDown") == "page")
         fofoca.ok("service", "rm", "web")
         full = fofoca.submit("--image", "busybox", "--cpu", 1, "--memory", "8M", "--array", "0-99", "--", "sleep", 600)
         eventually("the cluster is full", waiting)
@@ -105,7 +105,7 @@ def test_real_prometheus_alerts_on_lab_faults(fofoca: CommandLine, tmp_path: Pat
         assert all(unfired_alerts(name) for name in first + second)
         for name in first:
             FAULTS[name].inject(lab)
-        eventually("the queue is said to be stuck", lambda: not unfired_alerts("queue"), 60)
+        eventually("the queue is said to be stuck", lambda: not unfired_alerts("queue"))
         for name in second:
             FAULTS[name].inject(lab)
         assert remaining(lambda: unfired_alerts(*first, *second)) == []

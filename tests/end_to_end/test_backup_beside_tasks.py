@@ -23,14 +23,14 @@ def test_backup_outlasts_the_tasks_of_its_volume(fofoca):
     (volume,) = Path(f"/var/lib/fofoca-lab-{fofoca.lab}").glob("*/volumes/*/data")
     for gate in ("first", "second"):
         fofoca.ok("submit", *TASK, "--", "sh", "-c", f"touch /tmp/{gate} /d/{gate}.runs; cat /d/{gate}")
-        eventually("the task runs", (volume / f"{gate}.runs").exists, 60)
+        eventually("the task runs", (volume / f"{gate}.runs").exists)
     ends_first_task = "if [ -e /tmp/first ]; then echo >/d/first; sleep 600; fi; touch /d/dump"
     fofoca.ok("volume", "backup", "set", "data", "--every", "never", "--before", ends_first_task)
     fofoca.ok("volume", "backup", "create", "data")
     assert (volume / "dump").exists()
 
     fofoca.ok("submit", *TASK, "--array", "1-5000%8", "--", "sh", "-c", "echo line >>/d/log")
-    eventually("the array runs", (volume / "log").exists, 60)
+    eventually("the array runs", (volume / "log").exists)
     fofoca.ok("volume", "backup", "create", "data")
     assert fofoca.ok("volume", "backup", "ls", "--json").json[0]["state"] == "ok"
     size = (volume / "log").stat().st_size

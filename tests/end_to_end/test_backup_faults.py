@@ -80,7 +80,7 @@ def test_damaged_backup_yields_its_other_files_and_the_next_one_is_whole(lab, tm
     lab.ok("lab", "up", "--nodes", 2)
     volume = create_volume(lab, "n1", "head -c 300000 /dev/urandom >large; echo one >small; truncate -s 20M sparse")
     damaged = back_up(lab)
-    eventually("the first verification", lambda: policy(lab)["verified_unix_s"], 60)
+    eventually("the first verification", lambda: policy(lab)["verified_unix_s"])
     indexes = list(data_dir(lab, "n2").glob("backups/*/index/*"))
     assert indexes
     damage(lab, "n2")
@@ -137,7 +137,7 @@ def test_postgresql_is_restored_after_damage_a_full_disk_and_a_lost_host(lab):
     back_up(lab)
 
     lab.ok("lab", "kill", "n2", "--host")
-    eventually("the loss is reported", lambda: policy(lab)["note"] == "n2 is unreachable", 60)
+    eventually("the loss is reported", lambda: policy(lab)["note"] == "n2 is unreachable")
     rows = []
     for backup in (first, back_up(lab)):
         lab.ok("volume", "restore", "data", "--backup", backup, "--as", f"b{backup}")

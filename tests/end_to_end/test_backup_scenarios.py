@@ -141,7 +141,7 @@ def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: C
         eventually("the page", lambda: fetch(lab, "n1", "https://box.example/", root).out == "saved\n", 120)
         assert lab("exec", "box", "--", "test", "-e", "/bin/vi").code == 1
         lab.ok("lab", "start", lost)
-        eventually("the old copy is set aside", lambda: f"container.box-on-{lost}" in lab.ok("volume", "ls").out, 90)
+        eventually("the old copy is set aside", lambda: f"container.box-on-{lost}" in lab.ok("volume", "ls").out)
     finally:
         stop(server)
 
@@ -203,7 +203,7 @@ def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: 
         eventually("the new issuer serves", lambda: fetch(lab, "n3", "https://a.example/", root).out == "up\n")
         eventually("Caddy has stopped", lambda: not Path(f"/var/lib/fofoca-lab-{lab.lab}/n1/ingress").exists())
         assert issued() == 1
-        eventually("the renewal is due", lambda: time.time() > first_unix_s - 18, 60)
+        eventually("the renewal is due", lambda: time.time() > first_unix_s - 18)
         lab.ok("ingress", "set", "--nodes", "n1,n2")
         eventually("the renewal", lambda: expiry_unix_s() > first_unix_s)
         eventually("the first certificate has expired", lambda: time.time() > first_unix_s + 1)
@@ -217,5 +217,5 @@ def test_volume_of_the_queue_leader_is_restored_automatically_and_only_once(lab:
     lab.ok("lab", "kill", "n1", "--host")
     eventually("the restore", lambda: node_of(lab, "data") != "n1", 120)
     lab.ok("lab", "start", "n1")
-    eventually("the old copy is set aside", lambda: "data-on-n1" in lab.ok("volume", "ls").out, 90)
+    eventually("the old copy is set aside", lambda: "data-on-n1" in lab.ok("volume", "ls").out)
     assert len(lab.ok("volume", "ls", "--json").json) == 2

@@ -111,7 +111,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     assert all(host.client().submit(*SMALL, "--", "true") > 1000 * later for host in (first, *others))
     eventually("the service is ready", lambda: "2/2" in last.ok("service", "ls").out)
     eventually(
-        "only its instances run", lambda: [j["state"] for j in last.ok("jobs", "--json").json].count("running") == 2, 90
+        "only its instances run", lambda: [j["state"] for j in last.ok("jobs", "--json").json].count("running") == 2
     )
     assert "nightly" in last.ok("schedule", "ls").out
     for name, error in (("ana", ""), ("bob", "suspended"), ("eve", "revoked")):

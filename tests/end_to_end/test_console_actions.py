@@ -53,7 +53,7 @@ def test_broken_service_is_diagnosed_and_rolled_back(n1, browser, tmp_path):
     def deploy(version: int, script: str) -> None:
         put(n1, "/v1/services/shop", argv=["sh", "-c", script])
         wanted = {"version": version, "state": "healthy", "ready": 1}
-        eventually("the version runs", lambda: wanted.items() <= n1.get("/v1/services/shop").items(), 90)
+        eventually("the version runs", lambda: wanted.items() <= n1.get("/v1/services/shop").items())
 
     deploy(1, "exec sleep 600")
     deploy(2, f"until [ -e {tmp_path}/break ]; do sleep 0.1; done; echo cannot reach the database; exit 3")

@@ -37,7 +37,7 @@ class SmallNode:
 
     def restart(self) -> None:
         self.lab.ok("lab", "start", "n1")
-        eventually("the agent is back", lambda: self.lab("nodes").code == 0, 60)
+        eventually("the agent is back", lambda: self.lab("nodes").code == 0)
 
     def free_bytes(self) -> int:
         disk = os.statvfs(self.data)
@@ -49,7 +49,7 @@ class SmallNode:
             assert current["state"] in ("pending", "running"), current
             return current if current["state"] == "running" else None
 
-        running: dict[str, Any] = eventually(f"job {job} runs", task, 60)
+        running: dict[str, Any] = eventually(f"job {job} runs", task)
         return running
 
     def files(self) -> set[str]:
@@ -89,7 +89,7 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
     assert ended["state"] == "failed", ended
     assert "more than it requested to the disk of n1" in ended["reason"]
     assert min_free > RESERVE_BYTES // 2
-    eventually("its space is free", lambda: node.free_bytes() > 2 * RESERVE_BYTES, 60)
+    eventually("its space is free", lambda: node.free_bytes() > 2 * RESERVE_BYTES)
     lab.ok("wait", lab.submit(*SMALL, "--", "true"), "--timeout", "60s")
     if not reuse:
         lab.ok("settings", "set", "volumes/all", "size_max=8M")
@@ -108,7 +108,7 @@ def test_full_disk_blocks_only_new_work(node: SmallNode, tmp_path: Path) -> None
         *SMALL, "--", "sh", "-c", "cat /dev/zero >/fill; while cat /dev/zero >>/fill; do :; done; sleep 999"
     )
     node.running(hog)
-    eventually("the disk is full", lambda: node.free_bytes() < 1 << 20, 60)
+    eventually("the disk is full", lambda: node.free_bytes() < 1 << 20)
 
     assert_refused(lab("submit", *SMALL, "--", "true"))
     assert_refused(lab("image", "import", "large", archive))
@@ -120,8 +120,8 @@ def test_full_disk_blocks_only_new_work(node: SmallNode, tmp_path: Path) -> None
     assert_refused(lab("submit", *SMALL, "--", "true"))
 
     lab.ok("cancel", hog)
-    eventually("its space is free", lambda: node.free_bytes() > RESERVE_BYTES, 60)
-    again = eventually("new work is taken", lambda: accepted_job_id(lab("submit", *SMALL, "--", "true")), 60)
+    eventually("its space is free", lambda: node.free_bytes() > RESERVE_BYTES)
+    again = eventually("new work is taken", lambda: accepted_job_id(lab("submit", *SMALL, "--", "true")))
     lab.ok("wait", again, "--timeout", "60s")
     lab.ok("image", "import", "large", archive)
     lab.ok("exec", quiet, "--", "touch", "/go")

@@ -86,9 +86,7 @@ def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_pat
         assert key_ids(cluster, "n1")["n2"] == [new, old]
 
         cluster["n3"].start()
-        started_s = time.monotonic()
-        eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 20)
-        print(f"n3 had the new key {time.monotonic() - started_s:.2f} s after its start")
+        eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old])
         cluster.round_up()  # every node accepts the old token
         removed = second.ok("keys", "remove", old)
         assert removed.err == ""
@@ -114,12 +112,12 @@ def test_node_paused_during_key_rotation_catches_up(cluster: Agents) -> None:
     (old,) = key_ids(cluster, "n1")["n1"]
     cluster["n3"].signal(signal.SIGSTOP)
     try:
-        eventually("n1 misses n3", lambda: state(cluster, "n1", "n3") in ("failed", "down"), 30)
+        eventually("n1 misses n3", lambda: state(cluster, "n1", "n3") in ("failed", "down"))
         new = first.ok("keys", "add", "--new").out.strip()
         assert "n3 was not contacted" in first.ok("keys", "use", new).err
     finally:
         cluster["n3"].signal(signal.SIGCONT)
-    eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 30)
+    eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old])
     cluster.round_up()
     assert_nothing_leaked(cluster)
 

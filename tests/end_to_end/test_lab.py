@@ -177,7 +177,7 @@ def test_lab_is_removed_without_record_and_starts_over_stale_record(fofoca: Comm
 def test_two_lab_commands_do_not_run_concurrently(fofoca: CommandLine) -> None:
     lab_up = fofoca.start("lab", "up", "--nodes", 2)
     try:
-        eventually("it is at work", lambda: record_of(fofoca).exists(), 10)
+        eventually("it is at work", lambda: record_of(fofoca).exists())
         ran = fofoca("lab", "down")
         assert ran.code in (0, 1)
         if ran.code == 1:

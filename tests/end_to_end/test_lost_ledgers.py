@@ -273,7 +273,7 @@ def test_nodes_with_same_number_resolve_conflict_and_keep_their_jobs(agents: Age
         numbers = [each["number"] for each in runner.get("/v1/nodes") if each["state"] == "alive"]
         return len(numbers) == len(set(numbers)) == 3
 
-    eventually("each has a number of its own", numbers_are_unique, 90)  # n2 starts twice
+    eventually("each has a number of its own", numbers_are_unique)  # n2 starts twice
     eventually("n2 answers", home.is_responding)
     assert output_of(home, job_id) == "mine"
     for observer in (runner, new):

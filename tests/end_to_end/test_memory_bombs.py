@@ -62,7 +62,7 @@ def test_tasks_within_request_survive_concurrent_memory_bombs(fofoca: CommandLin
         for _ in range(3)
     ]
     for id_ in quiet:
-        eventually(f"{id_} is well", lambda id_=id_: "well" in fofoca("logs", id_).out, 30)  # type: ignore[misc]
+        eventually(f"{id_} is well", lambda id_=id_: "well" in fofoca("logs", id_).out)  # type: ignore[misc]
     bombs = {
         shape: fofoca.submit("--image", "busybox", *GREEDY, "--", "sh", "-c", bomb) for shape, bomb in BOMBS.items()
     }
@@ -127,7 +127,7 @@ def test_kernel_kills_only_memory_bombs_while_agent_is_down(fofoca: CommandLine,
     small = (*few, "--memory", "16M", "--limit-memory", "2G", "--attempts", "1", "--shm-size", "2G", *go)
     bombs = [fofoca.submit(*small, "--", "sh", "-c", wait + bomb) for bomb in BOMBS.values()]
     for id_ in (*quiet.values(), *bombs):
-        eventually(f"{id_} runs", lambda id_=id_: fofoca("logs", id_).out, 30)  # type: ignore[misc]
+        eventually(f"{id_} runs", lambda id_=id_: fofoca("logs", id_).out)  # type: ignore[misc]
     held_bytes = (185 + 56 + 56) << 20
     eventually(
         "the agent has measured the tasks",

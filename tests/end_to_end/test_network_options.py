@@ -224,8 +224,8 @@ def test_thirty_killed_or_cancelled_containers_leave_no_network_state(host: Host
     eventually("others' are gone", lambda: not host.records())
     links = host.here("ip", "-o", "link").count(": ff")
     killed, cancelled = (_many(host, count) for count in (KILLED, CANCELLED))
-    eventually("all run", lambda: len(host.records()) == KILLED + CANCELLED, 60)
-    eventually("and are known to", lambda: _states(host, killed) | _states(host, cancelled) == {"running"}, 60)
+    eventually("all run", lambda: len(host.records()) == KILLED + CANCELLED)
+    eventually("and are known to", lambda: _states(host, killed) | _states(host, cancelled) == {"running"})
     addresses = [str(task["addresses"][0]) for job in (killed, cancelled) for task in host.lab.job(job)["tasks"]]
     assert len(set(addresses)) == KILLED + CANCELLED
     cancel_at, kill_agent_at = sorted(rng.sample(range(KILLED), 2))
@@ -244,7 +244,7 @@ def test_thirty_killed_or_cancelled_containers_leave_no_network_state(host: Host
         traces += [path.name for path in host.records()]
         return traces + host.here("ip", "-o", "link").split(": ff")[links + 1 :]
 
-    eventually("nothing is left", lambda: not leftovers(), 60)
+    eventually("nothing is left", lambda: not leftovers())
 
 
 def _many(host: Host, count: int) -> int:

@@ -176,7 +176,7 @@ def import_on(lab: CommandLine, node: str, name: str, directory: Path) -> None:
 def test_drained_host_copies_its_unused_images(lab: CommandLine, tmp_path: Path) -> None:
     import_on(lab, "n3", "unused", tmp_path)
     lab.ok("drain", "n3")
-    eventually("it is copied", lambda: len(lab.ok("image", "show", "unused", "--json").json[0]["copies"]) == 2, 60)
+    eventually("it is copied", lambda: len(lab.ok("image", "show", "unused", "--json").json[0]["copies"]) == 2)
     lab.ok("uncordon", "n3")
 
 
@@ -184,7 +184,7 @@ def test_removing_a_host_with_volumes_and_images(lab: CommandLine, tmp_path: Pat
     import_on(lab, "n3", "solo", tmp_path)
     shell(lab, "third", "touch /data/file", "n3")
     lab.ok("lab", "kill", "n3", "--host")
-    eventually("n3 has failed", lambda: lab.nodes()["n3"]["state"] == "failed", 60)
+    eventually("n3 has failed", lambda: lab.nodes()["n3"]["state"] == "failed")
 
     def is_removed() -> bool:
         return lab.nodes().get("n3", {}).get("state") != "failed"

@@ -29,7 +29,7 @@ def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> 
                 assert ran.returncode == 0, (command, ran.stderr)
                 outputs[command] = ran.stdout
             if command.startswith("sleep"):  # A busy machine can need longer than the page waits.
-                eventually("a run has succeeded", lambda: "succeeded" in own_lab.ok("schedule", "show", "tick").out, 60)
+                eventually("a run has succeeded", lambda: "succeeded" in own_lab.ok("schedule", "show", "tick").out)
     finally:
         subprocess.run([FOFOCA, "lab", "down"], env=environment, capture_output=True, check=False)
     assert "succeeded" in outputs["fofoca schedule show tick"]

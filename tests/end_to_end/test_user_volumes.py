@@ -401,7 +401,7 @@ def test_volume_created_on_both_sides_of_partition_loses_no_files(lab_without_ha
     lab.ok("lab", "cut", "n1")
     try:
         eventually(
-            "each half is alone", lambda: at("n1", "nodes").count("failed") == 2 and "failed" in at("n2", "nodes"), 60
+            "each half is alone", lambda: at("n1", "nodes").count("failed") == 2 and "failed" in at("n2", "nodes")
         )
         job = int(at("n1", "submit", *twice("n1"), "echo first >/data/x; sleep 300"))
         eventually("it wrote", lambda: "running" in at("n1", "jobs"))

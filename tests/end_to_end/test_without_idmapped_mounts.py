@@ -27,7 +27,7 @@ def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
         mount = ["mount", "--mkdir", "-t", "ramfs", "-o", "mode=700", "none", directory]
         subprocess.run(["nsenter", "--mount", f"--target={record['keeper_pid']}", *mount], check=True)
     fofoca.ok("lab", "start", "n1")
-    eventually("the agent to restart", lambda: fofoca("nodes").code == 0, 60)
+    eventually("the agent to restart", lambda: fofoca("nodes").code == 0)
     yield fofoca
     fofoca("lab", "down")
 

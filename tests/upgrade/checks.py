@@ -34,7 +34,7 @@ class BusyCluster:
         """Submit an array of short tasks, and return while a node works on a range of it."""
         options = (*SMALL, "--reuse", "--constraint", f"node={node}", "--array", f"0-{SHORT_TASKS - 1}%2")
         job = self.objects.old_cli.submit(*options, "--", "sh", "-c", "echo $FOFOCA_TASK_INDEX; sleep 0.1")
-        eventually("it runs in ranges", lambda: any(Path(self.lab.node(node).data).glob("ranges/*")), 60)
+        eventually("it runs in ranges", lambda: any(Path(self.lab.node(node).data).glob("ranges/*")))
         return job
 
     def check_ranges(self, job: int) -> None:
@@ -54,7 +54,7 @@ class BusyCluster:
         def is_healthy() -> bool:
             return all(self.lab.client(name).get("/v1/cluster").json()["hosts_that_may_be_lost"] for name in NODES)
 
-        eventually("all etcd members are healthy", lambda: not self._ha or is_healthy(), 90)
+        eventually("all etcd members are healthy", lambda: not self._ha or is_healthy())
 
     def check(self) -> None:
         """Assert that nothing was lost or restarted, and that every node runs and serves the jobs of every other."""

@@ -105,14 +105,14 @@ class Objects:
         config.write_text(config.read_text().replace("[scheduler]", setting))
         lab.stop_agent(node)
         lab.start_agent(node)
-        eventually("all nodes see each other", lab.has_converged, 60)
+        eventually("all nodes see each other", lab.has_converged)
         jobs = [lab.submit(node, name="finished", argv=["true"]) for _ in range(HISTORY_JOBS_MAX + 2)]
         self.old_cli.ok("wait", *jobs)
 
         def count_in_ledger() -> int:
             return len(lab.client(node).get("/v1/jobs", name="finished", archived=0).json())
 
-        eventually("jobs are archived", lambda: count_in_ledger() < len(jobs), 90)
+        eventually("jobs are archived", lambda: count_in_ledger() < len(jobs))
 
     def add(self, node: str, name: str) -> None:
         """Create more objects through an upgraded node, which all nodes must then have, even after a rollback."""
@@ -128,7 +128,7 @@ class Objects:
     def _deploy(self, node: str, name: str, **fields: object) -> None:
         client = self._lab.client(node, self._lab.ana)
         client.put(f"/v1/services/{name}", {**SLEEP, **fields})
-        eventually(f"{name} is healthy", lambda: client.get(f"/v1/services/{name}").json()["state"] == "healthy", 90)
+        eventually(f"{name} is healthy", lambda: client.get(f"/v1/services/{name}").json()["state"] == "healthy")
 
     def _revoke_token(self, fofoca: CommandLine, node: str) -> None:
         user, at = f"guest{len(self._refused_tokens)}", ("--node-api", self._lab.url(node))

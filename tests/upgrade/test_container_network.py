@@ -31,7 +31,7 @@ def check_connections(lab: MixedLab, servers: dict[str, int]) -> None:
         connect = f"nc -w 3 {address} 80 </dev/null | grep served"
         clients.append(submit(lab, lab.ana, node, f"until {resolve} && {connect}; do sleep 0.5; done"))
         clients.append(submit(lab, lab.bob, node, f"! {resolve} && ! {connect}"))
-    eventually("the clients succeed", lambda: all(lab.job("n1", job)["state"] == "succeeded" for job in clients), 60)
+    eventually("the clients succeed", lambda: all(lab.job("n1", job)["state"] == "succeeded" for job in clients))
 
 
 @pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])

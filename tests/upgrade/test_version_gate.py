@@ -71,7 +71,7 @@ def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_r
 
     shutil.rmtree(n2.data)
     n2.start()
-    eventually("n1 reports n2", lambda: version(n1)["excluded"] == ["n2"], 60)
+    eventually("n1 reports n2", lambda: version(n1)["excluded"] == ["n2"])
     assert alive(n1) == ["n1"]
 
     n2.kill()
@@ -113,7 +113,7 @@ def test_agent_refuses_to_join_older_agents_and_names_the_release_to_install(age
     stop(n2)
     start(n1)
     n2.start()  # An agent that was forgotten in the upgrade is excluded, and does not stop the upgraded one.
-    eventually("n1 reports n2", lambda: version(n1)["excluded"] == ["n2"], 60)
+    eventually("n1 reports n2", lambda: version(n1)["excluded"] == ["n2"])
     assert alive(n1) == ["n1"]
 
 

@@ -40,7 +40,7 @@ class Workload:
         self._submit("dependent", "n3", queueing={"after": [{"kind": "afterok", "job": self.jobs["batch"]}]})
         self._submit("held", "n1", queueing={"hold": True, "partition": "day", "account": "physics"})
         try:
-            eventually("all that can run runs", lambda: len(self.starts()) == RUNNING, 60)
+            eventually("all that can run runs", lambda: len(self.starts()) == RUNNING)
         except AssertionError:
             message = f"only {sorted(self.starts())} run: {self._waiting()}"
             for job in self.jobs.values():  # otherwise a rerun would have no capacity
@@ -48,7 +48,7 @@ class Workload:
             raise AssertionError(message) from None
         self._submit("waiting", "n1", queueing=LICENCE)
         # A task creates its file before its home node receives the report of its start and its addresses.
-        eventually("the home nodes report all starts", lambda: self._reported_starts() == RUNNING, 60)
+        eventually("the home nodes report all starts", lambda: self._reported_starts() == RUNNING)
         self.before = self.tasks("n1")
 
     def _reported_starts(self) -> int:
@@ -95,5 +95,5 @@ class Workload:
         def states() -> dict[str, str]:
             return {name: self._lab.job("n2", job)["state"] for name, job in self.jobs.items()}
 
-        eventually("all jobs end", lambda: all(state in FINAL for state in states().values()), 60)
+        eventually("all jobs end", lambda: all(state in FINAL for state in states().values()))
         return states()

@@ -259,10 +259,10 @@ class Faults:
 
         def go_back() -> None:
             eventually(
-                "what only the present version can run has ended", lambda: not self._load.has_account_tasks_on(node), 60
+                "what only the present version can run has ended", lambda: not self._load.has_account_tasks_on(node)
             )
             self._lab.change_release(node)
-            eventually("it takes tasks again", lambda: self._lab.fofoca("uncordon", node, *at).code == 0, 60)
+            eventually("it takes tasks again", lambda: self._lab.fofoca("uncordon", node, *at).code == 0)
 
         self._schedule_repair(node, go_back)
 
