@@ -33,7 +33,7 @@ INSTALLED = {
     "minimal": f"{COMMON},python3-apt,xz-utils,firewalld,network-manager,xfsprogs,rpm,dnf",
 }
 """The packages of each variant of the image. The minimal one has no compiler, and no program that Fofoca bundles."""
-DOWNLOADED = "etcd-server restic caddy"
+DOWNLOADED = "etcd-server restic caddy slirp4netns"
 """The full image has these packages in a local repository, for a checkout and for earlier releases of Fofoca."""
 SYSTEM_IMAGE = "/srv/debian.tar"
 """The path on each host of a Debian root file system with systemd, for system containers."""
