@@ -56,7 +56,7 @@ def test_suspension_stops_the_clock_of_a_real_container(ana: User) -> None:
     ana.fofoca.ok("update", job, "--time", "10s")
     assert operator(ana, f"scontrol suspend {job}").code == 0
     ana.write("resumed", "")
-    time.sleep(11)
+    time.sleep(11)  # The container's supervisor enforces the limit, on the real clock.
     assert operator(ana, f"scontrol resume {job}").code == 0
     ana.fofoca.ok("wait", job)
     state, elapsed, suspended = ana.shell(f"sacct -nXP -j {job} -o state,elapsed,suspended").out.strip().split("|")
