@@ -6,6 +6,8 @@ labs and tests are safe on a host that has shared mounts, NFS and a running agen
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.hosts.machines import Host
@@ -27,6 +29,8 @@ FILES = (
 )
 ENVIRONMENT = "FOFOCA_TEST_PATIENCE=5 FOFOCA_TEST_SWAPON=1 TMPDIR=/var/tmp"
 """The tests of disk limits and swap need a temporary directory on a disk. Debian 13 has /tmp in memory."""
+NAMESPACE_DIRECTORY = re.compile(r"mounts: /run/netns tmpfs .*\(added\)")
+"""The first `ip netns add` mounts this directory for all programs of the host, so a lab must not unmount it."""
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +45,7 @@ def run_in_checkout(host: Host, command: str) -> None:
     server = host.run("pgrep -f '^httpd -f -p 8080'")
     done = host.attempt(f"cd fofoca && {ENVIRONMENT} {command} 2>&1", timeout_s=FILE_TIMEOUT_S)
     assert done.returncode == 0, done.stdout[-10_000:]
-    assert changes(host) == []
+    assert [change for change in changes(host) if not NAMESPACE_DIRECTORY.fullmatch(change)] == []
     wait_for_web(host)
     assert host.run("pgrep -f '^httpd -f -p 8080'") == server
 
