@@ -23,10 +23,23 @@ class Difference(NamedTuple):
 
 
 _NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now sets up these containers itself."
+_NO_PAGE_CACHE = "It waits until the internal meter counts the page cache as used memory, which was a wrong result."
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
         Difference("end_to_end/test_lxc_templates.py", "'placeholder' in", _NO_TEMPLATES),
         Difference("end_to_end/test_lxc_templates.py::test_failure_to_write", "Regex pattern", _NO_TEMPLATES),
+        Difference("end_to_end/test_lxc_limits.py::test_demand_includes_cpu_wait", "TooSlowError", _NO_PAGE_CACHE),
+        Difference("end_to_end/test_lxc_limits.py::test_memory_cap_is_enforced", "TooSlowError", _NO_PAGE_CACHE),
+        Difference(
+            "end_to_end/test_container_reuse.py::test_limits_signals_and_timeouts",
+            "has no attribute 'usage'",
+            "It calls a private method that reads a cgroup's counters.",
+        ),
+        Difference(
+            "end_to_end/slurm/test_host_users.py::test_host_files_are_read_only",
+            "'fofoca-hidden' != 'lo'",
+            "It lists the agent's own interfaces. A new one corrects MPI's choice of the container bridge.",
+        ),
     ),
 }
 
