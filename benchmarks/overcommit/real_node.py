@@ -28,10 +28,10 @@ from statistics import fmean
 from typing import Any
 
 import trio
-from node.driver.demand import INTERVAL_S
 
 from node.api.framework.auth import LOCAL_ADMIN
 from node.base.host.cgroups import PAYLOAD, Cgroups, remove_tree
+from node.driver.usage import INTERVAL_S
 from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.core.records import LEARNED
