@@ -398,7 +398,8 @@ async def test_thaw_succeeds_if_the_container_exits_at_once(lxc_runtime: LxcRunt
         for pid in cgroups.payload_processes(name):
             with suppress(psutil.NoSuchProcess):  # The others die with the first process.
                 psutil.Process(pid).kill()
-        eventually("its cgroups are removed", lambda: name not in cgroups.names())
+        eventually("its supervisor exits", lambda: not lxc_runtime.freezer._index.existing(name).is_locked())
+        cgroups.remove(name)  # The supervisor leaves groups that are still busy.
 
     monkeypatch.setattr(cgroups, "freeze", thaw_and_exit)
     await lxc_runtime.freezer.thaw("1.1.1")
