@@ -24,6 +24,7 @@ class Difference(NamedTuple):
 
 _NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now sets up these containers itself."
 _NO_PAGE_CACHE = "It waits until the internal meter counts the page cache as used memory, which was a wrong result."
+_NEW_INTERFACE = "It lists the agent's own interfaces. A new one corrects MPI's choice of the container bridge."
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
         Difference("end_to_end/test_lxc_templates.py", "'placeholder' in", _NO_TEMPLATES),
@@ -38,8 +39,11 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference(
             "end_to_end/slurm/test_host_users.py::test_host_files_are_read_only",
             "'fofoca-hidden' != 'lo'",
-            "It lists the agent's own interfaces. A new one corrects MPI's choice of the container bridge.",
+            _NEW_INTERFACE,
         ),
+        Difference("end_to_end/test_bridge.py::test_hosts_own_bridge", "fofoca-hidden", _NEW_INTERFACE),
+        Difference("end_to_end/test_bridge.py::test_bridge_does_not_change", "fofoca-hidden", _NEW_INTERFACE),
+        Difference("end_to_end/test_bridge.py::test_address_pool_that_overlaps", "too many values", _NEW_INTERFACE),
     ),
 }
 
