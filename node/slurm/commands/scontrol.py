@@ -49,6 +49,7 @@ ALTERNATIVES = {
         "Set node.labels in the node's agent.toml and restart its agent. Running jobs continue.",
     ),
     "gres": "Set resources.extra in the node's agent.toml and restart its agent. Running jobs continue.",
+    "nodes": "Import slurm.conf again, or set the partition's constraints with `fofoca settings set`.",
     "weight": "Nodes have no weights. Use a placement policy, or put the preferred nodes in the default partition.",
 }
 """The advice for fields that `update` cannot change."""
