@@ -26,6 +26,7 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
         checkpoint,
         request.awaits_gang,
         dict(request.memory_peaks).get(id_.index, 0),
+        request.gang_cores,
     )
 
 

@@ -18,7 +18,7 @@ from scheduler.home.home_only_fields import with_short_array, without_home_only_
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.allocated import task_request, task_spec
+from scheduler.model.allocated import component_requests, task_request, task_spec, whole_node
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
@@ -141,8 +141,25 @@ class Attempts(Component):
             job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
             epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
             checkpoints_of(job, [index for index, _ in tasks]), self.uses_barrier(job),
-            self._memory_peaks(job, tasks), expects_headroom,
+            self._memory_peaks(job, tasks), expects_headroom, self._gang_cores(job.spec, gang_nodes),
         )  # fmt: skip
+
+    def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
+        can_differ = spec.gang is not None and (spec.gang.components or spec.queueing.exclusive)
+        if spec.script is None or not can_differ or not self._cluster_version.allows(7):
+            return ()
+        has_all_cores = spec.queueing.exclusive and whole_node(spec) != "memory"
+        requests = [request for count, request in component_requests(spec) for _ in range(count)]
+        cores = []
+        for index, name in enumerate(nodes):
+            cpu_milli = (requests[index] if requests else spec.request).cpu_milli
+            if has_all_cores:
+                node = self._view.get(name)
+                if node is None or node.report is None:
+                    return ()  # This home has just restarted, so each node assumes its own size.
+                cpu_milli = max(cpu_milli, node.report.allocatable.cpu_milli)
+            cores.append(max(1, cpu_milli // 1000))
+        return tuple(cores) if len(set(cores)) > 1 else ()
 
     def _memory_peaks(self, job: Job, tasks: Tasks) -> tuple[tuple[int, int], ...]:
         if not self._cluster_version.allows(7):

@@ -80,6 +80,8 @@ class Admit(Item, frozen=True, tag="admit"):
 
     Several homes can choose one node at once. The queue leader then places the refused tasks, without this condition.
     """
+    gang_cores: tuple[int, ...] = ()
+    """See `Allocation.gang_cores`."""
 
 
 class StartCommand(Item, frozen=True, tag="start command"):

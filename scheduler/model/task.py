@@ -46,6 +46,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """Whether the command starts only after the home has confirmed that all members of the gang are set up."""
     memory_peak_bytes: int = 0
     """The memory that an earlier attempt used before its eviction, or 0. It counts against the node's headroom."""
+    gang_cores: tuple[int, ...] = ()
+    """The number of cores that a script has on each of `gang_nodes`. Empty if it is the same on all."""
 
     @property
     def single(self) -> bool:

@@ -26,8 +26,10 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
     if script is None or (nodes, tasks) == (None, None):
         return spec
     nodes = gang.nodes if nodes is None else nodes
-    if job_components.VARIABLE in env:
-        raise InvalidValue("gang.nodes", nodes, "A heterogeneous job cannot be resized. Submit it again.")
+    if job_components.VARIABLE in env or gang.components:
+        raise InvalidValue(
+            "gang.nodes", nodes, "A heterogeneous or unevenly spread job cannot be resized. Submit it again."
+        )
     previous_per_node, has_task_count = -(-script.tasks // gang.nodes), tasks is not None or "SLURM_NTASKS" in env
     if tasks is None:
         by_node = "SLURM_NTASKS_PER_NODE" in env or "SLURM_NTASKS_PER_GPU" in env

@@ -101,6 +101,12 @@ def _expand(part: str, text: str, field: str) -> list[str]:
     return [before + number + tail for number in numbers for tail in tails]
 
 
+def parse_repeated_counts(text: str) -> list[int]:
+    """Undo `format_repeated_counts`."""
+    groups = re.findall(r"(\d+)(?:\(x(\d{1,5})\))?", text, re.ASCII)
+    return [int(count) for count, times in groups for _ in range(int(times or 1))]
+
+
 def format_repeated_counts(counts: Sequence[int]) -> str:
     """Format counts in Slurm's run-length notation, such as `2(x3),1`."""
     groups: list[list[int]] = []

@@ -7,8 +7,11 @@ they are inferred by dividing the cores among the tasks.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
+from node.base.notation.task_layout import distribute_tasks, task_slots
 from node.base.notation.task_ranges import ORIGINAL_JOB, id_of_element
 from scheduler.model.allocated import GPU, whole_node
 from scheduler.model.spec.queueing import ALL_NODES
@@ -31,9 +34,8 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     if spec.queueing.exclusive and whole_node(spec) != "memory":
         cpus = max(cpus, cores)
     has_client_variables = SUBMIT_DIR in from_client
-    per_node = _per_node(script.tasks, len(nodes))
-    if has_client_variables and "SLURM_NTASKS" not in from_client:
-        per_node = [max(1, cpus // _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")))] * len(nodes)
+    node_cpus = allocation.gang_cores or (cpus,) * len(nodes)
+    per_node = _tasks_per_node(script.tasks, node_cpus, from_client)
     rank = allocation.id.index if spec.gang is not None else 0
     node_index = nodes.index(node)
     number = slurm_job_id(allocation)
@@ -51,7 +53,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "GTIDS": rank,
         "TASK_PID": 2,
         "CPUS_ON_NODE": cpus,
-        "JOB_CPUS_PER_NODE": format_repeated_counts([cpus] * len(nodes)),
+        "JOB_CPUS_PER_NODE": format_repeated_counts(node_cpus),
         "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also on nodes that only count their GPUs
         "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
@@ -72,7 +74,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     }
     if job_components.VARIABLE not in dict(spec.env) and "SLURM_OVERCOMMIT" not in from_client:
         # The CPU request can be reduced after the client set this variable, and scripts use it as their thread count.
-        available = max(1, cpus // max(1, *per_node))
+        available = max(1, min(count // max(1, tasks) for count, tasks in zip(node_cpus, per_node, strict=True)))
         if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
@@ -178,6 +180,8 @@ def _array_variables(allocation: Allocation) -> dict[str, int]:
     }
 
 
-def _per_node(tasks: int, nodes: int) -> list[int]:
-    """Distribute tasks evenly over nodes. The first nodes get one more if there is a remainder."""
-    return [tasks // nodes + (node_index < tasks % nodes) for node_index in range(nodes)]
+def _tasks_per_node(tasks: int, node_cpus: Sequence[int], from_client: Mapping[str, str]) -> list[int]:
+    slots = task_slots(node_cpus, _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")))
+    if SUBMIT_DIR in from_client and "SLURM_NTASKS" not in from_client:
+        return slots
+    return distribute_tasks(tasks, slots)

@@ -77,6 +77,7 @@ def wrap_in_launcher(
     rank_spec += [*["l"] * ("label" in parsed), *["a"] * parsed.get("open-mode").startswith("a")]
     words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
     values = {name: value for name, value in parsed.values.items() if name not in TASK_OPTIONS}
+    values["quiet"] = ""  # The launcher names the rank that failed. Its own exit is not a failure of task 0.
     return ParsedOptions(values, words), {
         **variables,
         **node_variables,

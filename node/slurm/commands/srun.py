@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents, parse_address
 from node.slurm.commands.components import run_on_components, split_commands
+from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.step import print_messages, run_step
 from node.slurm.commands.submission import print_warnings
 from node.slurm.options.host_files import expand_host_files
@@ -57,6 +58,8 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         )
     if not os.environ.pop(OPTIONS_APPLIED, ""):
         print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
+    if LAUNCHER_VARIABLE in os.environ:
+        parsed.values.pop("verbose", None)  # MPICH 4.0 always starts its daemons with -v.
     if "verbose" in parsed:
         print_messages(describe_options(parsed))
     agents, is_current_job = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")

@@ -39,6 +39,7 @@ from node.slurm.options.steps import (
     describe_launch,
     encode_launch_spec,
     kills_on_bad_exit,
+    node_variables,
     step_request,
     step_variables,
 )
@@ -271,23 +272,36 @@ def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOption
     return options.get("propagate")
 
 
-def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
-    """Run a step and return its highest exit code."""
-    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
-    name = parsed.get("job-name") or os.path.basename(parsed.words[0])
+def _mpi_type(parsed: ParsedOptions, request: StepRequest, *, is_in_job: bool) -> str:
+    """Return the type of MPI launcher that a step needs, or "". Raises OptionError for an unknown type."""
     kind = parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE", "")
     if not kind and request.tasks > 1:
         kind = detect_mpi(parsed.words[0])
     if kind in NO_LAUNCHER_TYPES:
-        kind = ""
-    elif kind:
-        launcher(kind)
-        if containers.local_index is not None and "chdir" not in parsed and not shutil.which(parsed.words[0]):
-            kind = ""  # let each task report it (a launcher stops at the first)
-    if kind and request.all_tasks:
-        if not request.first_rank:
-            print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
-        request = request._replace(first_rank=0, all_tasks=0)
+        return ""
+    launcher(kind)
+    if is_in_job and "chdir" not in parsed and not shutil.which(parsed.words[0]):
+        return ""  # let each task report it (a launcher stops at the first)
+    return kind
+
+
+def _for_mpi_launcher(request: StepRequest) -> StepRequest:
+    """Return the request without the layouts that an MPI launcher does not follow, and report them."""
+    if request.all_tasks and not request.first_rank:
+        print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
+    if request.cyclic and 1 < request.node_count < request.tasks:
+        print_messages(["--distribution=cyclic is ignored for an MPI program: use `mpirun --map-by node` instead"])
+        request = request._replace(cyclic=False)
+    return request._replace(first_rank=0, all_tasks=0)
+
+
+def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
+    """Run a step and return its highest exit code."""
+    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
+    name = parsed.get("job-name") or os.path.basename(parsed.words[0])
+    kind = _mpi_type(parsed, request, is_in_job=containers.local_index is not None)
+    if kind:
+        request = _for_mpi_launcher(request)
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
@@ -309,6 +323,7 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
             truncate_output_files(
                 parsed, request, claim.step, names, {**allocation.variables, **variables}, os.getcwd()
             )
+        own_variables = node_variables(parsed, request, allocation, nodes)
         if kind:
             parsed, variables = wrap_in_launcher(kind, parsed, request, nodes, variables)
             request, nodes = StepRequest(tasks=1, node_count=1), nodes[:1]
@@ -319,12 +334,11 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
             parsed,
             request,
             claim.step,
-            environment=environment,
             directory=os.getcwd(),
             umask=current_umask(),
             limits=limits,
         )
-        _feed(parts, [launch_spec_for(node_index) for node_index in range(len(parts))])
+        _feed(parts, [launch_spec_for(index, {**environment, **own_variables[index]}) for index in range(len(parts))])
         code = _wait_for_parts(
             parts, kill_on_failure=kills_on_bad_exit(parsed), quit_on_interrupt="quit-on-interrupt" in parsed
         )

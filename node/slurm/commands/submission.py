@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
-from fofoca.documents import PartitionDocument, SubmittedDocument
+from fofoca.documents import NodeDocument, PartitionDocument, SubmittedDocument
 from fofoca.routes import DocumentApi
 from node.base.errors import ApiProblem
+from node.base.notation.host_lists import expand_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, node_warnings
-from node.slurm.options.request import check_in_order
-from node.slurm.options.sizes import describe_node_need, larger_node_counts, nodes_for
+from node.slurm.options.request import check_in_order, node_constraints
+from node.slurm.options.sizes import TASK_LAYOUT, describe_node_need, larger_node_counts, nodes_for
 from node.slurm.options.submission_messages import (
     IMPOSSIBLE,
     NEVER_MET,
     WOULD_WAIT,
+    NoExpectedStart,
     NoSuitableNodes,
     SubmissionRejected,
     expected_start,
@@ -128,11 +130,14 @@ def on_enough_nodes(
     except SubmissionRejected as rejected:
         cluster_nodes = _FunctionApi(send_request).list_nodes()
         can_wait = isinstance(rejected, NoSuitableNodes)
-        if can_wait or rejected.sentence == IMPOSSIBLE:
+        if can_wait or rejected.sentence == IMPOSSIBLE or isinstance(rejected, NoExpectedStart):
             # The job's partition or constraints may exclude the largest nodes.
             for count in larger_node_counts(options, cluster_nodes):
                 with suppress(SubmissionRejected):  # the last attempt below reports the cause
                     return send({**options, "nodes": str(count)}, False)
+            for layout in _fitting_layouts(send_request, options, cluster_nodes):
+                with suppress(SubmissionRejected):
+                    return send({**options, **layout}, True)
         nodes = nodes_for(options, cluster_nodes)
         if not nodes and can_wait:
             return send(options, True)
@@ -145,6 +150,26 @@ def on_enough_nodes(
             raise
         detail = f"{describe_node_need(options, nodes)}, but the cluster has {len(cluster_nodes)}"
         raise refused.with_detail(detail) from None
+
+
+def _fitting_layouts(
+    send_request: SendRequest, options: Mapping[str, str], nodes: Sequence[NodeDocument]
+) -> Iterator[dict[str, str]]:
+    """Yield the further options that fit the job's tasks on the nodes of each of its partitions."""
+    from node.slurm.options.node_layout import fitting_layout  # imported lazily: most submissions fit at once
+    from node.slurm.output.nodes import meets_all
+
+    if options.get("nodelist"):
+        listed = set(expand_hosts(options["nodelist"]))
+        nodes = [node for node in nodes if node["name"] in listed]
+    for name in options.get("partition", "").split(","):
+        partition = _partition_of(send_request, {"partition": name})
+        constraints = [*node_constraints(options), *(partition["constraints"] if partition else ())]
+        layout = fitting_layout(options, [node for node in nodes if meets_all(node, constraints)])
+        if TASK_LAYOUT in layout and _FunctionApi(send_request).get_cluster_version()["active"] < 7:
+            continue  # Earlier releases would start the same number of tasks on each node.
+        if layout:
+            yield layout
 
 
 def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_wait_for_nodes: bool = True) -> int:

@@ -58,14 +58,21 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
         nodes = (size["gang"] or {"nodes": 1})["nodes"]
         layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 // -(-tasks // nodes))))
         all_sizes.append(size)
-    fields = {**_smallest(all_sizes), "gang": {"nodes": sum(each.nodes for each in layouts)}}
-    amounts = [{name: size[name] for name in ("cpu_milli", "memory_bytes", "extra")} for size in all_sizes]
-    if any(each != amounts[0] for each in amounts):
-        fields["gang"]["components"] = [{"nodes": at.nodes, **each} for at, each in zip(layouts, amounts, strict=True)]
+    fields = gang_fields(all_sizes, [each.nodes for each in layouts])
     variables = {VARIABLE: format_components(layouts)}
     if any(gpus := [size["extra"].get(GPU, 0) for size in all_sizes]):
         variables[GPUS_VARIABLE] = ",".join(map(str, gpus))
     return fields, sum(each.tasks for each in layouts), variables
+
+
+def gang_fields(all_sizes: Sequence[Mapping[str, Any]], node_counts: Sequence[int]) -> dict[str, Any]:
+    """Return the submission's resource fields for groups of nodes that each have their own size."""
+    fields = {**_smallest(all_sizes), "gang": {"nodes": sum(node_counts)}}
+    amounts = [{name: size[name] for name in ("cpu_milli", "memory_bytes", "extra")} for size in all_sizes]
+    if any(each != amounts[0] for each in amounts):
+        groups = zip(node_counts, amounts, strict=True)
+        fields["gang"]["components"] = [{"nodes": count, **amount} for count, amount in groups]
+    return fields
 
 
 def _smallest(all_sizes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

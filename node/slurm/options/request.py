@@ -26,7 +26,7 @@ from node.base.notation.output_paths import PRIVATE_DIRECTORIES
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
 from node.slurm.options.option_warnings import NETWORKS
-from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, TASK_LAYOUT, node_range, number, sizes
 from node.slurm.own_job import current_dependencies
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
@@ -104,8 +104,12 @@ def job_body(
 
         size, body["script"]["tasks"], variables = combine_components([options, *others])
         body["env"] |= variables
+    elif TASK_LAYOUT in options:
+        from node.slurm.options.node_layout import layout_fields
+
+        size = layout_fields(options)
     body |= size
-    body["constraints"] = _constraints(options)
+    body["constraints"] = node_constraints(options)
     listed = list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
     if body["gang"] is not None:
         body["gang"] |= _topology(options)
@@ -254,7 +258,8 @@ def _topology(options: Mapping[str, str]) -> dict[str, Any]:
     return {"within": "switch", "domains_max": switches, **({"within_wait_s": wait_s} if wait_s else {})}
 
 
-def _constraints(options: Mapping[str, str]) -> list[str]:
+def node_constraints(options: Mapping[str, str]) -> list[str]:
+    """Return the constraints of --constraint and --exclude."""
     expression = options.get("constraint", "").strip()
     if "*" in expression:
         raise InvalidValue(

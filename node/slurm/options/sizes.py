@@ -21,6 +21,8 @@ MEMORY_PER_CORE_BYTES = 512 << 20
 LIMIT_BYTES_MIN = 30 << 20
 """The minimum memory limit, like Slurm's MinRAMSpace. Smaller requests are accounted as given but get this limit."""
 NODES_ANY = "1-100000"
+TASK_LAYOUT = "task-layout"
+"""An internal option with the task count of each node, such as 6,4,2 (see node_layout.py)."""
 NO_LIMIT_BYTES = 1 << 50
 """The limit for an exclusive job that requests no memory, and so may use all of it."""
 NUMBERS = frozenset({

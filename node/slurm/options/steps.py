@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
-from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order
+from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order, parse_repeated_counts
+from node.base.notation.task_layout import distribute_tasks, task_slots
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.command_support.umask import current_umask
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
@@ -65,6 +67,11 @@ class SlurmAllocation(NamedTuple):
         job = variables.get("SLURM_ARRAY_JOB_ID") or str(parse_job(variables["SLURM_JOB_ID"])[0])
         return cls(current_id(job, variables), nodes, usable_nodes, int(variables.get("SLURM_NTASKS", 0)), variables)
 
+    def unequal_cpus(self) -> list[int]:
+        """Return the job's CPU count on each of `nodes`, or [] if it is the same on all."""
+        cpus = parse_repeated_counts(self.variables.get("SLURM_JOB_CPUS_PER_NODE", ""))
+        return cpus if len(cpus) == len(self.nodes) and len(set(cpus)) > 1 else []
+
 
 class StepRequest(NamedTuple):
     """A step's task and node counts.
@@ -80,6 +87,8 @@ class StepRequest(NamedTuple):
     first_rank: int = 0
     all_tasks: int = 0
     """The task count over all components if the step is part of a heterogeneous one, or else 0."""
+    shares: tuple[int, ...] = ()
+    """The task count on each of `nodes`, if an even spread would not fit."""
 
     @property
     def rank_count(self) -> int:
@@ -87,21 +96,25 @@ class StepRequest(NamedTuple):
 
     @property
     def tasks_per_node(self) -> list[int]:
-        """The number of tasks on each node. They are spread evenly, and the first nodes get the remainder."""
-        each, more = divmod(self.tasks, self.node_count)
-        return [each + (node_index < more) for node_index in range(self.node_count)]
+        return list(self.shares) or distribute_tasks(self.tasks, [1] * self.node_count)
 
     @property
     def ranks(self) -> list[list[int]]:
         return [list(self.ranks_on(node_index)) for node_index in range(self.node_count)]
 
-    def ranks_on(self, node_index: int) -> range:
+    def ranks_on(self, node_index: int) -> Sequence[int]:
         """Return the ranks on one node, in block or cyclic distribution."""
-        if self.cyclic:
-            return range(self.first_rank + node_index, self.first_rank + self.tasks, self.node_count)
-        count, remainder = divmod(self.tasks, self.node_count)
-        first = self.first_rank + node_index * count + min(node_index, remainder)
-        return range(first, first + count + (node_index < remainder))
+        counts = self.tasks_per_node
+        if not self.cyclic:
+            first = self.first_rank + sum(counts[:node_index])
+            return range(first, first + counts[node_index])
+        # Before each of a node's turns, the earlier nodes have had one more turn than the others, unless they are full.
+        groups = Counter((count, index < node_index) for index, count in enumerate(counts))
+        return [
+            self.first_rank
+            + sum(nodes * min(count, turn + is_earlier) for (count, is_earlier), nodes in groups.items())
+            for turn in range(counts[node_index])
+        ]
 
 
 def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequest:
@@ -111,7 +124,8 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     named = _named_nodes(parsed, allocation)
     nodes, per_node = _number(parsed, "nodes"), _number(parsed, "ntasks-per-node")
     cpus = _number(parsed, "cpus-per-task")
-    if cpus and not (per_node or allocation.tasks or "ntasks" in parsed):  # as many tasks as fit
+    fills_nodes = bool(cpus) and not (per_node or allocation.tasks or "ntasks" in parsed)
+    if fills_nodes:
         per_node = _job_number(allocation, "SLURM_JOB_CPUS_PER_NODE") // cpus
     tasks = _number(parsed, "ntasks") or (nodes or len(named) or len(allocation.shown)) * per_node or 0
     tasks = tasks or max(allocation.tasks, nodes, len(named)) or len(allocation.shown)
@@ -123,7 +137,7 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
         raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
     distribution = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
     first_rank, _, all_tasks = allocation.variables.get(RANKS_VARIABLE, "0,0").partition(",")
-    return StepRequest(
+    request = StepRequest(
         first_rank=int(first_rank),
         all_tasks=int(all_tasks),
         tasks=tasks,
@@ -132,6 +146,32 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
         cpus_per_task=cpus or _job_number(allocation, "SLURM_CPUS_PER_TASK"),
         cyclic=distribution.split(":")[0].split(",")[0].lower() == "cyclic",
     )
+    if "ntasks-per-node" in parsed or not (node_cpus := allocation.unequal_cpus()):
+        return request
+    return _on_unequal_nodes(request, task_slots(node_cpus, request.cpus_per_task), fills_nodes)
+
+
+def _on_unequal_nodes(request: StepRequest, slots: Sequence[int], fills_nodes: bool) -> StepRequest:
+    """Return the request with each node's share, unless enough nodes have slots for an even spread."""
+    largest = sorted(range(len(slots)), key=lambda index: -slots[index])[: request.node_count]
+    nodes = request.nodes or tuple(sorted(largest))
+    own_slots = [slots[index] for index in nodes]
+    if not fills_nodes and min(own_slots) >= max(request.tasks_per_node):
+        return request
+    tasks = sum(own_slots) if fills_nodes else request.tasks
+    return request._replace(tasks=tasks, nodes=nodes, shares=tuple(distribute_tasks(tasks, own_slots)))
+
+
+def node_variables(
+    parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation, nodes: Sequence[int]
+) -> list[dict[str, str]]:
+    """Return the variables that differ between the nodes of a step."""
+    if not (node_cpus := allocation.unequal_cpus()):
+        return [{} for _ in nodes]
+    counts = [node_cpus[index] for index in nodes]
+    if any(name in parsed for name in EXACT_OPTIONS):
+        counts = [request.cpus_per_task * tasks for tasks in request.tasks_per_node]
+    return [{"SLURM_CPUS_ON_NODE": str(count)} for count in counts]
 
 
 def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[str]:

@@ -89,6 +89,10 @@ class NoSuitableNodes(SubmissionRejected):
     """The available nodes cannot run a job, but drained or unreachable nodes might. The job was not submitted."""
 
 
+class NoExpectedStart(SubmissionRejected):
+    """`--test-only` has found no nodes on which the job would start."""
+
+
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := refusal_reason(problem):
@@ -135,13 +139,13 @@ def lasting_cause(body: Mapping[str, Any], nodes: Sequence[NodeDocument], foreca
 
 
 def _describe_even_spread(body: Mapping[str, Any]) -> str:
-    """Return the reason why unequal nodes may not suffice although their total size does, or ""."""
+    """Return the number of tasks per node that the rejected request implies, or ""."""
     gang = body.get("gang", {})
     node_count = gang.get("nodes", 1)
     task_count = body.get("script", {}).get("tasks", 1)
     if gang.get("components") or not 1 < node_count < task_count:
         return ""
-    return f". Tasks are spread evenly, so each node needs capacity for {-(-task_count // node_count)} of them"
+    return f". Each node would need capacity for {-(-task_count // node_count)} tasks"
 
 
 def _missing_features(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> list[str]:
@@ -216,7 +220,7 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
         waits = any(each["kind"] in ("limit", "hold", "dependency") for each in forecast.get("reasons", ()))
         if waits and not forecast.get("never") and not forecast.get("unschedulable"):
             return f"Job 0 would be accepted, but its start time is unknown: {forecast['summary']}"
-        raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
+        raise NoExpectedStart(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     gang = body.get("gang") or {}

@@ -81,7 +81,7 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     declared = [
         Partition(
             each["name"],
-            tuple(node for node in nodes if _meets_all(node, each["constraints"])),
+            tuple(node for node in nodes if meets_all(node, each["constraints"])),
             each["default"],
             each["open"],
             each["time_limit_max_s"],
@@ -113,7 +113,7 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     ]
 
 
-def _meets_all(node: PartialNodeDocument, constraints: Iterable[str]) -> bool:
+def meets_all(node: PartialNodeDocument, constraints: Iterable[str]) -> bool:
     """Return whether a node's labels satisfy constraints written in the syntax of `fofoca settings`."""
     labels = {"node": node["name"], **node["labels"]}
     return all(_meets(labels, text) for text in constraints)

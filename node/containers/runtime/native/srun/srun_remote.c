@@ -208,11 +208,12 @@ int run_rank(char **directives) {
     set_number("SLURM_NODEID", self.node);
     set_number("SLURM_PROCID", rank);
     set_number("SLURM_LOCALID", self.first_local);
-    set_local_ranks(NULL, rank - self.first_local, first_env_number(local_counts));
+    int local_count = first_env_number(local_counts);
+    set_local_ranks(NULL, rank - self.first_local, local_count);
     snprintf(own, sizeof own, "%d", rank);
     self.input = own;
     if (tasks_per_node) {
-        plan_binding(tasks_per_node, 0, !self.first_local);
+        plan_binding(local_count ? local_count : tasks_per_node, 0, !self.first_local);
     }
     if (self.label || strcmp(self.output, "all") || *self.errors) {
         return run(&rank);

@@ -106,9 +106,14 @@ static int choose_nodes(int *nodes, int count, int cpus, const int *wanted, int 
             }
         }
     }
+    int large_enough = 0;
+    for (int node = 0; node < all; node++) {
+        large_enough += capacity[node] >= cpus;
+    }
+    int can_fit = !wanted && large_enough >= count;
     for (int each = 0; found < count && each < (wanted ? count : all); each++) {
         /* An oversized step needs an idle node. */
-        int node = wanted ? wanted[each] : each, need = cpus < capacity[node] ? cpus : capacity[node];
+        int node = wanted ? wanted[each] : each, need = can_fit || cpus < capacity[node] ? cpus : capacity[node];
         if (capacity[node] - used[node] < need || __builtin_popcountll(*gpus & ~taken[node]) < gpu_count) {
             continue;
         }

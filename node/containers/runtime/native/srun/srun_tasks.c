@@ -357,6 +357,8 @@ static void on_signals(void) {
         } else if (info.ssi_signo == SIGALRM && !info.ssi_pid) {
             if (self.first_end && self.wait_s && !self.killed) {
                 print_message("First task exited %ds ago", self.wait_s);
+            } else if (self.limit_s && !self.killed) {
+                print_message("error: *** STEP %d ON %s CANCELLED DUE TO TIME LIMIT ***", self.step, self.node_name);
             }
             self.killed ? signal_tasks(SIGKILL) : terminate();
         } else if (self.is_part || info.ssi_pid || info.ssi_code > 0) {
