@@ -49,11 +49,13 @@ def _size_of(options: Mapping[str, str], tasks: int) -> dict[str, Any]:
 
 def _slots(options: Mapping[str, str], tasks: int, node: NodeDocument) -> int:
     """Return how many of the tasks fit on an idle node."""
-    allocatable: Mapping[str, Any] = node.get("allocatable", {})
+    allocatable = node.get("allocatable", {})
 
     def is_too_many(count: int) -> bool:
         size = _size_of(options, count)
-        if any(size[name] > allocatable.get(name, 0) for name in ("cpu_milli", "memory_bytes")):
+        if size["cpu_milli"] > allocatable.get("cpu_milli", 0):
+            return True
+        if size["memory_bytes"] > allocatable.get("memory_bytes", 0):
             return True
         return any(amount > allocatable.get("extra", {}).get(name, 0) for name, amount in size["extra"].items())
 
