@@ -25,6 +25,7 @@ class Difference(NamedTuple):
 _NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now sets up these containers itself."
 _NO_PAGE_CACHE = "It waits until the internal meter counts the page cache as used memory, which was a wrong result."
 _NEW_INTERFACE = "It lists the agent's own interfaces. A new one corrects MPI's choice of the container bridge."
+_NEW_ROUTES = "It looks up every current route in the release's manual, which lacks the new ones."
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
         Difference("end_to_end/test_lxc_templates.py", "'placeholder' in", _NO_TEMPLATES),
@@ -44,6 +45,13 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference("end_to_end/test_bridge.py::test_hosts_own_bridge", "fofoca-hidden", _NEW_INTERFACE),
         Difference("end_to_end/test_bridge.py::test_bridge_does_not_change", "fofoca-hidden", _NEW_INTERFACE),
         Difference("end_to_end/test_bridge.py::test_address_pool_that_overlaps", "too many values", _NEW_INTERFACE),
+        Difference("end_to_end/test_roles.py::test_permission_table_and_tested", "StopIteration", _NEW_ROUTES),
+        Difference("end_to_end/test_roles.py::test_each_role_has_documented", "StopIteration", _NEW_ROUTES),
+        Difference(
+            "end_to_end/test_permanent_shutdown.py::test_package_purge_never_deletes",
+            "'/etc:' != 'precious'",
+            "It runs the source file of the package's postrm, which is now a template.",
+        ),
     ),
 }
 
