@@ -39,6 +39,7 @@ PR_SET_CHILD_SUBREAPER = 36
 
 HOSTS = "hosts"
 """The name of the nodes' shared /etc/hosts, which is stored next to their directories."""
+SECURITY = "/sys/kernel/security"
 LOG_BYTES_MAX = 4 * 1024 * 1024  # for each of the two log files
 STOP_GRACE_S = 10.0
 
@@ -97,12 +98,22 @@ def _set_up_mounts(directory: Path) -> None:
     aside = directory / "cgroup"
     aside.mkdir(exist_ok=True)
     _mount("/sys/fs/cgroup", str(aside), None, MS_BIND | MS_REC)
+    has_apparmor = os.path.isdir(f"{SECURITY}/apparmor")
     _mount("sysfs", "/sys", "sysfs", 0)
+    if has_apparmor:  # The agent loads its containers' profiles through this file system.
+        _mount_securityfs()
     _mount(str(aside), "/sys/fs/cgroup", None, MS_BIND | MS_REC)
     _check(_libc.umount2(str(aside).encode(), MNT_DETACH), "umount")
     aside.rmdir()
     _mount("proc", "/proc", "proc", 0)
     _mount("none", "/", None, MS_REC | MS_SHARED)
+
+
+def _mount_securityfs() -> None:
+    try:
+        _mount("securityfs", SECURITY, "securityfs", 0)
+    except PermissionError as error:  # The lab itself runs in an unprivileged container.
+        print(f"Containers get no AppArmor profile, because {SECURITY} cannot be mounted: {error}", file=sys.stderr)
 
 
 class BoundedLog:
