@@ -39,6 +39,7 @@ from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.queue_view import queue_view
 from scheduler.settings.associations import has_qos
+from scheduler.settings.inherited import without_inherited
 from scheduler.settings.quotas import (
     describe_exceeded_quotas,
     exceeded_quotas,
@@ -387,6 +388,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         A job that the policy rejects has no warnings.
         """
+        if spec.queueing.inherited is not None:  # An update can move the job out of the partition that added these.
+            spec = without_inherited(spec, spec.queueing.inherited)
         absent = ((each, self._parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
         queued = self._as_queued(owner, spec, now)

@@ -105,7 +105,9 @@ def test_job_leaves_a_partition_that_has_changed(constraints, listed) -> None:
     send_event(cluster, SetSetting("partition/a", Partition(constraints=constraints, priority=1, open=False), 0.0))
     send_event(cluster, SetSetting("partition/b", Partition(constraints=(IN_B,), priority=2), 0.0))
     if not listed:
-        send_event(cluster, make_update(cluster, job, {"partition": "b"}))
+        update = make_update(cluster, job, {"partition": "b"})
+        assert cluster.agent("n1").warnings("ana", update.spec, 0.0) == []
+        send_event(cluster, update)
     assert nodes_of(cluster, job) == ["n2"]
     spec = cluster.agent("n1").job(job).spec
     assert (spec.priority, spec.constraints) == (2, (IN_B,))
