@@ -11,7 +11,7 @@ import msgspec
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.messages import SLACK_S, HoldCapacity
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.placement.fit import fits
+from scheduler.placement.fit import fits, free_beside
 
 
 @dataclass(slots=True)
@@ -130,7 +130,7 @@ class NodeHolds:
                 continue
             if leader_position[0] == hold.epoch and leader_position[1] > hold.sequence:
                 continue
-            free = free - hold.amount
+            free = free_beside(hold.amount, free)
             if not fits(need, free):
                 return hold
         return None

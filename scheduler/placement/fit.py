@@ -5,12 +5,12 @@ The home, the leader, the executing node, the simulator and dry runs all use the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
 from scheduler.model.job import Constraint, Operator
-from scheduler.model.resources import Resources
+from scheduler.model.resources import NOTHING, WHOLE, WHOLE_NODE, Resources
 from scheduler.placement.affinity import is_satisfied
 
 
@@ -42,6 +42,26 @@ def fits(request: Resources, free: Resources) -> bool:
         if 0 < need > free.get(name):
             return False
     return True
+
+
+def free_beside(held: Resources, free: Resources) -> Resources:
+    """Return what a job that requests `held` leaves of a node's `free` capacity.
+
+    An exclusive job leaves nothing, however little it requests. No job leaves enough for an exclusive one.
+    """
+    if held.get(WHOLE_NODE):
+        return NOTHING
+    left = free - held
+    return left - WHOLE if left.get(WHOLE_NODE) > 0 else left
+
+
+def needed_beside(held: Sequence[Resources], request: Resources) -> Resources:
+    """Return the free capacity that a node needs for `request` and all of `held`.
+
+    If an exclusive job would have to share the node, the result fits on no node.
+    """
+    total = sum(held, request)
+    return total + WHOLE if held and total.get(WHOLE_NODE) else total
 
 
 def has_headroom(request: Resources, headroom: Resources) -> bool:

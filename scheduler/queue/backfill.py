@@ -23,11 +23,11 @@ from math import inf
 from operator import attrgetter
 
 from scheduler.model.job import Constraint
-from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
+from scheduler.model.resources import Resources
 from scheduler.placement.affinity import requires_other_tasks
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes
-from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.fit import first_unmet, fits, free_beside, needed_beside
 from scheduler.placement.node import Node
 from scheduler.placement.topology import rule_in
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
@@ -341,7 +341,7 @@ class BackfillPlan:
     def beside_holds(self, queued: QueuedJob, node: str, free: Resources, now: float) -> Resources:
         """Return the part of the capacity `free` on a node that a job could use without delaying better-ranked jobs."""
         for hold in _overlapping_holds(queued, self.holds.get(node, []), now + queued.eq_class.estimate_s):
-            free = free - hold.amount
+            free = free_beside(hold.amount, free)
         return free
 
     def needed_free(self, queued: QueuedJob, amount: Resources, node: Node, now: float) -> Resources:
@@ -349,7 +349,7 @@ class BackfillPlan:
         holds = _overlapping_holds(queued, self.holds.get(node.name, []), now + queued.eq_class.estimate_s)
         if all(fits(amount, left) for left in self._left_at_shadow_times(node, holds, now)):
             return amount
-        return sum((hold.amount for hold in holds), amount)
+        return needed_beside([hold.amount for hold in holds], amount)
 
     def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:
         """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
@@ -376,13 +376,11 @@ class BackfillPlan:
 
     def _left_at_shadow_times(self, node: Node, holds: list[NodeReservation], now: float) -> Iterator[Resources]:
         for position, hold in enumerate(holds):
-            left = node.free - hold.amount
+            left = node.free + self.releases.released_by(node, now, hold.shadow_s)
             for better in holds[:position]:
                 if better.end_s > hold.shadow_s:
                     left -= better.amount
-            if not hold.amount.get(WHOLE_NODE):  # An exclusive job also needs the capacity that it did not request.
-                left += self.releases.released_by(node, now, hold.shadow_s)
-            yield left - WHOLE if left.get(WHOLE_NODE) > 0 else left  # No exclusive job fits beside a hold.
+            yield free_beside(hold.amount, left)
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:

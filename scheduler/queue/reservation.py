@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment
-from scheduler.placement.fit import first_unmet
+from scheduler.placement.fit import first_unmet, needed_beside
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
@@ -132,7 +132,8 @@ class BackfillReservation:
         while ahead and time_s < inf:
             start_s = max(time_s, self._start_s)
             overlapping = [hold for hold in ahead if self._latest_start_s(hold) < start_s and hold.end_s > time_s]
-            beside_s = self._releases.earliest_free_s(node, sum((hold.amount for hold in overlapping), amount))
+            needed = needed_beside([hold.amount for hold in overlapping], amount)
+            beside_s = self._releases.earliest_free_s(node, needed)
             if beside_s <= time_s:
                 self._note_gaps(node.name, ahead, start_s)
                 break

@@ -106,6 +106,17 @@ def _gaps_with_exclusive_jobs(script: Script) -> None:
     script.sleep(8)
 
 
+def _gaps_before_an_exclusive_job(script: Script) -> None:
+    """Offer a long and a short job the cores that a waiting exclusive job has not requested."""
+    script.submit("sleep 10", 1, on=script.large, time_limit_s=15)
+    script.sleep(1)
+    script.submit("sleep 1", 1, on=script.large, exclusive=True, time_limit_s=10)
+    script.sleep(3)
+    for limit_s in (60, 3):
+        script.submit("sleep 1", 1, on=script.large, time_limit_s=limit_s)
+    script.wait_until_idle()
+
+
 def _gaps_before_a_gang(script: Script) -> None:
     """Let a gang wait for a task with a long or no time limit, while the other nodes have gaps."""
     script.submit("sleep 14", 4, on=script.medium, time_limit_s=script.choose(40, None))
@@ -142,6 +153,7 @@ def backfill(script: Script) -> None:
         script.submit(f"sleep {run_s:.1f}", cores, time_limit_s=limit_s, user=script.choose("ana", "bob"), **options)
         script.sleep(script.choose(0.2, 0.2, 2))
     script.wait_until_idle()
+    _gaps_before_an_exclusive_job(script)
 
 
 def contention(script: Script) -> None:
