@@ -133,8 +133,6 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     if count > len(allocation.shown) or (nodes and named and nodes > len(named)):
         raise OptionError(TOO_MANY_NODES.format(allocation.job))
     count = min(count, tasks)
-    if -(-tasks // count) > TASKS_MAX:
-        raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
     distribution = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
     first_rank, _, all_tasks = allocation.variables.get(RANKS_VARIABLE, "0,0").partition(",")
     request = StepRequest(
@@ -146,9 +144,11 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
         cpus_per_task=cpus or _job_number(allocation, "SLURM_CPUS_PER_TASK"),
         cyclic=distribution.split(":")[0].split(",")[0].lower() == "cyclic",
     )
-    if "ntasks-per-node" in parsed or not (node_cpus := allocation.unequal_cpus()):
-        return request
-    return _on_unequal_nodes(request, task_slots(node_cpus, request.cpus_per_task), fills_nodes)
+    if "ntasks-per-node" not in parsed and (node_cpus := allocation.unequal_cpus()):
+        request = _on_unequal_nodes(request, task_slots(node_cpus, request.cpus_per_task), fills_nodes)
+    if max(request.tasks_per_node) > TASKS_MAX:
+        raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
+    return request
 
 
 def _on_unequal_nodes(request: StepRequest, slots: Sequence[int], fills_nodes: bool) -> StepRequest:
