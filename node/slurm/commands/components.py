@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from node.base.notation.job_components import VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
-from node.slurm.commands.step import FORWARDED_SIGNALS
+from node.slurm.commands.step_parts import FORWARDED_SIGNALS
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_bad_exit, step_request

@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from fofoca.transport.agents import Agents, parse_address
 from node.slurm.commands.components import run_on_components, split_commands
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
-from node.slurm.commands.step import print_messages, run_step
+from node.slurm.commands.step import run_step
+from node.slurm.commands.step_parts import print_messages
 from node.slurm.commands.submission import print_warnings
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import OptionError, ParsedOptions

@@ -422,15 +422,28 @@ def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: Us
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
 
 
+IMPATIENT_SCRIPT = """#!/bin/bash
+#SBATCH -N2 -w n1,n2 --mem=100M --no-requeue -o impatient.out
+srun bash -c '>rank-$SLURM_PROCID; exec sleep 600' &
+until grep -q 'tasks on n2' impatient.out; do sleep 0.1; done
+kill $!
+wait $! || touch gave-up
+"""
+
+
 def test_script_does_not_continue_after_a_step_that_lost_a_host(ana: User) -> None:
     step = "srun bash -c '[ $SLURM_PROCID = 0 ] || [ -e on-n2 ] || { >on-n2; sleep 600; }'"
     ana.write("job.sh", f"#!/bin/bash\n#SBATCH -N2 -w n1,n2 --mem=100M\n{step}\necho $? >>step-codes")
+    ana.write("impatient.sh", IMPATIENT_SCRIPT)
     ana.fofoca.ok("settings", "set", "policy/default", "batch_lost_grace=1h")
     try:
         job = ana.shell("sbatch --parsable -o lost.out job.sh").out.strip()
+        ana.shell("sbatch impatient.sh")
         eventually("the step runs", (ana.home / "on-n2").exists)
+        eventually("the impatient step runs", (ana.home / "rank-1").exists)
         ana.fofoca.ok("lab", "kill", "n2", "--host")
         eventually("srun reports the loss", lambda: "tasks on n2" in (ana.home / "lost.out").read_text())
+        eventually("SIGTERM ends the wait of the other srun", (ana.home / "gave-up").exists)
     finally:
         ana.fofoca("lab", "start", "n2")
         ana.fofoca.ok("settings", "set", "policy/default", "batch_lost_grace=0")

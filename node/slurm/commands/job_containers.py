@@ -1,0 +1,84 @@
+"""Reach the containers of a running job, from one of its nodes or from outside."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Unpack
+
+from fofoca.documents import ExecBody
+from fofoca.transport.agents import Agents
+from node.base.errors import ApiProblem, ClientError
+from node.command_support.exec_session import ExecSession, retry_while_unreachable
+from node.slurm.options.steps import (
+    PROGRAM,
+    SlurmAllocation,
+)
+
+STEPS_FILE = "/run/job/steps"
+"""This file exists only inside a job (srun.c)."""
+SESSION_IDLE_S = 600
+"""A step survives if agents are unreachable for less than this time."""
+PART_COMMAND = (PROGRAM, "--part")
+TASK_POLL_S = 0.5
+
+
+class JobContainers:
+    """Opens exec sessions in a job's containers, of which there is one per node."""
+
+    def __init__(self, agents: Agents, allocation: SlurmAllocation) -> None:
+        self._agents = agents
+        self._job = int(allocation.job)
+        self.node_names = allocation.nodes
+        variables = allocation.variables
+        self._first = int(variables.get("SLURM_ARRAY_TASK_ID", 0))
+        self._per_node = int(variables.get("FOFOCA_TASKS_PER_NODE", 1))
+        is_inside_job = os.environ.get("FOFOCA_JOB_ID") == allocation.job and os.path.exists(STEPS_FILE)
+        self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
+        """The index of the current node if this process runs inside the job, or else None."""
+
+    def session(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecSession:
+        """Run a command on the job's node with index `node_index`.
+
+        Inside a job, this waits for a node that is still starting, because the script starts as soon as its own node is
+        ready. It also waits for agents that restart or fail over, which must not fail the job.
+        """
+        request = self._request(node_index, words, **more)
+        if self.local_index is None:
+            return ExecSession(self._agents, self._job, request)
+        # While the home node does not respond, a task that is still starting is listed as running.
+        return self._open_while(("pending", "running") if node_index else (), request)
+
+    def wait_for_node(self, node_index: int) -> None:
+        """Inside a job, wait until a node's container responds again, or until the scheduler has given it up.
+
+        Otherwise the script would continue after an incomplete step, and finish before the job could be requeued.
+        """
+        if self.local_index is not None:
+            with suppress(ClientError):  # The caller has reported the loss.
+                self._open_while(("running",), self._request(node_index, PART_COMMAND)).close()
+
+    def _request(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecBody:
+        task = self._first + node_index * self._per_node
+        return {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+
+    def _open_while(self, states: Sequence[str], request: ExecBody) -> ExecSession:
+        """Open a session, and retry while its task is in one of `states`. The scheduler decides how long that is."""
+        while True:
+            try:
+                # A session whose response was lost never receives a step to launch, and expires.
+                return retry_while_unreachable(partial(ExecSession, self._agents, self._job, request), inf)
+            except ApiProblem as problem:
+                if problem.status != 404:
+                    raise
+                if retry_while_unreachable(partial(self._state_of, request["task"]), inf) not in states:
+                    raise
+            time.sleep(TASK_POLL_S)
+
+    def _state_of(self, task: int) -> str:
+        tasks = self._agents.get_job(self._job, first=task).json()["tasks"]
+        return str(tasks[0]["state"]) if tasks else ""
