@@ -6,6 +6,7 @@ import pytest
 
 from node.base.notation.task_layout import distribute_tasks
 from node.slurm.options.node_layout import fitting_layout, layout_fields
+from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sbatch_options import SBATCH, SRUN
 from node.slurm.options.steps import SlurmAllocation, step_request
 
@@ -65,3 +66,9 @@ def test_step_follows_the_cores_of_each_node(line, nodes, ranks):
     variables = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_JOB_CPUS_PER_NODE": "1,2,4"}
     request = step_request(SRUN.parse([*line.split(), "true"]), SlurmAllocation.read(variables))
     assert (request.nodes, request.ranks) == (nodes, ranks)
+
+
+def test_task_limit_applies_to_the_largest_share():
+    variables = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n[1-2]", "SLURM_JOB_CPUS_PER_NODE": "1,192"}
+    with pytest.raises(OptionError, match="at most 4096 tasks"):
+        step_request(SRUN.parse(["-n8192", "true"]), SlurmAllocation.read(variables))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from scheduler.executor.holds import NodeHolds
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.messages import HoldCapacity
-from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.resources import NOTHING, WHOLE, Resources
 
 ONE = Resources(1000, 1 << 20)
 CONFIG = SchedulerConfig()
@@ -34,3 +36,13 @@ def test_newer_capacity_hold_replaces_released_one() -> None:
     assert holds.jobs(0.0) == [7]
     holds.on_started(7, 1)
     assert holds.jobs(0.0) == []
+
+
+@pytest.mark.parametrize(
+    ("held", "need", "is_blocked"), [(ONE, ONE, False), (ONE + WHOLE, ONE, True), (ONE, ONE + WHOLE, True)]
+)
+def test_exclusive_job_shares_no_held_node(held, need, is_blocked) -> None:
+    holds = NodeHolds(CONFIG)
+    holds.on_hold_capacity(0.0, hold(1, 1, held))
+    blocking = holds.blocking_hold(0.0, "n3", 2, (), (0, 0), 60.0, need, ONE * 8 + WHOLE)
+    assert (blocking is not None) == is_blocked
