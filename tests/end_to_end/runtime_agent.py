@@ -81,9 +81,9 @@ class Census:
                             nursery.start_soon(self.kill_early, name, fate)
                         await self.runtime.start(container)
                     await self.finish_container(name, fate)
-                except* StartError:
+                except* StartError as errors:
                     if not fate.startswith("early"):
-                        self.failures.append(f"{name} ({fate}) did not start")
+                        self.failures.append(f"{name} ({fate}) did not start: {errors.exceptions[0]}")
             with trio.fail_after(30):
                 await self.runtime.remove(name)
             self.pool.release(name, trio.current_time())

@@ -28,10 +28,14 @@ REPOSITORY = Path(__file__).parents[2]
 MISSING = [*lxc_problems(), *([] if shutil.which("busybox") else ["no busybox"])]
 needs_lxc = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
 ISOLATED_HOST = """
-mkdir "$1" && mount --rbind /sys/fs/cgroup "$1" && mount -t sysfs sysfs /sys && mount --rbind "$1" /sys/fs/cgroup
+mkdir "$1"
+mount --rbind /sys "$1"
+mount -t sysfs sysfs /sys
+mount --rbind "$1/fs/cgroup" /sys/fs/cgroup
+if [ -d /sys/kernel/security ]; then mount --rbind "$1/kernel/security" /sys/kernel/security; fi
 shift; ip link set lo up; exec "$@"
 """
-"""A new network namespace needs its own /sys, under which the control groups must be mounted again."""
+"""A new network namespace needs its own /sys, under which the cgroups and AppArmor's files must be mounted again."""
 
 
 @pytest.fixture
@@ -78,7 +82,7 @@ def test_killing_many_containers_leaks_no_resources(root: Path, busybox_image: P
         "-ec",
         ISOLATED_HOST,
         "sh",
-        f"{root}/cgroup",
+        f"{root}/sys",
     ]
     command += [*AGENT, "census", f"{root}/run", cgroup_root, str(busybox_image), "32", str(seed)]
     (root / "run").mkdir(mode=0o711)
