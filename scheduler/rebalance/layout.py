@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.rebalance import Inventory, Resident
-from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, format_tags
 from scheduler.placement.choice import static_constraints
-from scheduler.placement.fit import first_unmet, fits, has_headroom, meets
+from scheduler.placement.fit import first_unmet, fits, free_beside, has_headroom, meets
 from scheduler.placement.stages import count_gpus
 
 
@@ -221,8 +221,7 @@ def _takes_gpu_reserve(resident: Resident, host: Host) -> bool:
 
 
 def _blocks_waiting_job(resident: Resident, host: Host) -> bool:
-    left = host.eventually_free - resident.request
-    return any(amount.get(WHOLE_NODE) or not fits(amount, left) for amount in host.held.values())
+    return any(not fits(resident.request, free_beside(amount, host.eventually_free)) for amount in host.held.values())
 
 
 def conflicts(task: Task, host: Host) -> int:
