@@ -108,10 +108,13 @@ class ExecSession:
     def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:
         return retry_while_unreachable(send_request, WAIT_S + self._retry_timeout_s)
 
-    def control(self, **changes: Unpack[ControlBody]) -> None:
-        """Resize the terminal or send a signal. Does nothing if the command has already exited."""
-        with contextlib.suppress(ClientError):
+    def control(self, **changes: Unpack[ControlBody]) -> bool:
+        """Resize the terminal or send a signal. Return False if the session has ended or is unreachable."""
+        try:
             self._with_retries(lambda: self._agents.post_session(self._id, changes))
+        except ClientError:
+            return False
+        return True
 
     def close(self) -> None:
         if not self._closed:

@@ -38,7 +38,7 @@ class StepPart(Protocol):
 
     def feed(self, read: Callable[[int], bytes]) -> object: ...
     def wait(self) -> int: ...
-    def signal(self, name: str) -> None: ...
+    def signal(self, name: str) -> object: ...
     def end(self) -> None: ...
 
 
@@ -83,14 +83,17 @@ class RemotePart:
         self._end_of_wait: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def wait(self) -> int:
+        node = self._containers.node_names[self._node_index]
         try:
             return self._relay_output()
-        except (ClientError, OSError) as error:
+        except ClientError as error:
             self._is_lost = True
             is_gone = isinstance(error, ApiProblem) and error.status == 404
             reason = "the node has failed, or the job is ending" if is_gone else error
-            node = self._containers.node_names[self._node_index]
             print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
+        except OSError as error:
+            print_messages([f"error: Cannot copy the input or output of the step's tasks on {node}: {error}"])
+            return 1
         threading.Thread(target=self._wait_for_node, daemon=True).start()
         self._end_of_wait.get()
         return 1
@@ -99,9 +102,9 @@ class RemotePart:
         try:
             self._containers.wait_for_node(self._node_index)
         finally:
-            self.stop_waiting_for_node()
+            self._stop_waiting_for_node()
 
-    def stop_waiting_for_node(self) -> None:
+    def _stop_waiting_for_node(self) -> None:
         self._end_of_wait.put(None)
 
     def _relay_output(self) -> int:
@@ -112,12 +115,17 @@ class RemotePart:
                 return code
         return 1
 
-    def signal(self, name: str) -> None:
-        if not self._is_lost:
-            self._session.control(signal=name)
+    def signal(self, name: str) -> bool:
+        """Send a signal to the tasks, and return whether their node received it."""
+        return not self._is_lost and self._session.control(signal=name)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the tasks, or stop waiting for their node if it has failed."""
+        if not self.signal("TERM"):
+            self._stop_waiting_for_node()
 
     def end(self) -> None:
-        self.stop_waiting_for_node()
+        self._stop_waiting_for_node()
         self._session.close()
 
 
@@ -210,8 +218,8 @@ def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[
         should_abort, last_s = quit_on_interrupt or time.monotonic() - last_s < ABORT_S, time.monotonic()
         for part in parts:
             if number == signal.SIGTERM and isinstance(part, RemotePart):
-                part.stop_waiting_for_node()
-            if number == signal.SIGINT and should_abort:
+                part.terminate()
+            elif number == signal.SIGINT and should_abort:
                 part.end()
             else:
                 part.signal(FORWARDED_SIGNALS[signal.Signals(number)])

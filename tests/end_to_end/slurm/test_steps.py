@@ -422,6 +422,19 @@ def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: Us
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
 
 
+# In the first run, the task on n2 survives a SIGTERM before its host fails.
+PATIENT_SCRIPT = """#!/bin/bash
+#SBATCH -N2 -w n1,n2 --mem=100M
+srun bash -c '
+    [ $SLURM_PROCID = 0 ] || [ -e survived ] && exit 0
+    trap ">survived" TERM
+    touch on-n2
+    while :; do sleep 0.1; done' &
+until [ -e on-n2 ]; do sleep 0.1; done
+[ -e survived ] || kill $!
+wait $!
+echo $? >>step-codes
+"""
 IMPATIENT_SCRIPT = """#!/bin/bash
 #SBATCH -N2 -w n1,n2 --mem=100M --no-requeue -o impatient.out
 srun bash -c '>rank-$SLURM_PROCID; exec sleep 600' &
@@ -432,14 +445,13 @@ wait $! || touch gave-up
 
 
 def test_script_does_not_continue_after_a_step_that_lost_a_host(ana: User) -> None:
-    step = "srun bash -c '[ $SLURM_PROCID = 0 ] || [ -e on-n2 ] || { >on-n2; sleep 600; }'"
-    ana.write("job.sh", f"#!/bin/bash\n#SBATCH -N2 -w n1,n2 --mem=100M\n{step}\necho $? >>step-codes")
+    ana.write("job.sh", PATIENT_SCRIPT)
     ana.write("impatient.sh", IMPATIENT_SCRIPT)
     ana.fofoca.ok("settings", "set", "policy/default", "batch_lost_grace=1h")
     try:
         job = ana.shell("sbatch --parsable -o lost.out job.sh").out.strip()
         ana.shell("sbatch impatient.sh")
-        eventually("the step runs", (ana.home / "on-n2").exists)
+        eventually("the step survives SIGTERM", (ana.home / "survived").exists)
         eventually("the impatient step runs", (ana.home / "rank-1").exists)
         ana.fofoca.ok("lab", "kill", "n2", "--host")
         eventually("srun reports the loss", lambda: "tasks on n2" in (ana.home / "lost.out").read_text())
