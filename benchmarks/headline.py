@@ -57,6 +57,8 @@ def run(command: str, *more: str) -> dict[str, Any]:
     if done.returncode:
         raise SystemExit(f"{command} failed with exit code {done.returncode}.")
     results: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    # The benchmark page also has figures that the chart omits.
+    print(json.dumps(results, indent=1), file=sys.stderr, flush=True)
     return results
 
 
