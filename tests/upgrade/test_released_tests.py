@@ -52,3 +52,6 @@ def test_failures_must_match_the_expected_differences(tmp_path, capsys):
     assert not results.compare(outcomes, [])
     assert not results.compare(outcomes, [changed._replace(error="first")])
     assert not results.compare(outcomes, [changed, changed._replace(test="test_a.py::test_same")])
+    intermittent = changed._replace(test="test_a.py", is_intermittent=True)
+    assert results.compare(outcomes, [intermittent])
+    assert not results.compare(outcomes, [intermittent._replace(error="first")])

@@ -15,11 +15,13 @@ class Difference(NamedTuple):
     `test`: the test's ID or the start of it, relative to `tests/`.
     `error`: a part of the error message, so that the entry hides no other failure of the test.
     `reason`: why the change breaks no released program.
+    `is_intermittent`: whether the test can also pass, depending on timing.
     """
 
     test: str
     error: str
     reason: str
+    is_intermittent: bool = False
 
 
 _NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now sets up these containers itself."
@@ -32,6 +34,9 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference("end_to_end/test_lxc_templates.py::test_failure_to_write", "Regex pattern", _NO_TEMPLATES),
         Difference("end_to_end/test_lxc_limits.py::test_demand_includes_cpu_wait", "TooSlowError", _NO_PAGE_CACHE),
         Difference("end_to_end/test_lxc_limits.py::test_memory_cap_is_enforced", "TooSlowError", _NO_PAGE_CACHE),
+        Difference(
+            "end_to_end/test_lxc_isolation.py::test_node_wide_oom", "TooSlowError", _NO_PAGE_CACHE, is_intermittent=True
+        ),
         Difference(
             "end_to_end/test_container_reuse.py::test_limits_signals_and_timeouts",
             "has no attribute 'usage'",

@@ -48,7 +48,9 @@ def compare(outcomes: Sequence[Outcome], differences: Sequence[Difference]) -> b
 def _judge(outcome: Outcome, differences: Sequence[Difference]) -> tuple[str, str]:
     listed = [difference for difference in differences if outcome.test.startswith(f"tests/{difference.test}")]
     if outcome.error is None:
-        return ("unexpected", "It passes. Remove its entry from expected.py.") if listed else ("unchanged", "")
+        if all(difference.is_intermittent for difference in listed):
+            return "unchanged", ""
+        return "unexpected", "It passes. Remove its entry from expected.py."
     for difference in listed:
         if difference.error in outcome.error:
             return "expected", difference.reason
