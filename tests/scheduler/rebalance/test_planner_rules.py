@@ -43,6 +43,11 @@ def test_unsuitable_host_is_no_target(fields):
     assert not plan_balance([crowded, host("n2", **fields)]).moves
 
 
+def test_host_remains_a_target_if_its_waiting_job_lacks_only_a_gpu():
+    crowded = host("n1", web(1), web(2))
+    assert plan_balance([crowded, host("n2", held={7: UNIT + GPU})]).moves
+
+
 def test_spreading_respects_the_owners_preference():
     preferences = (Constraint("node", Operator.IN, ("n1",), soft=True),)
     crowded = host("n1", web(1, preferences=preferences), web(2, preferences=preferences))
