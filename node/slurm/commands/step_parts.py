@@ -8,7 +8,6 @@ import queue
 import resource
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -39,6 +38,7 @@ class StepPart(Protocol):
     def feed(self, read: Callable[[int], bytes]) -> object: ...
     def wait(self) -> int: ...
     def signal(self, name: str) -> object: ...
+    def terminate(self) -> None: ...
     def end(self) -> None: ...
 
 
@@ -65,6 +65,9 @@ class LocalPart:
 
     def signal(self, name: str) -> None:
         self._process.send_signal(signal.Signals[f"SIG{name}"])
+
+    def terminate(self) -> None:
+        self._process.terminate()
 
     def end(self) -> None:
         self._process.kill()
@@ -93,6 +96,7 @@ class RemotePart:
             print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
         except OSError as error:
             print_messages([f"error: Cannot copy the input or output of the step's tasks on {node}: {error}"])
+            self.end()  # the tasks would otherwise outlive srun, on cores that the next step gets
             return 1
         threading.Thread(target=self._wait_for_node, daemon=True).start()
         self._end_of_wait.get()
@@ -137,7 +141,10 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 def print_messages(lines: Iterable[str]) -> None:
     """Print srun's own messages to stderr."""
-    print("".join(f"srun: {line}\n" for line in lines), end="", file=sys.stderr, flush=True)
+    text = "".join(f"srun: {line}\n" for line in lines)
+    # If stderr is full or closed, srun must still finish the step and report the result through its exit code.
+    with suppress(OSError):
+        write_all(2, os.fsencode(text))
 
 
 def start_parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
@@ -217,7 +224,7 @@ def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[
         nonlocal last_s
         should_abort, last_s = quit_on_interrupt or time.monotonic() - last_s < ABORT_S, time.monotonic()
         for part in parts:
-            if number == signal.SIGTERM and isinstance(part, RemotePart):
+            if number == signal.SIGTERM:
                 part.terminate()
             elif number == signal.SIGINT and should_abort:
                 part.end()

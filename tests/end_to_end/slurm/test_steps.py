@@ -422,6 +422,20 @@ def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: Us
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
 
 
+def test_step_on_another_node_ends_when_its_output_cannot_be_written(ana: User) -> None:
+    _, out = run_batch_job(
+        ana,
+        """#SBATCH -N2 -w n1,n2 --mem=100M
+srun -w n2 -N1 -n1 sh -c 'echo $$ >writer; exec yes' >/dev/full || echo code $?
+srun -w n2 -N1 -n1 sh -c 'while kill -0 $(cat writer); do sleep 0.1; done 2>/dev/null; exec yes' | head -n1
+srun sh -c '[ $SLURM_PROCID = 0 ] || echo result' &>/dev/full || echo without stderr $?
+""",
+    )
+    assert "tasks on n2: [Errno 28] No space left on device" in out
+    assert "Lost the step's tasks" not in out
+    assert {"code 1", "y", "without stderr 1"} <= set(out.splitlines())
+
+
 # In the first run, the task on n2 survives a SIGTERM before its host fails.
 PATIENT_SCRIPT = """#!/bin/bash
 #SBATCH -N2 -w n1,n2 --mem=100M
