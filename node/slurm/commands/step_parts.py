@@ -32,6 +32,10 @@ FORWARDED_SIGNALS = {
 }  # fmt: skip
 
 
+class StreamError(Exception):
+    """srun cannot copy the input or output of a part."""
+
+
 class StepPart(Protocol):
     """The tasks of a step on one node."""
 
@@ -82,6 +86,7 @@ class RemotePart:
         self._session = containers.session(node_index, PART_COMMAND)
         self.feed = self._session.feed
         self._is_lost = False
+        self._was_ended = False
         # Unlike an Event, a SimpleQueue can be used in a signal handler.
         self._end_of_wait: queue.SimpleQueue[None] = queue.SimpleQueue()
 
@@ -91,13 +96,13 @@ class RemotePart:
             return self._relay_output()
         except ClientError as error:
             self._is_lost = True
+            if self._was_ended:
+                return 1
             is_gone = isinstance(error, ApiProblem) and error.status == 404
             reason = "the node has failed, or the job is ending" if is_gone else error
             print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
         except OSError as error:
-            print_messages([f"error: Cannot copy the input or output of the step's tasks on {node}: {error}"])
-            self.end()  # the tasks would otherwise outlive srun, on cores that the next step gets
-            return 1
+            raise StreamError(f"Cannot copy the input or output of the step's tasks on {node}: {error}") from error
         threading.Thread(target=self._wait_for_node, daemon=True).start()
         self._end_of_wait.get()
         return 1
@@ -129,6 +134,7 @@ class RemotePart:
             self._stop_waiting_for_node()
 
     def end(self) -> None:
+        self._was_ended = True
         self._stop_waiting_for_node()
         self._session.close()
 
@@ -197,9 +203,18 @@ def _read_input(launch_spec: io.BytesIO, stdin: queue.Queue[bytes], size_bytes: 
 
 def wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_interrupt: bool) -> int:
     codes: list[int] = []
+    stream_failed = threading.Event()
 
     def wait(part: StepPart) -> None:
-        code = part.wait()
+        try:
+            code = part.wait()
+        except StreamError as error:
+            print_messages([f"error: {error}"])
+            stream_failed.set()
+            # This part's tasks would otherwise outlive srun, and the other parts' tasks may be waiting for them.
+            for each in parts:
+                each.end()
+            return
         codes.append(code if code >= 0 else 128 - code)
         if codes[-1] and kill_on_failure:
             for other in parts:
@@ -212,7 +227,7 @@ def wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_
             thread.start()
         for thread in threads:
             thread.join()
-    return max(codes)
+    return 1 if stream_failed.is_set() else max(codes)
 
 
 @contextmanager

@@ -436,6 +436,29 @@ srun sh -c '[ $SLURM_PROCID = 0 ] || echo result' &>/dev/full || echo without st
     assert {"code 1", "y", "without stderr 1"} <= set(out.splitlines())
 
 
+def test_unwritable_output_ends_the_tasks_on_every_node(ana: User) -> None:
+    _, out = run_batch_job(
+        ana,
+        """#SBATCH -N3 --mem=100M
+cat >rank.sh <<'END'
+echo $$ >rank$SLURM_PROCID.pid
+if [ $SLURM_PROCID = 1 ]; then
+    until [ -s rank0.pid ] && [ -s rank2.pid ]; do sleep 0.1; done
+    exec yes
+fi
+sleep 30
+touch rank-survived
+END
+srun sh rank.sh | head -n1
+echo code ${PIPESTATUS[0]}
+srun sh -c 'while kill -0 $(cat rank$SLURM_PROCID.pid); do sleep 0.1; done 2>/dev/null'
+""",
+    )
+    assert not (ana.home / "rank-survived").exists()
+    assert "Lost the step's tasks" not in out
+    assert {"y", "code 1"} <= set(out.splitlines())
+
+
 # In the first run, the task on n2 survives a SIGTERM before its host fails.
 PATIENT_SCRIPT = """#!/bin/bash
 #SBATCH -N2 -w n1,n2 --mem=100M
