@@ -32,10 +32,6 @@ FORWARDED_SIGNALS = {
 }  # fmt: skip
 
 
-class StreamError(Exception):
-    """srun cannot copy the input or output of a part."""
-
-
 class StepPart(Protocol):
     """The tasks of a step on one node."""
 
@@ -86,7 +82,7 @@ class RemotePart:
         self._session = containers.session(node_index, PART_COMMAND)
         self.feed = self._session.feed
         self._is_lost = False
-        self._was_ended = False
+        self._has_lost_output = False
         # Unlike an Event, a SimpleQueue can be used in a signal handler.
         self._end_of_wait: queue.SimpleQueue[None] = queue.SimpleQueue()
 
@@ -96,13 +92,13 @@ class RemotePart:
             return self._relay_output()
         except ClientError as error:
             self._is_lost = True
-            if self._was_ended:
-                return 1
             is_gone = isinstance(error, ApiProblem) and error.status == 404
             reason = "the node has failed, or the job is ending" if is_gone else error
             print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
         except OSError as error:
-            raise StreamError(f"Cannot copy the input or output of the step's tasks on {node}: {error}") from error
+            print_messages([f"error: Cannot copy the input or output of the step's tasks on {node}: {error}"])
+            self.end()  # the tasks would otherwise outlive srun, on cores that the next step gets
+            return 1
         threading.Thread(target=self._wait_for_node, daemon=True).start()
         self._end_of_wait.get()
         return 1
@@ -118,11 +114,26 @@ class RemotePart:
 
     def _relay_output(self) -> int:
         for out, err, code in self._session.output():
-            write_all(1, out)
-            write_all(2, err)
+            self._write_output(1, out)
+            self._write_output(2, err)
             if code is not None:
-                return code
+                return 1 if code == 0 and self._has_lost_output else code
         return 1
+
+    def _write_output(self, descriptor: int, data: bytes) -> None:
+        """Write the tasks' output. As in Slurm, they continue on a full disk, because other ranks may depend on them.
+
+        Raises ConnectionError if the reader has exited, where a local task would get SIGPIPE.
+        """
+        try:
+            write_all(descriptor, data)
+        except ConnectionError:
+            raise
+        except OSError as error:
+            if not self._has_lost_output:
+                node = self._containers.node_names[self._node_index]
+                print_messages([f"error: Lost output of the step's tasks on {node}: {error}. The tasks continue."])
+            self._has_lost_output = True
 
     def signal(self, name: str) -> bool:
         """Send a signal to the tasks, and return whether their node received it."""
@@ -134,7 +145,6 @@ class RemotePart:
             self._stop_waiting_for_node()
 
     def end(self) -> None:
-        self._was_ended = True
         self._stop_waiting_for_node()
         self._session.close()
 
@@ -203,18 +213,9 @@ def _read_input(launch_spec: io.BytesIO, stdin: queue.Queue[bytes], size_bytes: 
 
 def wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_interrupt: bool) -> int:
     codes: list[int] = []
-    stream_failed = threading.Event()
 
     def wait(part: StepPart) -> None:
-        try:
-            code = part.wait()
-        except StreamError as error:
-            print_messages([f"error: {error}"])
-            stream_failed.set()
-            # This part's tasks would otherwise outlive srun, and the other parts' tasks may be waiting for them.
-            for each in parts:
-                each.end()
-            return
+        code = part.wait()
         codes.append(code if code >= 0 else 128 - code)
         if codes[-1] and kill_on_failure:
             for other in parts:
@@ -227,7 +228,7 @@ def wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_
             thread.start()
         for thread in threads:
             thread.join()
-    return 1 if stream_failed.is_set() else max(codes)
+    return max(codes)
 
 
 @contextmanager

@@ -422,41 +422,29 @@ def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: Us
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
 
 
-def test_step_on_another_node_ends_when_its_output_cannot_be_written(ana: User) -> None:
+def test_step_on_another_node_ends_when_its_output_pipe_is_closed(ana: User) -> None:
     _, out = run_batch_job(
         ana,
         """#SBATCH -N2 -w n1,n2 --mem=100M
-srun -w n2 -N1 -n1 sh -c 'echo $$ >writer; exec yes' >/dev/full || echo code $?
-srun -w n2 -N1 -n1 sh -c 'while kill -0 $(cat writer); do sleep 0.1; done 2>/dev/null; exec yes' | head -n1
+srun -w n2 -N1 -n1 sh -c 'echo $$ >writer; exec yes' | head -n1
+echo code ${PIPESTATUS[0]}
+srun -w n2 -N1 -n1 sh -c 'while kill -0 $(cat writer); do sleep 0.1; done 2>/dev/null; echo gone'
+""",
+    )
+    assert "Lost the step's tasks" not in out
+    assert {"y", "code 1", "gone"} <= set(out.splitlines())
+
+
+def test_step_on_another_node_continues_when_its_output_disk_is_full(ana: User) -> None:
+    _, out = run_batch_job(
+        ana,
+        """#SBATCH -N2 -w n1,n2 --mem=100M
+srun -w n2 -N1 -n1 sh -c 'seq 2000000; echo finished >&2' >/dev/full || echo code $?
 srun sh -c '[ $SLURM_PROCID = 0 ] || echo result' &>/dev/full || echo without stderr $?
 """,
     )
-    assert "tasks on n2: [Errno 28] No space left on device" in out
-    assert "Lost the step's tasks" not in out
-    assert {"code 1", "y", "without stderr 1"} <= set(out.splitlines())
-
-
-def test_unwritable_output_ends_the_tasks_on_every_node(ana: User) -> None:
-    _, out = run_batch_job(
-        ana,
-        """#SBATCH -N3 --mem=100M
-cat >rank.sh <<'END'
-echo $$ >rank$SLURM_PROCID.pid
-if [ $SLURM_PROCID = 1 ]; then
-    until [ -s rank0.pid ] && [ -s rank2.pid ]; do sleep 0.1; done
-    exec yes
-fi
-sleep 30
-touch rank-survived
-END
-srun sh rank.sh | head -n1
-echo code ${PIPESTATUS[0]}
-srun sh -c 'while kill -0 $(cat rank$SLURM_PROCID.pid); do sleep 0.1; done 2>/dev/null'
-""",
-    )
-    assert not (ana.home / "rank-survived").exists()
-    assert "Lost the step's tasks" not in out
-    assert {"y", "code 1"} <= set(out.splitlines())
+    assert out.count("tasks on n2: [Errno 28] No space left on device") == 1
+    assert {"finished", "code 1", "without stderr 1"} <= set(out.splitlines())
 
 
 # In the first run, the task on n2 survives a SIGTERM before its host fails.
