@@ -15,6 +15,7 @@ COMMITS = (
     "cf70c6cb7ef159488d1454678ed72a217b314745",
     "2ca7c2ca1592876105bc47048a681b51d7dada39",
     "ca3f6de24e7e056bdaa1f485e8fad878595db63f",
+    "a346c97ea3bf21f7d9e6dabeeebdf2c71d3b0336",
 )
 """The released commits, oldest first. docs/operations/upgrade.md lists them too."""
 PREVIOUS = COMMITS[-1]
