@@ -77,7 +77,7 @@ class Peer(msgspec.Struct):
 
     pools: tuple[str, ...]
     is_polled: bool
-    """Whether the two nodes fetch each other's tasks after every change, as release 0.6 does."""
+    """Whether the two nodes fetch each other's tasks after every change."""
     recorded_since: int
     """The local version after which `disclosed` is complete."""
     is_cleared: bool = False

@@ -122,11 +122,9 @@ class StoredUsage:
         self._must_recount = True
         self._spent_until_s = -inf
 
-    def _spent_budgets(self) -> Mapping[str, Resources] | None:
+    def _spent_budgets(self) -> Mapping[str, Resources]:
         """Return the spent part of each budget over all ledgers. The sums are cached, because they read every row."""
         parts = self._parts
-        if not parts.version.allows(7):  # Earlier releases reject `has_default_time`.
-            return None
         now = parts.job_policy.wall.now
         if now >= self._spent_until_s:
             self._spent = dict(parts.home.quotas.spent_budgets(self._totals(self._days)))

@@ -138,7 +138,7 @@ async def join_cluster(
     address = gossip.address[0]
     peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)
     if network.routed:
-        await nursery.start(peer_networks.start_exchanges, machine.version)
+        peer_networks.start_exchanges()
     gossip.subscribe(peer_networks.on_member, peer_networks.on_state)
     for member in gossip.members():
         status = gossip.state_of(member.name).get(KEY)

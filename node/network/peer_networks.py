@@ -18,7 +18,6 @@ from node.network.remote.polling import Polling
 from node.network.remote.status import NetworkStatus, decode_status
 from node.network.routes import Routes, sync_routes, usable
 from node.peers.rpc import Peers
-from scheduler.model.cluster_version import ActiveVersion
 
 KEY = "net"
 POOLS_MAX = 8
@@ -70,23 +69,11 @@ class PeerNetworks:
             self._version += 1
             self._wake.set()
 
-    async def start_exchanges(self, version: ActiveVersion, task_status: trio.TaskStatus[None]) -> None:
-        """Replace polling with exchanges as soon as the cluster version allows it."""
-        if version.allows(7):
-            self._enable_exchanges()
-            task_status.started()
-            return
-        task_status.started()
-        while not version.allows(7):  # noqa: ASYNC110
-            await trio.sleep(RETRY_S)
-        self._enable_exchanges()
-
-    def _enable_exchanges(self) -> None:
+    def start_exchanges(self) -> None:
+        """Exchange addresses on demand instead of polling, if the kernel has a packet queue."""
         self._network.open_packet_queue()
         if self._network.packet_queue is not None:
             self._exchanges.start(self._network.packet_queue)
-        for name in self._statuses:
-            self._update_peer(name)
         self._wake.set()
 
     # --- gossip

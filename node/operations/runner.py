@@ -31,11 +31,11 @@ from cluster.operations import (
 )
 from fofoca.api import Request
 from node.base import logs
-from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable, TooLarge
+from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, rebalancing, restores
-from node.operations.payloads import PART_BYTES, Payloads
+from node.operations.payloads import Payloads
 from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
@@ -193,13 +193,12 @@ class Operations:
                 )
 
     async def start(
-        self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str],
-        *, may_split: bool = True,
-    ) -> Operation:  # fmt: skip
+        self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str]
+    ) -> Operation:
         """Store an operation, and cancel those that it supersedes. Raises Conflict or an error of the store.
 
         `busy` lists the operations that were exclusive before the plan was made. The plan may have seen a workload that
-        one of them had stopped. `may_split` is false while some nodes cannot read a payload of several parts.
+        one of them had stopped.
         """
         targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
         if plan.project:
@@ -207,11 +206,6 @@ class Operations:
         id_ = secrets.token_hex(5)
         unix_s = time.time()
         payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps)))
-        if len(payload) > PART_BYTES and not may_split:
-            raise TooLarge(
-                f"The request exceeds {PART_BYTES >> 10} KiB after compression, which needs cluster version 7. "
-                "Finish the upgrade, or deploy fewer services at a time."
-            )
         operation = Operation(
             id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
             created_unix_s=unix_s,

@@ -20,7 +20,6 @@ from scheduler.core.records import (
     put_allocation,
     read_table,
 )
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import JobSpec
 from scheduler.model.task import AllocationId
 
@@ -30,8 +29,7 @@ SHARED_BYTES_MIN = 16 << 10
 class AllocationRows:
     """The tables of allocations and their specs."""
 
-    def __init__(self, version: ActiveVersion) -> None:
-        self._version = version
+    def __init__(self) -> None:
         self._shared: dict[AllocationId, tuple[JobSpec, str]] = {}
         """The spec and its key, for each allocation that has a separately stored spec."""
         self._latest: AllocationId | None = None
@@ -77,7 +75,7 @@ class AllocationRows:
             if other is not None and other in self._shared and self._shared[other][0] == spec:
                 return self._shared[other][1]
         row = fx.row(spec)
-        if len(row) < SHARED_BYTES_MIN or not self._version.allows(7):
+        if len(row) < SHARED_BYTES_MIN:
             return ""
         key = hashlib.sha256(row).hexdigest()
         if key not in self._references:

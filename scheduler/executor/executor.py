@@ -108,7 +108,7 @@ class Executor(Component):
     ) -> None:
         super().__init__(shared)
         self._allocations: dict[AllocationId, LocalAllocation] = {}
-        self._rows = AllocationRows(shared.version)
+        self._rows = AllocationRows()
         self._current: dict[tuple[int, int], AllocationId] = {}
         self._homes: dict[str, _HomeAllocations] = {}
         self._results = self._retransmitter("ends", self._send_results, follows_load=True)

@@ -150,8 +150,8 @@ class NodeReporter(Component):
             closed_for=self.cordon_reason,
             failing=self._failing,
             outlook=overcommit.outlook(measured.pressure),
-            spare=(headroom.cpu_milli, headroom.memory_bytes) if self._cluster_version.allows(7) else None,
-            gpu_reserve=self._config.gpu_reserve if self._cluster_version.allows(7) else None,
+            spare=(headroom.cpu_milli, headroom.memory_bytes),
+            gpu_reserve=self._config.gpu_reserve,
         )
         return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
 

@@ -79,7 +79,7 @@ class Attempts(Component):
         """Return the options with which the home itself places `amount` on each of the named nodes."""
         nodes = map(self._view.get, names)
         is_covered = all(node is not None and has_headroom(amount, node.headroom) for node in nodes)
-        return AdmitOptions(expects_headroom=is_covered and self._cluster_version.allows(7))
+        return AdmitOptions(expects_headroom=is_covered)
 
     def request_admission(
         self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions = DEFAULT_OPTIONS
@@ -146,7 +146,7 @@ class Attempts(Component):
 
     def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
         can_differ = spec.gang is not None and (spec.gang.components or spec.queueing.exclusive)
-        if spec.script is None or not can_differ or not self._cluster_version.allows(7):
+        if spec.script is None or not can_differ:
             return ()
         has_all_cores = spec.queueing.exclusive and whole_node(spec) != "memory"
         requests = [request for count, request in component_requests(spec) for _ in range(count)]
@@ -162,8 +162,6 @@ class Attempts(Component):
         return tuple(cores) if len(set(cores)) > 1 else ()
 
     def _memory_peaks(self, job: Job, tasks: Tasks) -> tuple[tuple[int, int], ...]:
-        if not self._cluster_version.allows(7):
-            return ()
         peaks = ((index, evicted_peak_bytes(job.spec, job.task(index))) for index, _ in tasks)
         return tuple((index, size_bytes) for index, size_bytes in peaks if size_bytes)
 

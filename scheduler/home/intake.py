@@ -31,7 +31,6 @@ from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
 from scheduler.model.spec.script import SENT_BYTES_MAX
-from scheduler.model.spec_size import require_version_for_size
 from scheduler.model.validate import validate
 from scheduler.settings.shared import Component, Shared
 
@@ -204,7 +203,6 @@ class Intake(Component):
         """Validate a submission and return the spec as it will be queued. Raises InvalidSpec or Overloaded."""
         self._size = validate(event.spec, self._valid)
         self._valid = event.spec if event.spec.script is None else None
-        require_version_for_size(event.spec, self._cluster_version)
         self._check_script_quota(event.spec)
         self._eligibility.check(event.owner, event.spec.queueing.after)
         return self._job_policy.apply(event.owner, event.spec, event.unix_s)
@@ -224,8 +222,7 @@ class Intake(Component):
         if spec.array is not None:
             spec = msgspec.structs.replace(spec, array=self._with_ids(fx, spec.array, event.unix_s))
         if spec.env:
-            may_share = self._cluster_version.allows(7)
-            env = self._environments.share(fx, event.owner, spec.env) if may_share else tuple(spec.env)
+            env = self._environments.share(fx, event.owner, spec.env)
             spec = msgspec.structs.replace(spec, env=env)
         held = OWNER if event.spec.queueing.hold else ""
         record = JobRecord(

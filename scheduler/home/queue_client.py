@@ -238,7 +238,7 @@ class QueueClient(Component):
 
     def _deferrals(self, job: Job, now: float) -> dict[str, float]:
         """Return `not_before_unix_s` for each partition in which a queued job overlaps a reservation."""
-        if job.id not in self._queued or self._config.queue_policy == "fcfs" or not self._cluster_version.allows(7):
+        if job.id not in self._queued or self._config.queue_policy == "fcfs":
             return {}
         policy = self._job_policy
         return {

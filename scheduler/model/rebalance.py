@@ -10,9 +10,6 @@ from scheduler.model.events import Event
 from scheduler.model.job import Constraint
 from scheduler.model.resources import NOTHING, Resources
 
-SINCE_VERSION = 7
-"""The cluster version that introduced rebalancing."""
-
 
 class Resident(msgspec.Struct, frozen=True, omit_defaults=True):
     """A task on a host."""

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.files import SEAL_BYTES
 
 STRING_BYTES_MAX = (128 << 10) - 1
 """Linux's limit on one argument or one NAME=VALUE."""
@@ -22,7 +18,7 @@ STRING_OVERHEAD_BYTES = 9
 """Linux also counts each string's terminator and pointer."""
 FILES_BYTES_MAX = 2 << 20
 OPTIONS_BYTES_MAX = 64 << 10
-"""The limit on the parts without a limit of their own. Up to cluster version 6, it applies to the whole spec."""
+"""The limit on the parts without a limit of their own."""
 OBJECT_BYTES_MAX = 672 << 10
 """The limit on a schedule, and on all versions of a service.
 
@@ -48,17 +44,6 @@ _NOUNS = {
     "origin.runs": "array indices",
 }
 """The parts that have their own limits."""
-
-_COUNTS_OF_VERSION_6 = {
-    "queueing.after": (100, "dependencies"),
-    "files.inputs": (200, "inputs"),
-    "files.volumes": (16, "volumes"),
-    "files.tmpfs": (16, "tmpfs mounts"),
-    "files.secrets": (32, "secrets"),
-    "files.configs": (32, "config files"),
-    "files.contents": (32, "mounted uploads"),
-    "networking.publish": (32, "published ports"),
-}
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -89,24 +74,6 @@ def check_total_size(spec: JobSpec, bytes_max: int, subject: str, other_bytes: i
     size_bytes = len(_encode(spec)) + other_bytes
     if size_bytes > bytes_max:
         raise _too_large(max(_parts(spec)), size_bytes, bytes_max, subject)
-
-
-def require_version_for_size(spec: JobSpec, version: ActiveVersion) -> None:
-    """Raise VersionTooLow if release 0.6 may still receive a spec that exceeds its limits."""
-    if version.allows(7):
-        return
-    for field, (count_max, noun) in _COUNTS_OF_VERSION_6.items():
-        if len(attrgetter(field)(spec)) > count_max:
-            version.require(7, f"more than {count_max} {noun}")
-    if spec.gang is not None and spec.gang.size > 4096:
-        version.require(7, "more than 4,096 tasks in a gang")
-    for files in (spec.files.secrets, spec.files.configs):
-        if any(max(len(file.content), len(file.sealed) - SEAL_BYTES) > 32 << 10 for file in files):
-            version.require(7, "a secret or config file of more than 32 KiB")
-    if spec.script is not None:
-        spec = replace(spec, script=replace(spec.script, text=""))
-    if len(_encode(spec)) > OPTIONS_BYTES_MAX:
-        version.require(7, f"more than 64 KiB for the {max(_parts(spec)).noun} and the other options")
 
 
 def _parts(value: msgspec.Struct, prefix: str = "") -> Iterator[_Part]:

@@ -12,7 +12,6 @@ from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import JobSpec
 from scheduler.model.option_row import API_ONLY, RANGE, TEMPLATE, FastPath, Option
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
-from scheduler.model.spec_size import require_version_for_size
 
 _SET_BY_THE_AGENT = (
     Option("", "request", API_ONLY, "The requested resources.", fast=TEMPLATE),
@@ -60,7 +59,6 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
         return
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
-    require_version_for_size(spec, version)
 
 
 def _as_typed(row: Option) -> str:

@@ -378,7 +378,7 @@ class ServiceController(Component):
         """Store an evicted instance's peak in the definition, which outlives it. Return whether the peak rose."""
         evicted = (eviction for job in self.local_jobs(service.key) for eviction in evictions(job.task(0)))
         peak_bytes = max((eviction.memory_peak_bytes for eviction in evicted), default=0)
-        if peak_bytes <= service.memory_peak_bytes or not self._cluster_version.allows(7):
+        if peak_bytes <= service.memory_peak_bytes:
             return False
         self.definitions.write(fx, service.key, replace(service, memory_peak_bytes=peak_bytes), status_only=True)
         return True

@@ -12,9 +12,9 @@ from scheduler.model.spec.queueing import Inherited
 from scheduler.settings.store import ClusterSettings
 
 
-def inherit(spec: JobSpec, partition: Partition, *, may_record: bool) -> JobSpec:
-    """Return the spec with the partition's constraints and priority. Earlier releases reject the record of them."""
-    record = _record(partition.constraints, partition.priority) if may_record else None
+def inherit(spec: JobSpec, partition: Partition) -> JobSpec:
+    """Return the spec with the partition's constraints and priority."""
+    record = _record(partition.constraints, partition.priority)
     return replace(
         spec,
         priority=spec.priority + partition.priority,

@@ -290,7 +290,7 @@ class JobPolicy:
         if partition.sandbox and spec.user is not None:
             spec = msgspec.structs.replace(spec, security=msgspec.structs.replace(spec.security, sandbox=True))
         spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
-        return inherit(spec, partition, may_record=self._version.allows(7))
+        return inherit(spec, partition)
 
     def _check_access(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> None:
         if expected := self._refusal(partition, name, owner, account, qos or DEFAULT_QOS):

@@ -314,8 +314,6 @@ async def at_controller(
                 return _to_http_response(response)
         if local_fallback:
             return await handle_locally()
-        if is_unconfirmed and not context.services.jobs.machine.version.allows(7):
-            raise _unconfirmed_change(key)
         if trio.current_time() > deadline_s:
             raise _unconfirmed_change(key) if is_unconfirmed else last_error
         await trio.sleep(CONTROLLER_RETRY_S)

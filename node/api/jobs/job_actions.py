@@ -71,7 +71,6 @@ _decode_problem = msgspec.json.Decoder(ProblemDocument).decode
 async def change_jobs(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
     """Cancel, hold or release jobs, and return their results in order. One job's failure does not affect the others."""
     services = context.services
-    services.jobs.machine.version.require(7, "an action on several jobs")
     by_home: dict[int, list[str]] = defaultdict(list)
     for selector in dict.fromkeys(body.jobs):
         by_home[home_number(_id_of(selector))].append(selector)

@@ -24,17 +24,14 @@ async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | No
     one is raised.
     """
     names = spec.queueing.listed_partitions
-    warnings = []
     check_partitions(spec.queueing)
-    if len(names) > 1 and not request.services.jobs.machine.version.allows(7):
-        warnings.append(_warning(f"the job uses only partition {names[0]} until the cluster's upgrade is finished"))
-        names = names[:1]
     if len(names) == 1:
         spec = _in_partitions(spec, names[0], ())
         await _check_groups(request, spec)
-        return spec, warnings
+        return spec, []
     is_batch = spec.kind is JobKind.BATCH and not request.is_service and not request.is_site
     require(is_batch, "queueing.partition", ",".join(names), "Only a batch job can list several partitions.")
+    warnings = []
     preferences: dict[str, tuple[bool, int]] = {}
     errors: list[Exception] = []
     for name in names:

@@ -113,7 +113,7 @@ async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec])
 async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> list[int]:
     """Return the first of the jobs that a home node does not have. An unreachable one may have all of them."""
     services = context.services
-    if len(ids) > WARNINGS_MAX and services.jobs.machine.version.allows(7):
+    if len(ids) > WARNINGS_MAX:
         try:
             ids = await services.peers.call(home, UNKNOWN_JOBS_METHOD, (context.principal.name, ids), FAN_OUT_TIMEOUT_S)
         except (PeerError, Busy):

@@ -33,10 +33,6 @@ from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
 STEPS_MAX = 10_000
-UPGRADE_WARNING = (
-    "the cluster's upgrade is not complete: on a node with release 0.6, this rerun does not get the first job's "
-    "SLURM_JOB_ID, array size and output files"
-)
 
 
 class StepBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -199,8 +195,6 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             requested[0] = replace(requested[0], queueing=replace(requested[0].queueing, hold=True))
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
-        if not machine.version.allows(7) and any(step.spec.origin for step in steps):
-            warnings = [*warnings, UPGRADE_WARNING]
     count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
     return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

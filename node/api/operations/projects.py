@@ -91,10 +91,8 @@ async def show(context: RequestContext) -> ProjectDocument:
 async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument | Response:
     """Check all services of a project, and then deploy them in order. If any would be refused, nothing changes."""
     owner, name = owner_and_name(context)
-    if body.rollback_on_failure:
-        context.services.jobs.machine.version.require(7, "--rollback-on-failure")
-        if body.detach:
-            raise InvalidValue("detach", True, "Omit it, because a rollback on failure must wait for the services.")
+    if body.rollback_on_failure and body.detach:
+        raise InvalidValue("detach", True, "Omit it, because a rollback on failure must wait for the services.")
     if len({each.name for each in body.services}) < len(body.services):
         raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
     for number, each in enumerate(body.services):

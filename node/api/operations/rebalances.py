@@ -17,7 +17,7 @@ from node.base.errors import Conflict, InvalidValue
 from node.operations.program import call
 from node.operations.rebalancer import Rebalancer
 from node.operations.rebalancing import FIRST_FOR_S, KIND, steps_for
-from scheduler.model.rebalance import SINCE_VERSION, HoldRoom, MoveInstance, MoveStatus, RebalancePlan, Room
+from scheduler.model.rebalance import HoldRoom, MoveInstance, MoveStatus, RebalancePlan, Room
 from scheduler.rebalance.planner import plan_balance, plan_packing, plan_room
 
 ACTION = "rebalance the cluster"
@@ -68,14 +68,9 @@ class RoomHoldDocument(msgspec.Struct, frozen=True):
     is_queued: bool
 
 
-def _require_version(context: RequestContext) -> None:
-    context.services.jobs.machine.version.require(SINCE_VERSION, "rebalancing")
-
-
 @route("POST /v1/rebalances", operators=ACTION)
 async def rebalance(context: RequestContext, body: RebalanceBody, *, rebalancer: Rebalancer) -> RebalanceDocument:
     """Plan moves of service instances, and start an operation that makes them."""
-    _require_version(context)
     if body.pack and body.job is not None:
         raise InvalidValue("pack", body.pack, "Use either pack or job, not both.")
     if (running := await rebalancer.running()) is not None:
@@ -115,7 +110,6 @@ async def _plan_for_job(context: RequestContext, rebalancer: Rebalancer, job: in
 @route("POST /v1/rebalances/moves", operators=ACTION, responses=(ResponseType(MoveStatus),))
 async def move(context: RequestContext, body: InstanceMoveBody) -> Any:
     """Replace an instance by one on another node. Repeat the request until the move has finished."""
-    _require_version(context)
     machine = context.services.jobs.machine
 
     async def handle_locally() -> Any:
@@ -130,7 +124,6 @@ async def move(context: RequestContext, body: InstanceMoveBody) -> Any:
 @route("POST /v1/rebalances/holds", operators=ACTION, responses=(ResponseType(RoomHoldDocument),))
 async def hold(context: RequestContext, body: RoomHoldBody) -> Any:
     """Hold capacity on nodes for a queued job for 90 seconds. An empty list of nodes releases it."""
-    _require_version(context)
 
     async def handle_locally() -> RoomHoldDocument:
         return RoomHoldDocument(await context.services.jobs.request(HoldRoom(body.room, body.first_for_s)))

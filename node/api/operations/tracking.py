@@ -76,9 +76,8 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     await check_restarts(context, owner, plan)
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)
-    may_split = context.services.jobs.machine.version.allows(7)
     operations = context.services.operations
-    operation = await operations.start(caller, owner, kind, subject, plan, output, before, may_split=may_split)
+    operation = await operations.start(caller, owner, kind, subject, plan, output, before)
     return _document(operation)
 
 

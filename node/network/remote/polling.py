@@ -1,4 +1,4 @@
-"""Follow the tasks of nodes that cannot exchange listings: those of release 0.6, and those without a packet queue.
+"""Follow the tasks of nodes that cannot exchange listings, because they have no packet queue.
 
 While there is such a node, every node gossips a version and short digests of its containers' owners. When they change,
 a node that shares an owner requests that owner's tasks. A digest collision only causes an unnecessary request.

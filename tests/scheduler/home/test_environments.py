@@ -79,11 +79,11 @@ def test_tasks_on_a_node_share_a_large_spec_until_the_last_one_is_deleted():
                 rows.setdefault(change.table, {})[change.key] = change.value
         return rows
 
-    table = AllocationRows(ActiveVersion())
+    table = AllocationRows()
     for record in records * 2:
         table.put(fx, record)
     assert len(msgspec.msgpack.encode(stored())) < 45_000
-    restarted = AllocationRows(ActiveVersion())
+    restarted = AllocationRows()
     assert restarted.restore(fx, stored()) == records
     for record in records:
         assert len(stored()[ALLOCATION_SPECS]) == 1

@@ -3,13 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from scheduler.core.clock import WallClock
-from scheduler.model.cluster_version import ActiveVersion
-from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Inherited, Queueing
-from scheduler.settings.job_policy import JobPolicy
 from tests.scheduler.settings.test_user_bounds import JOB, rules_with
 
 IN_OLD = replace(JOB, queueing=Queueing(partition="old"))
@@ -17,8 +13,8 @@ IN_OLD = replace(JOB, queueing=Queueing(partition="old"))
 
 def test_job_of_an_earlier_release_cannot_leave_a_deleted_partition():
     rules = rules_with(partition__old=Partition(priority=5), partition__new=Partition())
-    queued = JobPolicy(SchedulerConfig(), rules.settings, WallClock(), ActiveVersion(6)).apply("ana", IN_OLD, 0.0)
-    assert queued.queueing.inherited is None
+    queued = rules.apply("ana", IN_OLD, 0.0)
+    queued = replace(queued, queueing=replace(queued.queueing, inherited=None))  # Releases up to 0.6 store none.
     moved = replace(queued, queueing=replace(queued.queueing, partition="new"))
     assert rules.change_partition("ana", moved, "old").priority == 0
     with pytest.raises(OperationNotAllowed, match="has changed since the job was submitted"):
