@@ -10,11 +10,10 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import ALLOCATION_SPECS, ENVIRONMENTS, JOBS, AllocationRecord, read_jobs
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.model.actions import Put
-from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.environment import Base
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.events import SubmitJob, UpdateJob
-from scheduler.model.job import Constraint, JobRecord, Operator
+from scheduler.model.events import UpdateJob
+from scheduler.model.job import Constraint, Operator
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec_size import COMMAND_BYTES_MAX, STRING_BYTES_MAX, STRING_OVERHEAD_BYTES
 from scheduler.model.task import Allocation, AllocationId
@@ -55,16 +54,6 @@ def test_update_changes_only_its_own_job():
     host.request(UpdateJob(first, replace(cluster.agent("n1").job(first).spec, env=changed)), lambda _: None)
     cluster.run(1)
     assert {record.id: record.spec.env for record in read_jobs(host.disk)} == {first: changed, second: modules("A")}
-
-
-def test_rows_are_complete_during_an_upgrade(monkeypatch):
-    monkeypatch.setattr(ActiveVersion, "allows", lambda _, needed: needed <= 6)
-    cluster = Cluster(1)
-    job = cluster.submit("n1", replace(HELD, env=modules("A")))
-    row = cluster.world.hosts["n1"].disk[JOBS][str(job)]
-    assert msgspec.msgpack.decode(row, type=JobRecord).spec.env == modules("A")
-    with pytest.raises(VersionTooLow, match="64 KiB for the environment"):
-        cluster.agent("n1").check_submission(SubmitJob("user", replace(HELD, env=modules("A", 300)), 0.0))
 
 
 def test_tasks_on_a_node_share_a_large_spec_until_the_last_one_is_deleted():

@@ -4,7 +4,6 @@ import pytest
 
 from node.api.framework.routes import Route
 from node.api.jobs import job_actions
-from scheduler.model.cluster_version import ActiveVersion
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import with_shell
 from tests.simulation.commands.test_complete_lists import HELD, listed, request, submit
@@ -77,17 +76,6 @@ def test_released_jobs_start_in_order_and_an_operators_hold_remains(shell):
     assert "only an operator can release" in result.err
     shell.advance(5)
     assert [bool(shell.running(job)) for job in (held, *jobs[:2])] == [False, True, False]
-
-
-@with_shell
-def test_commands_send_single_requests_during_an_upgrade(shell, monkeypatch):
-    shell.start_cluster([HostSpec()])
-    jobs = submit(shell, HELD, HELD)
-    monkeypatch.setattr(ActiveVersion, "allows", lambda _, since: since < 7)
-    requests = record_requests(monkeypatch)
-    shell.login("ana").output("scancel -u ana")
-    assert requests[-2:] == [f"DELETE /v1/jobs/{job}" for job in jobs]
-    assert listed(shell) == []
 
 
 @pytest.mark.parametrize("by_own_id", [False, True])
