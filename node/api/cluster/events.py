@@ -88,7 +88,6 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
         return StreamingResponse(stream, media_type=STREAM, headers={"cache-control": "no-store"})
     call_nodes = RollingCalls(context, EventPage, lambda response: bool(response.events))
     page, missing = await events.page(event_filter, cursor, limit, newest=from_now, call_nodes=call_nodes)
-    page = [event for event in page if event.unix_s >= event_filter.since_unix_s]  # A stored response starts earlier.
     if wait_s and not page:
         with context.services.long_polls.by(context.principal.name):
             page = await _wait_for_events(events, event_filter, cursor, wait_s)

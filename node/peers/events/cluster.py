@@ -6,6 +6,7 @@ observed, such as a node failure, appears once. The API checks permissions.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
 import msgspec
@@ -32,7 +33,7 @@ EventBatch = list[tuple[Event, str]]
 
 
 class _Gathered(msgspec.Struct, frozen=True):
-    """The first or last events of all nodes.
+    """The merged pages of all nodes, including duplicates.
 
     `until` is the position up to which each node's events are complete. `more` is true if further events follow.
     """
@@ -41,6 +42,20 @@ class _Gathered(msgspec.Struct, frozen=True):
     until: dict[str, int]
     missing: list[str]
     more: bool
+
+    def first(self, count: int) -> _Gathered:
+        """Return only the first `count` events, so that a cursor does not skip the others."""
+        until = dict(self.until)
+        for event in reversed(self.events[count:]):
+            until[event.source] = event.position - 1
+        return _Gathered(self.events[:count], until, self.missing, self.more or len(self.events) > count)
+
+    def advance(self, cursor: Cursor) -> None:
+        """Move a cursor past these events."""
+        for event in self.events:
+            cursor.mark_read(event.source, event.position)
+        for node, until in self.until.items():
+            cursor.complete(node, until)
 
 
 class ClusterEvents:
@@ -72,15 +87,26 @@ class ClusterEvents:
     ) -> tuple[list[Event], list[str]]:
         """Return the first events after `cursor`, or the last if `newest` is true, and the nodes that did not respond.
 
-        The cursor is advanced past the returned events.
+        The cursor is advanced past the returned events. Only the last page has fewer than `limit` events, because
+        clients stop at a short page.
         """
-        seen = await self._delivered_keys(cursor) if not newest else set()
-        gathered = await self._gather(event_filter, cursor, limit, newest=newest, call_nodes=call_nodes)
-        for event in gathered.events:
-            cursor.mark_read(event.source, event.position)
-        for node, until in gathered.until.items():
-            cursor.complete(node, until)
-        return _deduplicate(gathered.events, seen), gathered.missing
+        if newest:
+            gathered = await self._gather(event_filter, cursor, limit, newest=True, call_nodes=call_nodes)
+            gathered.advance(cursor)
+            return _deduplicate(gathered.events, set())[-limit:], gathered.missing
+        seen = await self._delivered_keys(cursor)
+        events: list[Event] = []
+        missing: set[str] = set()
+        while True:
+            gathered = await self._gather(event_filter, cursor, limit, call_nodes=call_nodes)
+            events += _deduplicate(gathered.events, seen)
+            if len(events) > limit:
+                gathered = gathered.first(gathered.events.index(events[limit]))
+            gathered.advance(cursor)
+            missing.update(gathered.missing)
+            if len(events) >= limit or not gathered.more:
+                return events[:limit], sorted(missing)
+            call_nodes = call_all  # Stored responses would repeat the same events.
 
     async def follow(self, event_filter: EventFilter, cursor: Cursor) -> AsyncGenerator[EventBatch, None]:
         """Yield batches of the events after `cursor`, each paired with the cursor that follows it.
@@ -92,6 +118,7 @@ class ClusterEvents:
             while not self.local.is_finishing:
                 if more or self._feed.has_gap(cursor):
                     gathered = await self._gather(event_filter, cursor, CATCH_UP_PAGE)
+                    gathered = gathered.first(CATCH_UP_PAGE)
                     more = gathered.more
                     if batch := _with_cursors(_deduplicate(gathered.events, seen), gathered.until, cursor):
                         yield batch
@@ -132,13 +159,15 @@ class ClusterEvents:
         pages = {node: page for node, page in responses.items() if page is not None}
         missing = sorted(set(nodes) - set(pages))
         events = sorted((event for page in pages.values() for event in page.events), key=_position)
+        # A stored response can start earlier than the filter.
+        events = [event for event in events if event.unix_s >= event_filter.since_unix_s]
         until = {node: page.until for node, page in pages.items()}
-        if newest:
-            return _Gathered(events[-limit:], until, missing, False)
-        more = any(len(page.events) == limit for page in pages.values())
-        for event in reversed(events[limit:]):
-            until[event.source] = event.position - 1
-        return _Gathered(events[:limit], until, missing, more or len(events) > limit)
+        full_page_ends = [page.until for page in pages.values() if len(page.events) == limit]
+        if newest or not full_page_ends:
+            return _Gathered(events, until, missing, more=False)
+        # Beyond the end of a full page, the events of its node would be missing from the merged order.
+        count = bisect_right(events, min(full_page_ends), key=_position)
+        return _Gathered(events, until, missing, more=True).first(count)
 
     async def _fetch_page(self, node: str, query: EventQuery) -> EventPage | None:
         if node == self._peers.name:

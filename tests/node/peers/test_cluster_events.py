@@ -16,6 +16,7 @@ from node.peers.events.cursor import Cursor
 from node.peers.events.event import EventFilter
 from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog
+from node.peers.rpc import call_all
 from scheduler.model.notice import Notice, NoticeKind
 
 EPOCH_S = 1_700_000_000.0
@@ -148,6 +149,55 @@ async def test_event_seen_by_all_nodes_is_deduplicated_across_resumes(autojump_c
         events, _ = await cluster.nodes["a"].page(EventFilter(), cursor := Cursor(), 10)
         assert [event.notice.text for event in events] == ["lost, says a"]
         assert await cluster.nodes["b"].page(EventFilter(), cursor, 10) == ([], [])
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_only_the_last_page_is_short_although_nodes_share_events(seed: int, autojump_clock: object) -> None:
+    rng = random.Random(seed)
+    emitted = [str(number) for number in range(60)]
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0, "b": rng.choice([0.1, 5.0]), "c": rng.choice([0.2, 100.0])})
+        for text in emitted:
+            if rng.random() < 0.7:
+                for node in "abc":
+                    cluster.emit(node, text, key=text)
+            else:
+                cluster.emit(rng.choice("abc"), text)
+            await trio.sleep(1)
+        for limit in (1, 2, 7, 60, 100):
+            received = []
+            cursor = Cursor()
+            while True:
+                events, _ = await cluster.nodes["a"].page(EventFilter(), cursor, limit)
+                received += events
+                cursor = Cursor.parse(str(cursor))
+                if len(events) != limit:
+                    break
+            assert sorted((event.notice.text for event in received), key=int) == emitted
+            assert received == sorted(received, key=lambda event: event.position)
+            newest, _ = await cluster.nodes["a"].page(EventFilter(), Cursor(), limit, newest=True)
+            assert len({event.notice.text for event in newest}) == min(limit, len(emitted))
+        nursery.cancel_scope.cancel()
+
+
+async def test_page_is_full_although_stored_responses_start_too_early(autojump_clock: object) -> None:
+    stored = {}
+
+    async def call_once(nodes, call):
+        if not stored:
+            stored.update(await call_all(nodes, call))
+        return stored
+
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, {"a": 0.0})
+        for number in range(8):
+            cluster.emit("a", str(number))
+            await trio.sleep(1)
+        first, _ = await cluster.nodes["a"].page(EventFilter(), Cursor(), 4, call_nodes=call_once)
+        later = EventFilter(since_unix_s=first[2].unix_s)
+        events, _ = await cluster.nodes["a"].page(later, Cursor(), 4, call_nodes=call_once)
+        assert [event.notice.text for event in events] == ["2", "3", "4", "5"]
         nursery.cancel_scope.cancel()
 
 
