@@ -22,6 +22,7 @@ from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests import suites
 from tests.early_failures import EarlyFailures
 from tests.file_times import FileTimes
+from tests.privileges import root_skip
 from tests.skips import SkipCheck
 from tests.workers import SharedLabScheduling, worker_count
 
@@ -97,14 +98,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select a part, mark the tests that are long or impossible without root, and start with the longest files."""
+    """Select a part, mark the tests that are long or lack privileges, and start with the longest files."""
     if part := config.getoption("part"):
         items[:] = [item for item in items if suites.is_long(item) and suites.part_of(item.path, item.name) == part]
     for item in items:
         if suites.is_long(item):
             item.add_marker(pytest.mark.long)
-        if item.get_closest_marker("root") and os.geteuid() != 0:
-            item.add_marker(pytest.mark.skip(reason="needs root"))
+        if marker := item.get_closest_marker("root"):
+            item.add_marker(root_skip(**marker.kwargs))
     slow = {item.path for item in items if item.get_closest_marker("slow") or "end_to_end" in item.path.parts}
     items.sort(key=lambda item: (suites.start_rank(item.path), item.path not in slow))
 

@@ -1,8 +1,8 @@
 """Remove a lab completely, even if it crashed, was only partly created or lost its record.
 
-Cleanup does not need lab.json. Host processes are found by their command line, namespaces by their names, and
-containers by the lab's cgroups. Every step is idempotent. Other users' labs are never affected, because root's lab has
-fixed names and only the current user's processes are considered.
+Cleanup does not need lab.json. Processes are found by their command lines or their ancestors, namespaces by their
+names, and containers by the lab's cgroups. Every step is idempotent. Other users' labs are never affected, because
+root's lab has fixed names and only the current user's processes are considered.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ else:
 
 KILL_TIMEOUT_S = 10.0
 POLL_S = 0.02
+SUPERVISOR_PROGRAM = "supervise-"
+ETCD_OPTION = "--data-dir="
 
 
 def remove_all() -> list[str]:
     """Remove the lab. Return one line for each item that could not be removed."""
-    stop_processes([*host_process_pids(), *etcd_pids(), *uplink_pids()])
+    survivors = stop_processes(_lab_pids())
     kill_containers(layout.cgroup_root())
     names = network.namespaces() if layout.is_root() else []
     _kill_until_gone(lambda: set(_in_namespaces(names)), KILL_TIMEOUT_S)
@@ -45,7 +47,7 @@ def remove_all() -> list[str]:
         shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):
         os.removedirs(_lxc_locks().parent)
-    return list(leftovers())
+    return list(leftovers(survivors))
 
 
 def _directories() -> tuple[Path, ...]:
@@ -58,9 +60,12 @@ def _lxc_locks() -> Path:
     return LXC_LOCKS / str(layout.data_directory()).lstrip("/")
 
 
-def leftovers() -> Iterator[str]:
-    """Yield one line for each of the lab's processes, namespaces, cgroups and directories that still exists."""
-    yield from (f"process {pid}" for pid in (*host_process_pids(), *etcd_pids(), *uplink_pids()))
+def leftovers(known_pids: Iterable[int] = ()) -> Iterator[str]:
+    """Yield one line for each of the lab's processes, namespaces, cgroups and directories that still exists.
+
+    `known_pids` are processes of the lab that can no longer be found, because their ancestors have been killed.
+    """
+    yield from (f"process {pid}" for pid in sorted(descendants_of({*_lab_pids(), *known_pids})))
     if layout.is_root():
         yield from (f"network namespace {name}" for name in network.namespaces())
         yield from (f"cgroup {path}" for path in _cgroup_directories(layout.cgroup_root()))
@@ -71,24 +76,40 @@ def leftovers() -> Iterator[str]:
 HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.dns_relay", b"node.lab.keeper"}
 
 
-def host_process_pids(directory: str = "") -> list[int]:
-    """Return the PIDs of the lab's host processes and relay, or only the host process of the node in `directory`."""
-    # The slash prevents `fofoca-lab` from matching `fofoca-lab-tests`.
-    prefix = os.fsencode(f"{layout.data_directory()}/")
-    pids = []
-    for pid in _own_pids():
-        words = command_line(pid)
-        if HOST_PROCESSES & set(words) and any(
-            word == os.fsencode(directory) if directory else word.startswith(prefix) for word in words
-        ):
-            pids.append(pid)
-    return pids
+def _lab_pids() -> list[int]:
+    return [*node_pids(), *uplink_pids()]
 
 
-def etcd_pids() -> list[int]:
-    """Return the PIDs of the lab's etcd members. Without namespaces they outlive their host processes."""
-    start = os.fsencode(f"--data-dir={layout.data_directory()}/")
-    return [pid for pid in _own_pids() if any(word.startswith(start) for word in command_line(pid))]
+def host_process_pids() -> list[int]:
+    """Return the PIDs of the lab's host processes and relays."""
+    return [pid for pid in node_pids() if HOST_PROCESSES.intersection(command_line(pid))]
+
+
+def node_pids(node: str = "") -> list[int]:
+    """Return the PIDs of Fofoca's long-running programs on one node, or by default in the whole lab.
+
+    Without namespaces, each of them survives the others. Tasks are descendants of their supervisors.
+    """
+    directory = layout.data_directory() / node
+    return [
+        pid for pid in _own_pids() if any(path.is_relative_to(directory) for path in _data_paths(command_line(pid)))
+    ]
+
+
+def _data_paths(words: list[bytes]) -> list[Path]:
+    """Return the paths that identify the node of a host process, relay, supervisor, agent or etcd member.
+
+    Other programs have none, so that a user's editor is not killed for having one of the lab's files as its argument.
+    """
+    arguments = [os.fsdecode(word) for word in words]
+    paths = [Path(argument) for argument in arguments]
+    if paths and paths[0].name.startswith(SUPERVISOR_PROGRAM):
+        return paths[1:3]  # The directory may follow an option such as --range.
+    if HOST_PROCESSES.intersection(words):
+        return paths
+    if {"agent", "--config"}.issubset(arguments):
+        return [layout.data_directory() / path.stem for path in paths if path.parent == layout.state_directory()]
+    return [Path(argument.removeprefix(ETCD_OPTION)) for argument in arguments if argument.startswith(ETCD_OPTION)]
 
 
 def uplink_pids() -> list[int]:
@@ -97,8 +118,16 @@ def uplink_pids() -> list[int]:
     return [pid for pid in _own_pids() if words <= set(command_line(pid))]
 
 
-def stop_processes(roots: Iterable[int], node: str = "") -> None:
-    """Kill processes and all their descendants, as in a power failure.
+def terminate(pids: set[int], timeout_s: float) -> None:
+    """Send SIGTERM to processes, and wait until they have exited or the timeout expires."""
+    _signal_all(pids, signal.SIGTERM)
+    deadline = time.monotonic() + timeout_s
+    while any(map(_is_alive, pids)) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+
+
+def stop_processes(roots: Iterable[int], node: str = "") -> set[int]:
+    """Kill processes and all their descendants, as in a power failure. Return the PIDs of those that survive.
 
     All of them are stopped first, so that none can react to another's death. `node` is the node that they belong to,
     or "" for the whole lab.
@@ -106,10 +135,14 @@ def stop_processes(roots: Iterable[int], node: str = "") -> None:
     thaw(f"{layout.cgroup_root()}/{node}".rstrip("/"))  # a frozen process cannot die until it is thawed
     roots = set(roots)
     stopped: set[int] = set()
-    while running := descendants_of(roots) - stopped:
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while running := descendants_of(roots) - stopped - {os.getpid()}:
         _signal_all(running, signal.SIGSTOP)
         stopped |= running
+        if time.monotonic() > deadline:  # Another user's process, as under sudo, cannot be stopped from forking.
+            break
     _kill_until_gone(lambda: {pid for pid in stopped if _is_alive(pid)}, KILL_TIMEOUT_S)
+    return set(filter(_is_alive, stopped))
 
 
 def kill_containers(root: str) -> None:
@@ -154,9 +187,15 @@ def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:
 
 
 def descendants_of(roots: set[int]) -> set[int]:
-    """Return the roots that are still running, and all their descendants."""
-    alive = {pid for pid in roots if _is_alive(pid)}
-    return alive.union(*(children(pid, recursive=True) for pid in alive))
+    """Return the roots and all their descendants, except for those that have exited."""
+    children_by_parent: dict[int, list[int]] = {}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            children_by_parent.setdefault(psutil.Process(pid).ppid(), []).append(pid)
+    family = list(filter(_is_alive, roots))
+    for pid in family:
+        family += children_by_parent.pop(pid, [])
+    return set(filter(_is_alive, family))
 
 
 def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
@@ -191,10 +230,10 @@ def descendants(pid: int) -> set[int]:
     return descendants_of({pid}) - {pid}
 
 
-def children(pid: int, recursive: bool = False) -> list[int]:
+def children(pid: int) -> list[int]:
     """Return the PIDs of a process's children, or an empty list if it has exited."""
     try:
-        return [child.pid for child in psutil.Process(pid).children(recursive)]
+        return [child.pid for child in psutil.Process(pid).children()]
     except psutil.NoSuchProcess:
         return []
 
@@ -216,6 +255,8 @@ def command_line(pid: int) -> list[bytes]:
 
 def _is_alive(pid: int) -> bool:
     try:
-        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+        process = psutil.Process(pid)
+        # A process appears as a zombie once its main thread has exited, even if other threads still run.
+        return process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) or process.num_threads() > 1
     except psutil.NoSuchProcess:
         return False

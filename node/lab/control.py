@@ -6,7 +6,6 @@ LabFailure with a one-line message for the user.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import signal
@@ -18,6 +17,7 @@ from fofoca.documents import ImageDocument
 from fofoca.routes import API
 from node.base.client import high_availability
 from node.base.errors import ClientError
+from node.base.host import privileges
 from node.base.host.errors import HostError
 from node.images import upload
 from node.images.reference import HUB
@@ -40,7 +40,7 @@ from node.lab.status import (
 )
 
 JOIN_TIMEOUT_S = 90.0
-STOP_TIMEOUT_S = 12.0
+STOP_TIMEOUT_S = 10.0
 KILL_TIMEOUT_S = 5.0
 START_TIMEOUT_S = 20.0
 IMPORT_TIMEOUT_S = 60.0
@@ -114,7 +114,7 @@ def start(name: str) -> bool:
         if state.is_on(node):
             os.kill(node.keeper_pid, signal.SIGUSR1)
         else:
-            cleanup.stop_processes(cleanup.host_process_pids(node.data), name)
+            cleanup.stop_processes(cleanup.node_pids(name), name)
             if lab.isolated:
                 network.remove_node(node.number)
                 network.make_node(node.number, len(lab.nodes))
@@ -175,7 +175,7 @@ def _clean() -> None:
 
 
 def _build(plan: LabPlan, progress: Progress) -> Lab:
-    isolated = layout.is_root() and hosts.can_isolate()
+    isolated = privileges.probe().can_isolate
     lab, endpoints = hosts.describe(plan, isolated)
     state.store(lab)
     progress(f"creating {plan.nodes} nodes")
@@ -215,18 +215,15 @@ def _protect(lab: Lab) -> None:
 
 
 def _stop_agents(lab: Lab) -> None:
-    on = [node for node in lab.nodes if state.is_on(node)]
-    cleanup.thaw(layout.cgroup_root())  # frozen processes would keep their namespace alive
-    for node in on:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(node.keeper_pid, signal.SIGTERM)
-    deadline = time.monotonic() + STOP_TIMEOUT_S
-    while any(state.is_on(node) for node in on) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
+    """Stop the agents gracefully. The host processes must stay, because cleanup finds orphaned tasks below them."""
+    cleanup.thaw(layout.cgroup_root())
+    pids = {agent_pid(node) for node in lab.nodes if state.is_on(node)}
+    cleanup.terminate(pids - {0}, STOP_TIMEOUT_S)
 
 
 def _isolated_lab() -> Lab:
     lab = running()
     if not lab.isolated:
-        raise LabMisuse("Cutting links requires network namespaces. Start the lab as root.")
+        reason = privileges.probe().problem or "this lab was started without them"
+        raise LabMisuse(f"Cutting links requires network namespaces, but {reason}.")
     return lab

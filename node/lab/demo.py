@@ -20,6 +20,7 @@ from rich.console import Console
 from fofoca.documents import PartialTaskDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
+from node.containers.runtime.factory import lxc_problems
 from node.lab import cleanup, control, status
 from node.lab.configuration import NodeShape
 from node.lab.demo_tables import Board
@@ -118,7 +119,9 @@ class Tour:
         if lab.isolated and lab.runtime != "process":
             self._note("each node has its own network, processes and mounts, and tasks run in LXC containers")
         else:
-            self._note("without root and LXC, nodes and tasks are plain processes instead of containers")
+            self._note("tasks run as plain processes instead of containers")
+            for problem in lxc_problems():
+                self._note(problem)
         return lab
 
     def _import_image(self, lab: Lab) -> None:

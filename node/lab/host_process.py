@@ -5,12 +5,12 @@ runs in the node's network namespace and in its own mount namespace. There, /sys
 looks for bridges, and the machine's cgroups. The node has its own host name and can resolve the other nodes' names.
 As under systemd, the node's mounts are shared, and the agent has the resource limits of its unit.
 
-Without root, it is a subreaper. Processes that the agent leaves behind remain its descendants, where `lab down` finds
-them.
+Without namespaces, it is a subreaper. Processes that the agent leaves behind remain its descendants, where `lab down`
+finds them.
 
 - SIGUSR1 starts the agent if it is not running, or as soon as a killed agent has exited.
 - SIGUSR2 kills the agent with SIGKILL.
-- SIGTERM stops the agent gracefully and then exits, which stops the node.
+- SIGTERM stops the agent gracefully and then exits.
 
 This module imports little, because one instance runs per node and must stay small. The command prints the PID of
 the host process and returns:

@@ -76,15 +76,6 @@ def has_etcd() -> bool:
     return find_program() is not None
 
 
-def can_isolate() -> bool:
-    """Return whether this process may create namespaces. In an unprivileged container even root may not."""
-    probe = ["unshare", "--net", "--pid", "--mount", "--fork", "mount", "-t", "sysfs", "sysfs", "/sys"]
-    try:
-        return subprocess.run(probe, capture_output=True, timeout=10, check=False).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
-        return False
-
-
 def start_relay(lab: Lab) -> Lab:
     """Start the relay that exposes the nodes on loopback addresses.
 

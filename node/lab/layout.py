@@ -27,6 +27,7 @@ NETNS_DIRECTORY = Path("/run/netns")
 
 
 def is_root() -> bool:
+    """Return whether the lab uses root's directories and names. `privileges.probe` decides what it may do."""
     return os.geteuid() == 0
 
 

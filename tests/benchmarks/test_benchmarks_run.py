@@ -31,7 +31,6 @@ LAB = f"b{os.getpid() % 100_000}"
 TIMEOUT_S = 600
 
 needs_traces = pytest.mark.skipif(not (KTH.exists() and (TRACES / "openb").exists()), reason=f"no traces in {TRACES}")
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 def environment(**more: str) -> dict[str, str]:
@@ -168,7 +167,6 @@ def test_overcommit_benchmark_runs(recordings):
     run(f"overcommit/rules.py {recordings} --days 1 --ours", CORES=1)
 
 
-@needs_root
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
 def test_gossip_comparison_runs():
@@ -202,7 +200,6 @@ def test_benchmark_with_processes_runs(process_lab, command, constants):
 
 
 @pytest.mark.skipif(not has_etcd(), reason="no etcd")
-@needs_root
 @pytest.mark.root
 def test_ledger_benchmark_runs():
     run("queue/ledgers.py --jobs 10 --connections 2", STARTS=1, SHORT=2, ARRAY=10)

@@ -19,7 +19,6 @@ NEEDED = ("dpkg-deb", "etcd", "lxc-start", "micromamba", "mmdebstrap", "rpmbuild
 MARKS = [
     pytest.mark.slow,
     pytest.mark.root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(
         not (SYSTEMD.exists() and all(map(shutil.which, NEEDED))), reason=f"needs systemd, {', '.join(NEEDED)}"
     ),

@@ -21,7 +21,7 @@ from node.network.dns.names import Requester
 from node.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
 from node.network.dns.service_names import ServiceNames
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="port 53 is root's")]
+pytestmark = pytest.mark.root
 RESOLVER, UPSTREAM, SILENT = "127.53.0.1", "127.53.0.2", "127.53.0.3"
 CLIENT = "127.0.0.1"
 NO_SERVICES = ServiceNames("n1", lambda _: [], str)

@@ -21,6 +21,7 @@ import pytest
 import trio
 
 from cluster import InvalidConfig, MemberChanged, StateChanged, Status
+from node.base.host import privileges
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_identity import FILE_NAME
 from tests.waiting import eventually, until
@@ -29,7 +30,8 @@ KEY = bytes(range(32))
 AGENT = Path(__file__).parents[2] / "benchmarks" / "gossip" / "agent.py"
 COUNT = 5
 needs_namespaces = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("ip") or not shutil.which("nft"), reason="needs root, ip and nft"
+    not privileges.probe().can_isolate or not shutil.which("ip") or not shutil.which("nft"),
+    reason="needs namespaces, ip and nft",
 )
 
 

@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 import trio
 
+from node.base.host import privileges
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.model.actions import Put
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or shutil.which("mkfs.btrfs") is None, reason="needs root and btrfs-progs"
+    not privileges.probe().can_isolate or shutil.which("mkfs.btrfs") is None, reason="needs mounts and btrfs-progs"
 )
 ROWS = 200
 

@@ -1,6 +1,6 @@
 """One real path through each main use, on one lab. This is the only end-to-end file that `make test` runs.
 
-The tests need only the packages of `make setup`. Without root, tasks run as plain processes.
+The tests need only the packages of `make setup`. Where containers cannot run, tasks run as plain processes.
 """
 
 from __future__ import annotations
@@ -54,6 +54,23 @@ def test_sbatch_runs_a_script_as_its_user(lab: CommandLine) -> None:
         done = user.shell("bin/sbatch --parsable --wait job.sh")
         assert done.code == 0, done.err
         assert (user.home / "result").read_text().split() == [done.out.strip(), name]
+
+
+def test_sbatch_runs_a_script_of_the_labs_owner(lab: CommandLine, tmp_path: Path) -> None:
+    lab.ok("slurm", "install", tmp_path)
+    done = subprocess.run(
+        [tmp_path / "sbatch", "--parsable", "--wait"],
+        input="#!/bin/sh\n#SBATCH --mem=100M --job-name=fit\necho $SLURM_JOB_ID $SLURM_JOB_NAME\nexit 7\n",
+        cwd="/",
+        env=lab.full_environment(),
+        capture_output=True,
+        text=True,
+        timeout=COMMAND_TIMEOUT_S,
+        check=False,
+    )
+    assert done.returncode == 7, done.stderr
+    job = int(done.stdout)
+    assert lab.ok("logs", job).out == f"{job} fit\n"
 
 
 def test_python_executor_maps_a_function(lab: CommandLine, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.base.version import version
+from node.containers.runtime.factory import lxc_problems
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,7 +32,7 @@ def test_job_runs_outside_checkout(tmp_path):
     assert fofoca("version") == f"fofoca {version()}\n"
     try:
         fofoca("lab", "up", "--nodes", "1")
-        image = ["--image", "busybox"] if os.geteuid() == 0 else []
+        image = [] if lxc_problems() else ["--image", "busybox"]
         assert fofoca("run", *image, "--", "echo", "hello") == "hello\n"
     finally:
         fofoca("lab", "down")

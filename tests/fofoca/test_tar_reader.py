@@ -76,7 +76,9 @@ def describe(top):
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-@pytest.mark.parametrize("unpack", [upload, pytest.param(volume, marks=pytest.mark.root), copy_in, copy_out])
+@pytest.mark.parametrize(
+    "unpack", [upload, pytest.param(volume, marks=pytest.mark.root(confined=True)), copy_in, copy_out]
+)
 def test_archives_of_common_tools_are_extracted(tmp_path, tool, unpack):
     top, long_name = tmp_path / "source/top", f"{'d' * 120}/{'é' * 70} and spaces"
     (top / long_name).parent.mkdir(parents=True)

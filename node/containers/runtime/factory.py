@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import stat
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Literal
 
 import trio
 
-from node.base.host import bundled_programs
+from node.base.host import bundled_programs, privileges
 from node.base.host.cgroups import CgroupError, detect
 from node.base.host.preflight import lxc_release
 from node.containers.runtime import supervisor
@@ -26,8 +25,8 @@ RuntimeKind = Literal["auto", "lxc", "process"]
 def lxc_problems() -> list[str]:
     """Return the problems that prevent LXC from running on this host, each with its fix."""
     problems, layout = [], detect()
-    if os.geteuid() != 0:
-        problems.append("the agent is not running as root (start it as root)")
+    if problem := privileges.probe().problem:
+        problems.append(problem)
     if bundled_programs.find("lxc-execute") is None:
         problems.append("lxc-execute is not installed (install the lxc package)")
     elif release := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):

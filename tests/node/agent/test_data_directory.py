@@ -10,6 +10,7 @@ import pytest
 
 from node.agent.data_directory import DataDirectory
 from node.base.host.errors import HostError
+from tests.privileges import needs_root_account
 
 
 def mode(path: Path) -> int:
@@ -41,7 +42,7 @@ def test_symlink_is_not_followed(tmp_path: Path) -> None:
         DataDirectory(tmp_path / "link").prepare()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs_root_account
 def test_directory_owned_by_another_user_is_rejected(tmp_path: Path) -> None:
     os.chown(tmp_path, 12345, 12345)
     with pytest.raises(HostError, match="belongs to uid 12345"):

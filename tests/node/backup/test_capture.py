@@ -26,7 +26,6 @@ from tests.waiting import next_clock_tick
 pytestmark = [
     pytest.mark.root,
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
 ]
 SEEDS = range(int(os.environ.get("FOFOCA_BACKUP_SEEDS", "1")))

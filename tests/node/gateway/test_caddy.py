@@ -85,7 +85,6 @@ def scenario(directory, caddy):
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.skipif(shutil.which("caddy") is None, reason="Caddy is not installed")
 @pytest.mark.parametrize("is_recent", [False, True])
 def test_changes_of_one_route_do_not_affect_the_others(is_recent):
@@ -108,7 +107,6 @@ def test_files_of_a_former_acme_server_are_ignored():
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_process_of_another_account_is_not_adopted(tmp_path):
     state = tmp_path / "state"
     state.mkdir()

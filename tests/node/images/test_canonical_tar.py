@@ -20,6 +20,7 @@ from node.images.archive.canonical_tar import CanonicalTar
 from node.images.archive.entries import RootfsEntry
 from node.images.archive.rootfs_builder import RootfsBuilder
 from node.images.errors import ImageError
+from tests.privileges import needs_root_account
 
 names = st.binary(min_size=1, max_size=255).filter(lambda name: name not in (b".", b"..") and not {0, 47} & set(name))
 paths = st.lists(names, min_size=1, max_size=4).map(b"/".join)
@@ -109,7 +110,7 @@ def test_stream_resumes_at_any_offset(tmp_path: Path) -> None:
         assert b"".join(CanonicalTar(listed, rootfs).stream(offset)) == whole[offset:], offset
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="owners and modes are on disk for root only; the tar has them always")
+@needs_root_account
 def test_gnu_tar_finds_no_difference_from_directory(tmp_path: Path) -> None:
     listed, rootfs = build_sample_rootfs(tmp_path)
     archive = tmp_path / "image.tar"

@@ -31,8 +31,7 @@ from node.images.errors import ArchiveError, FetchInterrupted, ImageError, Image
 from node.images.reference import parse_image_name, registry_host
 from node.images.store import Image, ImageStore
 from tests.node.base.host.folders import import_folder
-
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+from tests.privileges import needs_root_account
 
 
 def make_source(directory: Path) -> Path:
@@ -137,7 +136,7 @@ async def test_stored_rootfs_has_all_mount_points_and_preserves_content(store: I
     assert (rootfs / "usr").stat().st_mtime == 1_600_000_000
 
 
-@as_root
+@needs_root_account
 async def test_import_as_root_preserves_owners_setuid_and_capabilities(
     store: ImageStore, source: Path, tmp_path: Path
 ) -> None:
@@ -191,7 +190,7 @@ def as_nobody(function: Callable[[Path], None]) -> None:
         shutil.rmtree(directory)
 
 
-@as_root
+@needs_root_account
 def test_unprivileged_import_changes_file_owner_but_not_digest_or_export(tmp_path: Path) -> None:
     source = make_source(tmp_path)
     archive = tar_of(source)

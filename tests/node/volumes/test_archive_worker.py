@@ -13,7 +13,7 @@ import pytest
 from node.volumes import archive_worker, staging
 from node.volumes.transfer import WORKER
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.root(confined=True)
 END = bytes(1024)
 
 

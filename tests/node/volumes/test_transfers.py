@@ -18,7 +18,7 @@ from tests.node.shell import Wire
 from tests.node.volumes.test_own_volumes import Host
 from tests.waiting import until
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.root(confined=True)
 
 
 class Node(Host):

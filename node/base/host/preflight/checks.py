@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from node.base.host.preflight import lxc_release
 from node.base.host.preflight.host_view import HostView
+from node.base.host.privileges import Privileges
 
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
@@ -74,10 +75,7 @@ def worst_severity(findings: Iterable[Finding]) -> Severity:
 def _programs(host: HostView) -> Iterator[Finding]:
     version = ".".join(map(str, sys.version_info[:3]))
     yield Finding("Python", Severity.OK, version)
-    state, meaning = (
-        ("yes", "") if host.is_root else ("no", "without root, tasks run as plain processes with no isolation")
-    )
-    yield finding("root", state, host.is_root, Severity.ERROR, meaning, "start the agent as root")
+    yield from _privileges(host.privileges)
     for program, package in PROGRAMS.items():
         fix = _install(host, package)
         present = host.has_program(program)
@@ -89,6 +87,16 @@ def _programs(host: HostView) -> Iterator[Finding]:
     yield finding("C compiler", _presence(compiler), compiler, Severity.ERROR, meaning, fix)
     if host.has_program("lxc-execute"):
         yield _lxc(host)
+
+
+def _privileges(privileges: Privileges) -> Iterator[Finding]:
+    meaning = "tasks run as plain processes with no isolation"
+    if not privileges.is_root:
+        yield Finding("root", Severity.ERROR, "no", f"without root, {meaning}", "start the agent as root")
+        return
+    yield Finding("root", Severity.OK, "yes")
+    if not privileges.can_isolate:
+        yield Finding("privileges", Severity.ERROR, privileges.restriction, meaning, privileges.fix)
 
 
 def _lxc(host: HostView) -> Finding:
@@ -112,9 +120,9 @@ def _kernel(host: HostView) -> Iterator[Finding]:
     meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
     yield finding("overlay file system", _presence(overlay), overlay, Severity.ERROR, meaning, fix)
-    if overlay and not host.is_root:
+    if overlay and not host.privileges.can_isolate:
         for name in ("image layers", "image directories"):
-            yield Finding(name, Severity.NOTE, "not checked", "only root can try a mount", "run this check as root")
+            yield Finding(name, Severity.NOTE, "not checked", host.privileges.restriction, host.privileges.fix)
     elif overlay and host.can_probe:
         layers = _layers(host)
         yield layers

@@ -20,6 +20,7 @@ from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
 from node.base.host.mounts.image_layers import directory_changes_error, probe_overlay
 from node.base.host.preflight import lxc_release
+from node.base.host.privileges import Privileges, probe
 
 READ_BYTES_MAX = 1 << 20
 KERNEL_PATH_PREFIXES = ("/proc/", "/sys/devices/", "/sys/firmware")
@@ -35,7 +36,7 @@ class HostView:
 
     root: Path = Path("/")
     programs: frozenset[str] | None = None
-    is_root: bool = os.geteuid() == 0
+    privileges: Privileges = field(default_factory=probe)
     release: str = platform.release()
     lxc: str | None = None
     """The LXC version. If it is None, LXC is queried."""
@@ -93,8 +94,8 @@ class HostView:
 
     @property
     def can_probe(self) -> bool:
-        """Whether mounts and firewall rules can be tried, which only root on the real host can do."""
-        return self.root == Path("/") and self.is_root
+        """Whether mounts and firewall rules can be tried, which needs the real host and full privileges."""
+        return self.root == Path("/") and self.privileges.can_isolate
 
     def lxc_version(self) -> str:
         """Return the LXC version, such as 5.0.2, or "" if it is unknown."""

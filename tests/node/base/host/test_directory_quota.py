@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -31,7 +30,6 @@ def fits(path: Path, size: int) -> bool:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts disks")
 @pytest.mark.parametrize("kind", DISKS)
 def test_directory_cannot_grow_beyond_its_quota(tmp_path: Path, kind: str) -> None:
     make, options = DISKS[kind]

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")]
+pytestmark = pytest.mark.root
 
 # The first line detaches the new namespace from the machine, so that sharing its mounts again affects only the test.
 HOST = """

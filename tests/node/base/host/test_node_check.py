@@ -12,6 +12,7 @@ import pytest
 from node.base.host.preflight import checks, lxc_release, sysctls
 from node.base.host.preflight.checks import Finding, Severity
 from node.base.host.preflight.host_view import HostView
+from node.base.host.privileges import REGULAR_USER, Privileges
 
 PROGRAMS = frozenset({"lxc-execute", "ip", "unshare", "nft", "tc", "mkfs.ext4", "cc"})
 FILES = {
@@ -41,7 +42,14 @@ def host(tmp_path: Path) -> HostView:
         path = tmp_path / "proc/sys" / setting.name.replace(".", "/")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(setting.recommended + "\n")
-    return HostView(tmp_path, PROGRAMS, is_root=True, release="6.1.0-13-amd64", lxc="5.0.2", selinux_context="u:r:t:s0")
+    return HostView(
+        tmp_path,
+        PROGRAMS,
+        privileges=Privileges(is_root=True),
+        release="6.1.0-13-amd64",
+        lxc="5.0.2",
+        selinux_context="u:r:t:s0",
+    )
 
 
 def findings_of(host: HostView) -> dict[str, Finding]:
@@ -63,7 +71,9 @@ def test_healthy_host_passes_all_checks(host: HostView) -> None:
 
 
 def test_every_problem_has_explanation_and_fix(tmp_path: Path) -> None:
-    bare = findings_of(HostView(tmp_path, frozenset(), is_root=False, release="4.19.0", has_mount_setattr=False))
+    bare = findings_of(
+        HostView(tmp_path, frozenset(), privileges=REGULAR_USER, release="4.19.0", has_mount_setattr=False)
+    )
     for each in bare.values():
         assert (each.severity is Severity.OK) == (each.fix == "" and each.meaning == ""), each
     assert checks.worst_severity(bare.values()) is Severity.ERROR
@@ -105,7 +115,7 @@ def test_incompatible_lxc_versions_are_reported(
 def test_kernel_is_judged_by_its_features_and_not_by_its_version(host: HostView) -> None:
     assert failed_checks(replace(host, release="4.18.0")) == failed_checks(host)
     assert findings_of(replace(host, has_mount_setattr=False))["Linux"].severity is Severity.ERROR
-    assert findings_of(replace(host, is_root=False))["image layers"].found == "not checked"
+    assert findings_of(replace(host, privileges=REGULAR_USER))["image layers"].found == "not checked"
 
 
 def test_data_directory_inaccessible_to_containers_is_reported(host: HostView) -> None:
@@ -182,7 +192,7 @@ def test_controller_may_be_in_either_hierarchy(host: HostView) -> None:
 
 
 def test_fixes_use_the_package_manager_of_the_host(tmp_path: Path) -> None:
-    findings = findings_of(HostView(tmp_path, frozenset({"dnf"}), is_root=False, release="5.14.0"))
+    findings = findings_of(HostView(tmp_path, frozenset({"dnf"}), privileges=REGULAR_USER, release="5.14.0"))
     assert findings["ip"].fix == "dnf install iproute"
     assert findings["tc"].fix == "dnf install iproute-tc"
     assert not any("apt-get" in finding.fix for finding in findings.values())

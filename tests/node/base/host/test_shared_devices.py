@@ -13,8 +13,7 @@ from scheduler.model.spec.user import HostUser
 ANA = HostUser(name="ana", uid=1000, gid=1000, groups=(44,))
 
 
-@pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="creating device files needs root")
+@pytest.mark.root(confined=True)
 def test_job_on_host_network_gets_infiniband_with_the_access_of_its_user(tmp_path, monkeypatch):
     for name, mode, group in (("grouped", 0o640, 44), ("umad0", 0o600, 0), ("uverbs0", 0o666, 0)):
         os.mknod(tmp_path / name, stat.S_IFCHR, os.makedev(1, 3))

@@ -186,7 +186,6 @@ async def test_runtime_without_secret_support_rejects_job_before_decryption(tmp_
 
 
 @pytest.mark.root
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts")
 async def test_decrypted_secrets_stay_in_memory_until_container_exits(tmp_path: Path) -> None:
     keys = JobSecrets(KeyRing(KEY))
     files = SecretFiles(tmp_path / "secrets")
