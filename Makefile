@@ -1,6 +1,7 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
 # make test   run the checks (ruff, mypy), the quick tests, and one real path through each main use
 # make test-ci   run make test, the simulations and one real path for each feature, as CI does (as root, this installs servers, firewalls and a browser)
+# make confined-demo, make confined-test   run make demo or make test as in a default Docker container (needs root)
 # make test-release   run all other tests, which takes hours (needs root)
 # make test-PART   run one of the CI_PARTS or RELEASE_PARTS below, such as make test-browsers
 # make test-long   run all of pytest's long tests that need no emulated host
@@ -41,7 +42,7 @@ RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: setup demo simulate bench check docs requirements packages package-pins packaging-tools deb check-debian-upgrade clean
-.PHONY: test test-fast quick-tests test-ci test-release $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: confined-demo confined-test test test-fast quick-tests test-ci test-release $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
 .PHONY: packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
@@ -67,6 +68,9 @@ quick-tests: setup
 
 test-fast: check
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
+
+confined-demo confined-test:
+	@tools/confined $(MAKE) --no-print-directory $(@:confined-%=%)
 
 test-ci:
 	@.ci/make-each setup test docs packages-for-tests $(CI_PARTS)

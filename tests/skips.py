@@ -6,6 +6,7 @@ any other skip therefore fails the run. Prefer adding the package to tools/prepa
 
 from __future__ import annotations
 
+import os
 import re
 from typing import NamedTuple
 
@@ -59,11 +60,19 @@ ALLOWED = (
     AllowedSkip("test_benchmarks_run.py", "no perf", "perf needs kernel support that virtual machines often lack."),
     AllowedSkip("test_overload.py", "run `make test-overload`", "The simulation of 1,000 nodes takes too long for CI."),
 )
+ALLOWED_WHEN_CONFINED = AllowedSkip(
+    "test_main_uses.py",
+    "root cannot create namespaces .*",
+    "tools/confined forbids containers. In any other run, this skip would hide a broken privilege probe.",
+)
 
 
 def is_allowed(test_id: str, message: str) -> bool:
     file = test_id.partition("::")[0].rpartition("/")[2]
-    return any(skip.file == file and re.fullmatch(skip.message, message, re.DOTALL) for skip in ALLOWED)
+    allowed = list(ALLOWED)
+    if os.environ.get("FOFOCA_TEST_CONFINED"):
+        allowed.append(ALLOWED_WHEN_CONFINED)
+    return any(skip.file == file and re.fullmatch(skip.message, message, re.DOTALL) for skip in allowed)
 
 
 class SkipCheck:

@@ -19,6 +19,15 @@ def test_every_allowed_skip_names_a_test_file() -> None:
     assert [skip.file for skip in skips.ALLOWED if skip.file not in files] == []
 
 
+def test_container_tests_may_skip_only_in_the_confined_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    test_id = "tests/end_to_end/test_main_uses.py::test_container"
+    message = "root cannot create namespaces on this machine"
+    monkeypatch.setenv("FOFOCA_TEST_CONFINED", "1")
+    assert skips.is_allowed(test_id, message)
+    monkeypatch.delenv("FOFOCA_TEST_CONFINED")
+    assert not skips.is_allowed(test_id, message)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "exit_code"),
