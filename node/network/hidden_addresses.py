@@ -5,7 +5,9 @@ job's environment cannot prevent that. It would override the site's configuratio
 then passes btl_tcp_if_include.
 
 The libraries treat an address's label as the name of its interface, and skip interfaces that are down. A bridge's
-address is therefore labelled as an alias of an unused interface that stays down. Routing and nftables ignore labels.
+address is therefore labelled with an alternative name of an unused interface that stays down. The label begins with the
+bridge's name, because NCCL uses the address regardless, and matches the prefixes in NCCL_SOCKET_IFNAME against the
+label. Routing and nftables ignore labels.
 """
 
 from __future__ import annotations
@@ -20,8 +22,12 @@ from node.network.host_networks import find_bridge
 from node.network.netlink import ACKNOWLEDGED, DUMP, ROUTE, attribute, attributes, query_netlink
 
 PLACEHOLDER = "fofoca-hidden"
-HIDDEN_LABEL = f"{PLACEHOLDER}:0"
-"""An alias of the placeholder. UCX would use an address whose label is exactly the name of any interface."""
+FALLBACK_LABEL = f"{PLACEHOLDER}:0"
+"""The label if the placeholder cannot get an alternative name, as before Linux 5.5. Release 0.7 always used it.
+
+It is an alias, because UCX would use an address whose label is exactly the primary name of any interface.
+"""
+LABEL_CHARS_MAX = 15
 _NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
 _ADDRESS, _LOCAL, _LABEL = 1, 2, 3
 _CREATE_OR_REPLACE = 0x500
@@ -45,7 +51,7 @@ def hide_address(bridge: str, address: str) -> None:
             return
         if not has_interface(PLACEHOLDER):
             run_ip("link", "add", PLACEHOLDER, "type", "bridge")  # Any other type needs another kernel module.
-        _relabel(bridge, IPv4Interface(address), bridge, HIDDEN_LABEL)
+        _relabel(bridge, IPv4Interface(address), _register_label(bridge))
     except (OSError, NetworkError) as error:
         log.warning("cannot hide the container bridge from MPI libraries", bridge=bridge, why=str(error))
 
@@ -54,11 +60,35 @@ def reveal_address(bridge: str, address: str) -> None:
     """Undo `hide_address`, and remove the placeholder interface if no other address needs it."""
     try:
         if has_interface(bridge):
-            _relabel(bridge, IPv4Interface(address), HIDDEN_LABEL, bridge)
-        if HIDDEN_LABEL not in _labels().values():
+            _relabel(bridge, IPv4Interface(address), bridge)
+        if not any(map(_names_placeholder, _labels().values())):
             remove_interface(PLACEHOLDER)
     except OSError as error:
         log.warning("cannot restore the label of a bridge's address", bridge=bridge, why=str(error))
+
+
+def _hidden_label(bridge: str) -> str:
+    return f"{bridge}-hidden"[:LABEL_CHARS_MAX]
+
+
+def _register_label(bridge: str) -> str:
+    """Add a bridge's hidden label to the placeholder's names, and return the label to use."""
+    label = _hidden_label(bridge)
+    if _names_placeholder(label):
+        return label
+    try:
+        run_ip("link", "property", "add", "dev", PLACEHOLDER, "altname", label)
+    except NetworkError as error:
+        log.warning("NCCL_SOCKET_IFNAME must also exclude fofoca-hidden", bridge=bridge, why=str(error))
+        return FALLBACK_LABEL
+    return label
+
+
+def _names_placeholder(label: str) -> bool:
+    try:
+        return socket.if_nametoindex(label) == socket.if_nametoindex(PLACEHOLDER)
+    except OSError:  # There is no such interface.
+        return False
 
 
 def _labels() -> dict[tuple[int, IPv4Interface], str]:
@@ -72,19 +102,22 @@ def _labels() -> dict[tuple[int, IPv4Interface], str]:
     return labels
 
 
-def _relabel(bridge: str, address: IPv4Interface, old: str, new: str) -> None:
-    """Change an address's label, which requires deleting the address.
+def _relabel(bridge: str, address: IPv4Interface, new: str) -> None:
+    """Change an address's label, which requires deleting the address. An operator's own label is preserved.
 
     A temporary /32 copy preserves the bridge's routes and the connections of running containers.
     """
     index = socket.if_nametoindex(bridge)
     copy = IPv4Interface(address.ip)
-    if _labels().get((index, address)) == old:
+    own_labels = (bridge, _hidden_label(bridge), FALLBACK_LABEL)
+    old = _labels().get((index, address), "")
+    if old in own_labels and old != new:
         _change(_NEW_ADDRESS, index, copy, new)
         _change(_DELETE_ADDRESS, index, address, old)
         _change(_NEW_ADDRESS, index, address, new)
-    if _labels().get((index, copy)) == new:  # The copy may also be from an agent that was killed here.
-        _change(_DELETE_ADDRESS, index, copy, new)
+    copy_label = _labels().get((index, copy), "")
+    if copy_label in own_labels:  # The copy may also be from an agent that was killed here.
+        _change(_DELETE_ADDRESS, index, copy, copy_label)
 
 
 def _change(kind: int, index: int, address: IPv4Interface, label: str) -> None:

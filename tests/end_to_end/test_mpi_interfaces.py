@@ -26,7 +26,15 @@ MPIRUN = (
 )
 
 
-@pytest.mark.parametrize("options", ["", "--mca btl_tcp_if_include eth7", "--mca btl_tcp_if_exclude lo,fofoca0"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        "",
+        "--mca btl_tcp_if_include eth7",
+        "--mca btl_tcp_if_exclude lo,fofoca0",
+        "--mca btl_tcp_if_exclude lo,fofoca-hidden",
+    ],
+)
 def test_open_mpi_connects_only_through_the_uplink(options: str, tmp_path: Path) -> None:
     if shutil.which("mpicc.openmpi") is None:
         pytest.skip("no mpicc.openmpi; `tools/prepare-host test` installs it")
@@ -69,8 +77,22 @@ remove(from_tables({}), Path(tempfile.mkdtemp()))
 show()
 assert "fofoca-hidden" not in sh("ip link")
 """)
-    labels = ("fofoca-hidden:0", "fofoca-hidden:0", "fofoca0")
+    labels = ("fofoca0-hidden", "fofoca0-hidden", "fofoca0")
     assert output.splitlines() == [f"inet 10.77.0.1/24 scope global {label} True" for label in labels]
+
+
+def test_labels_of_release_0_7_change_to_match_nccl_prefixes() -> None:
+    output = run_in_network_namespace("""
+from unittest.mock import patch
+networks = ("a", "storage-bridge 10.90.1.0/24"), ("b", "fifteen-letters 10.90.2.0/24")
+with patch("node.network.hidden_addresses._register_label", return_value="fofoca-hidden:0"):
+    opened(*networks)
+sh("ip route add 192.0.2.0/24 via 10.77.0.9 src 10.77.0.1")
+opened(*networks)
+assert sh("ip route show 192.0.2.0/24")
+print(sh("ip -4 address"))
+""")
+    assert re.findall(r"scope global (\S+)", output) == ["fofoca0-hidden", "storage-bridge-", "fofoca-hidden:0"]
 
 
 def test_removal_finds_the_pool_that_the_node_derived_from_a_range() -> None:

@@ -52,6 +52,11 @@ def host(boot) -> Host:
     return host
 
 
+def test_bridge_label_has_the_bridge_as_prefix_and_names_an_interface_that_is_down(host: Host) -> None:
+    assert re.findall(r"scope global (\S+)", host.run("ip -4 address show fofoca0")) == ["fofoca0-hidden"]
+    assert host.run("ip -brief link show fofoca0-hidden").split()[:2] == ["fofoca-hidden", "DOWN"]
+
+
 class Container:
     """The running container of a job with one task."""
 
