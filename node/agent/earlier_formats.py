@@ -7,27 +7,22 @@ from typing import Any
 
 import trio
 
-from cluster.store.replica import Replica
 from node.agent.data_directory import DataDirectory
-from node.backup.archive import ClusterBackup
+from node.backup.summary import EARLIER_VOLUME_FILES
 from node.base.host.errors import HostError
 from node.images.names import IMAGE_NAMES
 from node.images.registry.allowed import REGISTRIES
-from node.store.kinds import Kind, V
-from node.store.maintenance import decodable
+from node.store.kinds import Kind
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS
 from node.store.suspensions import SUSPENSIONS
-from node.volumes.quotas import VOLUME_QUOTAS
-from node.volumes.registry import VOLUMES
 
 EARLIER_FILES: dict[str, Kind[Any]] = {
     "suspensions": SUSPENSIONS,
     "stored-secrets": SECRETS,
     "image_names": IMAGE_NAMES,
     "registries": REGISTRIES,
-    "volume-nodes": VOLUMES,
-    "volume-rooms": VOLUME_QUOTAS,
+    **EARLIER_VOLUME_FILES,
 }
 
 
@@ -59,13 +54,3 @@ def backed_up_files(directory: DataDirectory) -> list[Path]:
     """Return the files that a cluster backup includes if they exist. Image names are useless without the images."""
     earlier = (name for name, kind in EARLIER_FILES.items() if kind is not IMAGE_NAMES)
     return [directory.tokens, directory.homes, *(directory.root / name for name in earlier)]
-
-
-def entries_in_backup(backup: ClusterBackup, kind: Kind[V]) -> list[V]:
-    """Return the entries of one kind in a backup of any release, including tombstones."""
-    replica = Replica()
-    replica.merge((each for each in backup.objects if each.kind == kind.name), backup.unix_s)
-    for name, stored_kind in EARLIER_FILES.items():
-        if stored_kind is kind and name in backup.files:
-            replica.merge(kind.read_list(backup.files[name]), backup.unix_s)
-    return [entry for _, entry in decodable(kind, replica.records())]

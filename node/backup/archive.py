@@ -21,7 +21,7 @@ import zlib
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -49,6 +49,40 @@ class BackupError(NodeError):
     """A backup cannot be read or restored. The message states the reason and the next step."""
 
 
+class Archive(NamedTuple):
+    """An upload, or the artifacts of a task."""
+
+    owner: str
+    digest: str
+
+
+class WorkloadNeeds(msgspec.Struct, frozen=True, kw_only=True):
+    """The data outside the backup that one workload needs.
+
+    `label`: the workload's name in messages.
+    `is_instance`: whether it is the job of a service's instance.
+    """
+
+    label: str
+    is_instance: bool
+    uploads: list[Archive]
+    artifacts: list[Archive]
+    has_unnamed_image: bool
+
+
+class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a client needs from the rows. Clients of other releases decode it, so only add optional fields.
+
+    `counts`: the number of jobs, services, schedules, sites and settings.
+    `parts`: the number of hosts on which the backup must be restored.
+    """
+
+    counts: dict[str, int]
+    parts: int
+    volumes: list[str]
+    needs: list[WorkloadNeeds]
+
+
 class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a backup.
 
@@ -62,6 +96,9 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     `objects`: the cluster objects. Earlier releases stored them in `files`.
     `archived_jobs`: the number of jobs in the segments that follow.
     `missing_archived_jobs`: the number of archived jobs that could not be read.
+    `summary`: the agent's summary, or None before release 0.8.
+    `original_rows`: the home node, table, key and value of each row that is reduced in `ledgers` (see `summary.py`).
+    `original_files`: the real `files`, if any row is reduced. `decrypt` puts the original rows and files back.
     """
 
     cluster: str
@@ -79,6 +116,9 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     objects: tuple[Record, ...] = ()
     archived_jobs: int = 0
     missing_archived_jobs: int = 0
+    summary: BackupSummary | None = None
+    original_rows: tuple[tuple[str, str, str, bytes], ...] = ()
+    original_files: dict[str, bytes] | None = None
 
 
 class Recipient(msgspec.Struct, frozen=True):
@@ -221,7 +261,11 @@ def decrypt(file: BinaryIO, passphrase: str) -> ClusterBackup:
     sections = _sections(file, passphrase)
     encoded = next(sections)
     deque(sections, maxlen=0)
-    return msgspec.msgpack.decode(encoded, type=ClusterBackup)
+    backup = msgspec.msgpack.decode(encoded, type=ClusterBackup)
+    for home, table, key, row in backup.original_rows:
+        backup.ledgers[home][table][key] = row
+    files = backup.files if backup.original_files is None else backup.original_files
+    return msgspec.structs.replace(backup, files=files, original_rows=(), original_files=None)
 
 
 def read_segments(path: Path, passphrase: str) -> Iterator[bytes]:

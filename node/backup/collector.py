@@ -25,6 +25,7 @@ from node.images.names import IMAGE_NAMES
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError
+from node.ledger.row_check import find_bad_rows
 from node.peers.method import BYTES, TEXT, Method
 from node.peers.rpc import Peers, call_all
 from node.store.maintenance import backed_up_records, decodable
@@ -78,8 +79,10 @@ class BackupCollector:
         """
         config = self._config
         async with self._lock:
-            ledgers = await self._read_etcd(homes)
-            results = await call_all(set(homes) - ledgers.keys(), self._read_node)
+            in_etcd = await self._read_etcd(homes)
+            results = await call_all(set(homes) - in_etcd.keys(), self._read_node)
+        for home, rows in in_etcd.items():
+            results[home] = await trio.to_thread.run_sync(_validated, rows)
         failures = {home: result for home, result in sorted(results.items()) if isinstance(result, str)}
         if failures and not partial:
             reasons = " ".join(f"{home}: {reason.rstrip('.')}." for home, reason in list(failures.items())[:5])
@@ -87,7 +90,7 @@ class BackupCollector:
                 f"Cannot back up the jobs of {', '.join(failures)}. {reasons} "
                 "Try again later, or add --partial to back up the other nodes."
             )
-        ledgers |= {home: result for home, result in results.items() if not isinstance(result, str)}
+        ledgers = {home: result for home, result in results.items() if not isinstance(result, str)}
         await self._store.refresh()
         objects = tuple(without_copies_of(ledgers.values(), backed_up_records(self._store)))
         named = [entry for _, entry in decodable(IMAGE_NAMES, self._store.cache.replica.records())]
@@ -173,6 +176,14 @@ class BackupCollector:
         if piece := await anext(stream, b""):
             self._streams[sender] = stream
         return piece
+
+
+def _validated(rows: Content) -> Content | str:
+    """Return the rows, or the reason why a restore would refuse them."""
+    bad = next(find_bad_rows(rows), None)
+    if bad is None:
+        return rows
+    return f"Its row {bad.table}/{bad.key} is damaged ({bad.why}). Run `fofoca node repair` there."
 
 
 def _rows_of(ledger_file: bytes) -> Content:

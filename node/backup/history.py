@@ -13,7 +13,6 @@ from node.base.errors import Conflict
 from node.history.catalogue import SEGMENTS
 from node.history.segments import Segments
 from node.store.maintenance import decodable
-from scheduler.model.cluster_version import ActiveVersion
 
 SINGLE_MESSAGE_BYTES_MAX = 1 << 30
 """The largest job archive in format 1. Released clients decrypt it in memory, and cannot decrypt 2 GiB at once."""
@@ -35,14 +34,13 @@ async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool)
     return replace(backup, objects=objects, archived_jobs=total - missing, missing_archived_jobs=missing)
 
 
-def choose_writer(backup: ClusterBackup, recipient: Recipient, version: ActiveVersion) -> Writer | MessageWriter:
+def choose_writer(backup: ClusterBackup, recipient: Recipient) -> Writer | MessageWriter:
     """Return the writer of the format that most clients accept, because a request does not name its release.
 
-    Release 0.6 restores segments only from format 2, which therefore stays in use while that release can run the
-    cluster. Raises ValueError for an invalid key.
+    Raises ValueError for an invalid key.
     """
     size_bytes = sum(segment.size_bytes for segment in _segments_of(backup))
-    if version.allows(7) and size_bytes <= SINGLE_MESSAGE_BYTES_MAX:
+    if size_bytes <= SINGLE_MESSAGE_BYTES_MAX:
         return Writer(recipient)
     return MessageWriter(recipient)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from node.backup.archive import Archive, WorkloadNeeds
 from node.backup.merge import merge, parts_of
 from node.ledger.protocol import Content
 from node.ledger.row_check import node_number
@@ -23,41 +24,44 @@ class Stranded(NamedTuple):
     """The workloads, including stored versions of services, whose imported image has lost its name."""
 
 
-class Archive(NamedTuple):
-    """An upload, or the artifacts of a task."""
-
-    owner: str
-    digest: str
-
-
-def needed_archives(ledgers: Sequence[Content], unix_s: float) -> set[Archive]:
-    """Return the uploads and input artifacts of all unfinished and stored workloads."""
-    nodes = _load_parts(ledgers, unix_s)
-    needed: set[Archive] = set()
-    for node in nodes:
-        for workload in node.workloads():
-            needed |= _uploads(workload) | _inputs(workload, nodes)
-    return needed
-
-
-def find_stranded(
-    ledgers: Sequence[Content], unix_s: float, named_images: Collection[str] | None, saved: Collection[Archive] = ()
-) -> Stranded:
-    """Return the workloads that lack data.
+def find_needs(ledgers: Sequence[Content], unix_s: float, named_images: Collection[str] | None) -> list[WorkloadNeeds]:
+    """Return the unfinished and stored workloads that need data outside the backup.
 
     `named_images` has the digests that an operator can export by name. If it is None, images are not checked.
-    `saved` has the archives that were saved with the backup.
     """
     nodes = _load_parts(ledgers, unix_s)
+    found = []
+    for node in nodes:
+        for workload in node.workloads():
+            images = images_of(workload.spec)
+            needs = WorkloadNeeds(
+                label=workload.label,
+                is_instance=workload.kind == "job" and workload.spec.service is not None,
+                uploads=sorted(_uploads(workload)),
+                artifacts=sorted(_inputs(workload, nodes)),
+                has_unnamed_image=named_images is not None and any(digest not in named_images for digest in images),
+            )
+            if needs.uploads or needs.artifacts or needs.has_unnamed_image:
+                found.append(needs)
+    return found
+
+
+def needed_archives(workloads: Sequence[WorkloadNeeds]) -> set[Archive]:
+    """Return the uploads and input artifacts of all workloads."""
+    return {archive for workload in workloads for archive in (*workload.uploads, *workload.artifacts)}
+
+
+def find_stranded(workloads: Sequence[WorkloadNeeds], saved: Collection[Archive] = ()) -> Stranded:
+    """Return the workloads that lack data. `saved` has the archives that were saved with the backup."""
     stranded = Stranded([], [], [])
-    for workload in (each for node in nodes for each in node.workloads()):
-        if workload.kind == "job" and workload.spec.service is not None:
+    for workload in workloads:
+        if workload.is_instance:
             continue  # The service is listed instead of its instances.
-        if any(archive not in saved for archive in _uploads(workload)):
+        if any(archive not in saved for archive in workload.uploads):
             stranded.uploads.append(workload.label)
-        if any(archive not in saved for archive in _inputs(workload, nodes)):
+        if any(archive not in saved for archive in workload.artifacts):
             stranded.artifacts.append(workload.label)
-        if named_images is not None and any(each not in named_images for each in images_of(workload.spec)):
+        if workload.has_unnamed_image:
             stranded.unnamed_images.append(workload.label)
     return Stranded(*(list(dict.fromkeys(labels)) for labels in stranded))
 

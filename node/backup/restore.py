@@ -33,18 +33,28 @@ from scheduler.home.archived import read_spans
 def prepare_ledger(backup: ClusterBackup, part: int, number: int) -> Content:
     """Return the rows of the new ledger. Raises BackupError if the backup cannot be restored on this host."""
     ledgers = list(backup.ledgers.values())
-    if bad := next((row for rows in ledgers for row in find_bad_rows(rows)), None):
+    require_readable(backup)
+    require_restorable(backup, part, len(parts_of(ledgers)))
+    return merge(ledgers, part, number, secrets.token_hex(4))
+
+
+def require_readable(backup: ClusterBackup) -> None:
+    """Raise BackupError unless this release can decode every row."""
+    if bad := next((row for rows in backup.ledgers.values() for row in find_bad_rows(rows)), None):
         raise BackupError(
             f"This version of Fofoca cannot read its row {bad.table}/{bad.key}. Install the version that wrote it."
         )
-    if part > (count := len(parts_of(ledgers))):
-        raise BackupError(f"It has no part {part}. The last part is {count}.")
+
+
+def require_restorable(backup: ClusterBackup, part: int, part_count: int) -> None:
+    """Raise BackupError if the part does not exist, or if this host's clock is behind the backup."""
+    if part > part_count:
+        raise BackupError(f"It has no part {part}. The last part is {part_count}.")
     if time.time() < backup.unix_s - SKEW_MAX_S:
         raise BackupError(
             f"It was made at {format_time(backup.unix_s)}, which is in the future on this host. "
             "Set the clock first, because new job ids are derived from it."
         )
-    return merge(ledgers, part, number, secrets.token_hex(4))
 
 
 def require_unused(ledger: Path) -> None:

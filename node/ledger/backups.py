@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 from typing import TypeAlias
 
 import trio
 
-from node.base.errors import DiskFull
+from node.base.errors import Conflict, DiskFull
 from node.ledger.origin import LedgerOrigin, origin
-from node.ledger.protocol import LedgerFull
+from node.ledger.protocol import LedgerCorrupt, LedgerFull
+from node.ledger.reduced_rows import REDUCED_SINCE, reductions
+from node.ledger.row_check import check_rows
+from node.ledger.sqlite import database_file
+from scheduler.model.cluster_version import ActiveVersion
 
 CHUNK_BYTES = 1 << 20
 CopyLedger: TypeAlias = Callable[[Path, LedgerOrigin], Awaitable[None]]
@@ -32,11 +38,16 @@ class LedgerBackups:
         self._path.unlink(missing_ok=True)  # left by an agent killed during a backup
         self._lock = trio.Lock()
 
-    async def make(self) -> AsyncGenerator[bytes, None]:
-        """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure."""
+    async def make(self, version: ActiveVersion | None = None) -> AsyncGenerator[bytes, None]:
+        """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure.
+
+        With the cluster's `version`, the copy is validated and prepared for clients. Damage then raises Conflict.
+        """
         async with self._lock:
             try:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))
+                if version is not None:
+                    await trio.to_thread.run_sync(_prepare_for_clients, self._path, version)
                 file_fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             except LedgerFull:
                 raise DiskFull(
@@ -45,6 +56,19 @@ class LedgerBackups:
             finally:
                 self._path.unlink(missing_ok=True)
         return _chunks(file_fd)
+
+
+def _prepare_for_clients(path: Path, version: ActiveVersion) -> None:
+    try:
+        with closing(database_file.connect_to_copy(path)) as connection:
+            rows = database_file.read_all(connection, path)
+        check_rows(rows, "its copy")
+        if version.allows(REDUCED_SINCE):
+            database_file.reduce_copy(path, list(reductions(rows)))
+    except LedgerCorrupt as error:
+        raise Conflict(f"Cannot back up the ledger. {error}") from None
+    except (sqlite3.Error, OSError) as error:
+        raise database_file.to_ledger_error(path, error) from error
 
 
 async def _chunks(file_fd: int) -> AsyncGenerator[bytes, None]:

@@ -52,6 +52,12 @@ def read_backup(path: Path) -> Backup:
         return _read(path, copy)
 
 
+def read_download(path: Path) -> Backup:
+    """Like `read_backup`, but accept any release. It verifies the checksums, and the agent has validated the rows."""
+    with _temporary_copy(path, None) as copy:
+        return _read(path, copy, allow_newer=True)
+
+
 def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
     """Replace this node's ledger with a backup. Return the backup and the new path of the previous file.
 
@@ -129,7 +135,7 @@ def _readable(salvaged: Salvaged) -> Salvaged:
     return Salvaged(rows, (*salvaged.lost, *(f"{table}/{key}" for table, key in sorted(bad))))
 
 
-def _read(path: Path, copy: Path) -> Backup:
+def _read(path: Path, copy: Path, *, allow_newer: bool = False) -> Backup:
     """Read and verify `copy`, a copy of the backup at `path`."""
     if not copy.exists() or not copy.stat().st_size:
         fault = "is empty" if copy.exists() else "does not exist"
@@ -140,9 +146,10 @@ def _read(path: Path, copy: Path) -> Backup:
             raise InvalidValue("FILE", str(path), f"The file has no valid SQLite header. {advice}")
     try:
         database_file.read_change_counter(copy)
-        with closing(database_file.connect(copy)) as connection:
+        with closing(database_file.connect(copy, allow_newer=allow_newer)) as connection:
             rows = database_file.read_all(connection, path)
-        check_rows(rows, str(path))
+        if not allow_newer:
+            check_rows(rows, str(path))
     except (LedgerCorrupt, sqlite3.DatabaseError) as error:
         reason = _without_advice(error).replace(str(copy), "it").replace(str(path), "it")
         raise InvalidValue(

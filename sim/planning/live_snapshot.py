@@ -14,6 +14,7 @@ import msgspec
 from scheduler.model.job import JobKind, State
 from scheduler.model.migrations import upgrade
 from scheduler.model.ranges import size
+from scheduler.model.reduction import Reducer, Unreadable
 from scheduler.snapshot import JobCopy, NodeSnapshot
 from scheduler.text_encoding import BadText, check_json_depth
 from sim.errors import BadTrace, BadValue
@@ -67,11 +68,18 @@ _decode_page = msgspec.json.Decoder(NodeSnapshot).decode
 _decode_live = msgspec.json.Decoder(Live).decode
 
 
-def decode_page(body: bytes) -> NodeSnapshot:
-    """Decode one page of a node's snapshot. Raises BadValue if it comes from an incompatible version."""
+def decode_page(body: bytes, ignored: set[str] | None = None) -> NodeSnapshot:
+    """Decode one page of a node's snapshot. Raises BadValue if it comes from an incompatible version.
+
+    The options and settings of later releases are omitted, and their names are added to `ignored`.
+    """
     try:
-        return upgrade(_decode_page(body))
-    except msgspec.DecodeError as error:
+        page = msgspec.json.decode(body)
+        omitted = Reducer().reduce(page, NodeSnapshot)
+        if ignored is not None:
+            ignored.update(omitted)
+        return upgrade(_decode_page(msgspec.json.encode(page)))
+    except (msgspec.DecodeError, Unreadable) as error:
         raise BadValue("snapshot", error, "The node must run the same version of Fofoca as this command.") from None
 
 

@@ -278,14 +278,11 @@ async def test_expired_jobs_are_reported_and_their_files_deleted(cluster, monkey
 
 
 @pytest.mark.parametrize(
-    ("version", "bytes_max", "magic"),
-    [(7, 1 << 30, archive.MAGIC), (7, 10, archive.STREAM_MAGIC), (6, 1 << 30, archive.STREAM_MAGIC)],
-    ids=["usual", "large archive", "during an upgrade"],
+    ("bytes_max", "magic"), [(1 << 30, archive.MAGIC), (10, archive.STREAM_MAGIC)], ids=["usual", "large archive"]
 )
 @simulated
-async def test_backup_has_the_archive(cluster, monkeypatch, version, bytes_max, magic):
+async def test_backup_has_the_archive(cluster, monkeypatch, bytes_max, magic):
     monkeypatch.setattr("node.backup.history.SINGLE_MESSAGE_BYTES_MAX", bytes_max)
-    monkeypatch.setattr("scheduler.model.cluster_version.ActiveVersion.allows", lambda _, needed: needed <= version)
     await cluster.start([HOST])
     first = await submit(cluster, "n1", "exit 0")
     await run_jobs(cluster, "n1")

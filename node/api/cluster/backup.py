@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
 from node.api.storage.volumes import backup_fields
-from node.backup import archive, history
+from node.backup import archive, history, summary
 from node.backup.collector import BackupCollector
 from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import InvalidValue
@@ -75,9 +75,10 @@ async def back_up(
     jobs = services.jobs.archive
     if jobs is not None:
         backup = await history.with_archive(backup, jobs.segments, partial=body.partial)
+    backup = await trio.to_thread.run_sync(summary.for_clients, backup, services.jobs.machine.version)
     try:
         if jobs is not None and backup.archived_jobs:
-            writer = history.choose_writer(backup, recipient, services.jobs.machine.version)
+            writer = history.choose_writer(backup, recipient)
             return StreamingResponse(history.stream(backup, jobs.segments, writer), media_type=MEDIA_TYPE)
         content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
     except ValueError:

@@ -12,7 +12,7 @@ from starlette.responses import Response, StreamingResponse
 
 from node.api.framework import node_documents
 from node.api.framework.forward import JOB_ID_MAX, at_node
-from node.api.framework.parameters import Parameter
+from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
@@ -25,6 +25,8 @@ from node.images.exchange import ImageExchange
 from node.peers.gossip import GossipService
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.reduction import Reducer
+from scheduler.model.released_names import RELEASED_NAMES
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
@@ -220,14 +222,25 @@ async def drain(context: RequestContext) -> DrainedDocument:
     "GET /v1/nodes/{name}/snapshot",
     Parameter("after", "integer", "the last job ID of the previous page", JOB_ID_MAX),
     Parameter.up_to("count", "maximum number of jobs", JOBS_PER_PAGE_MAX),
+    Parameter("all_fields", YES, "include the job options and settings that release 0.6 lacks"),
     at=at_node,
+    responses=(ResponseType(NodeSnapshot),),
     operators="take a snapshot of a node",
 )
-async def snapshot(context: RequestContext) -> NodeSnapshot:
+async def snapshot(context: RequestContext) -> Response:
     """Return a page of a node's unfinished jobs and allocations, for capacity planning."""
-    return context.services.jobs.machine.snapshot(
-        trio.current_time(), context.integer("after"), context.integer("count")
-    )
+    machine = context.services.jobs.machine
+    page = machine.snapshot(trio.current_time(), context.integer("after"), context.integer("count"))
+    content = msgspec.json.encode(page)
+    if not context.flag("all_fields"):
+        content = await trio.to_thread.run_sync(_reduce_snapshot, content)
+    return Response(content, media_type="application/json")
+
+
+def _reduce_snapshot(content: bytes) -> bytes:
+    page = msgspec.json.decode(content)
+    Reducer(RELEASED_NAMES).reduce(page, NodeSnapshot)
+    return msgspec.json.encode(page)
 
 
 @route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
@@ -239,4 +252,4 @@ async def backup(context: RequestContext, *, collector: BackupCollector | None) 
         raise Conflict(
             f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
         )
-    return StreamingResponse(await backups.make(), media_type="application/vnd.sqlite3")
+    return StreamingResponse(await backups.make(services.jobs.machine.version), media_type="application/vnd.sqlite3")

@@ -43,7 +43,7 @@ def backup(path: Path, as_json: bool) -> None:
     A highly available (HA) cluster stores its ledgers in etcd and refuses this command. To back up a whole cluster,
     with or without HA, use `fofoca cluster backup`.
     """
-    from node.ledger.replacement import read_backup
+    from node.ledger.replacement import read_download
 
     if _is_missing(path.parent):
         raise CommandError(f"Cannot write {path}: the directory {path.parent} does not exist. Create it first.")
@@ -51,7 +51,7 @@ def backup(path: Path, as_json: bool) -> None:
     new = path.with_name(f".{path.name}.new")
     try:
         output.write_atomically(new, with_progress(chunks, "Downloading the ledger: "), 0o600)
-        snapshot = read_backup(new)  # validate it before it replaces an older backup
+        snapshot = read_download(new)  # validate it before it replaces an older backup
         new.replace(path)
     finally:
         new.unlink(missing_ok=True)

@@ -22,14 +22,12 @@ from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.backup.archive import ClusterBackup
-    from node.backup.missing import Archive
+    from node.backup.archive import Archive, BackupSummary, ClusterBackup
     from node.base.config.agent import AgentConfig
 
 TIMEOUT_S = 900.0
 PASSPHRASE_LENGTH_MIN = 8
 NAMES_SHOWN_MAX = 20
-COUNTED_TABLES = ("jobs", "services", "schedules", "sites", "settings")
 
 _file_argument = click.argument("file", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 _passphrase_option = click.option(
@@ -66,6 +64,7 @@ def backup(
     """
     from node.backup import archive
     from node.backup.missing import needed_archives
+    from node.backup.summary import summarize
     from node.cli.commands.file_backup import save_files
 
     if not os.path.isdir(file.parent):
@@ -80,15 +79,16 @@ def backup(
     )
     chunks = connect.agents().post_stream(request, TIMEOUT_S)
     contents = _save(file, with_progress(chunks, "Downloading the backup: "), passphrase)
+    summary = summarize(contents)
     saved: set[Archive] = set()
     if files is not None:
         with _explain_failure("Cannot save the uploads and artifacts."):
-            saved = save_files(files, needed_archives(list(contents.ledgers.values()), contents.unix_s))
+            saved = save_files(files, needed_archives(summary.needs))
     if images is not None:
         with _explain_failure("Cannot save the images."):
             save_images(images, contents.images)
     headline = f"Wrote {file} ({output.size(file.stat().st_size)}){f' and the images in {images}' if images else ''}."
-    _report(file, contents, headline, as_json, saved, has_images=images is not None)
+    _report(file, contents, summary, headline, as_json, saved, has_images=images is not None)
 
 
 @click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")
@@ -113,7 +113,8 @@ def restore(
 
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
-    from node.backup.restore import prepare_ledger
+    from node.backup.restore import require_readable, require_restorable
+    from node.backup.summary import summarize
     from node.base.config import agent
     from node.peers.joining import host_setup
 
@@ -122,10 +123,14 @@ def restore(
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
     with _explain_failure(f"Cannot restore {file}."):
         contents, segments = _read_backup(file, passphrase_file)
-        saved = _find_saved(files, contents)
+        # The agent that wrote a summary has validated the rows, which can be newer than this command.
+        if contents.summary is None:
+            require_readable(contents)
+        summary = summarize(contents)
+        saved = _find_saved(files, summary)
         if check:
-            prepare_ledger(contents, part, 0)
-            _report(file, contents, f"{file} is intact.", as_json, saved)
+            require_restorable(contents, part, summary.parts)
+            _report(file, contents, summary, f"{file} is intact.", as_json, saved)
             return
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
         if keep_config and contents.keys and config.key_file is None:
@@ -142,7 +147,8 @@ def restore(
         )
     elif keep_config and contents.keys and config.key_file is not None:
         host_setup.write_key(config.key_file, contents.keys)
-    _report(file, contents, f"Restored part {part} of {file}." if part > 1 else f"Restored {file}.", as_json, saved)
+    headline = f"Restored part {part} of {file}." if part > 1 else f"Restored {file}."
+    _report(file, contents, summary, headline, as_json, saved)
     if configures:
         _start_cluster(contents, config, path, as_json)
     else:
@@ -183,13 +189,13 @@ def _require_replaceable(file: Path) -> None:
     )
 
 
-def _find_saved(files: Path | None, contents: ClusterBackup) -> set[Archive]:
+def _find_saved(files: Path | None, summary: BackupSummary) -> set[Archive]:
     from node.backup.missing import needed_archives
     from node.cli.commands.file_backup import find_saved
 
     if files is None:
         return set()
-    return find_saved(files, needed_archives(list(contents.ledgers.values()), contents.unix_s))
+    return find_saved(files, needed_archives(summary.needs))
 
 
 def _restore_data(
@@ -279,23 +285,19 @@ def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
 def _report(
     file: Path,
     contents: ClusterBackup,
+    summary: BackupSummary,
     headline: str,
     as_json: bool,
     saved: Collection[Archive],
     *,
     has_images: bool = False,
 ) -> None:
-    from node.agent.earlier_formats import entries_in_backup
-    from node.backup.merge import count_records, parts_of
     from node.backup.missing import find_stranded
-    from node.volumes.quotas import VOLUME_QUOTAS
-    from node.volumes.registry import VOLUMES
 
-    ledgers = list(contents.ledgers.values())
-    counts, parts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}, len(parts_of(ledgers))
-    counts["settings"] += sum(each.quota is not None for each in entries_in_backup(contents, VOLUME_QUOTAS))
-    volumes = sorted(each.key for each in entries_in_backup(contents, VOLUMES) if each.node)
-    stranded = find_stranded(ledgers, contents.unix_s, contents.image_digests, saved)
+    counts = summary.counts
+    parts = summary.parts
+    volumes = summary.volumes
+    stranded = find_stranded(summary.needs, saved)
     if as_json:
         result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
         result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}

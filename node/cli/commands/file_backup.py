@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from fofoca.routes import API
-from node.backup.missing import Archive
+from node.backup.archive import Archive
 from node.base.errors import ApiProblem
 from node.base.host.durable_file import sync_directory
 from node.cli import output

@@ -27,13 +27,14 @@ def fetch_snapshot() -> Live:
     agents = connect.agents()
     states = {str(node["name"]): str(node["state"]) for node in agents.list_nodes().json()}
     taken_unix_s, snapshots, missing = time.time(), [], []
+    ignored: set[str] = set()
     for name in sorted(states):
         pages: list[NodeSnapshot] = []
         after: int | None = 0
         try:
             while after is not None and len(pages) < PAGES_MAX:
-                response = agents.get_node_snapshot(name, after=after)
-                pages.append(decode_page(response.body))
+                response = agents.get_node_snapshot(name, after=after, all_fields=1)
+                pages.append(decode_page(response.body, ignored))
                 after = pages[-1].next
         except ApiProblem as error:
             if error.status == 403:
@@ -43,6 +44,12 @@ def fetch_snapshot() -> Live:
             missing.append(name)
         if after is None:
             snapshots.append(merge_pages(pages))
+    if ignored:
+        print(
+            f"fofoca: warning: The snapshot omits these options and settings of a newer release: "
+            f"{', '.join(sorted(ignored))}. Upgrade this command to simulate them.",
+            file=sys.stderr,
+        )
     if missing:
         print(
             f"fofoca: no response from {', '.join(missing)}, so their jobs are missing from the snapshot",

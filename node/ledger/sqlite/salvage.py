@@ -19,6 +19,8 @@ _PAGE_BYTES = 4096
 _BY_TABLE = "SELECT rowid, name, key, value FROM record NOT INDEXED ORDER BY rowid"
 _BY_INDEX = "SELECT rowid, name, key FROM record ORDER BY name"
 _BY_NUMBER = "SELECT rowid, name, key, value FROM record NOT INDEXED WHERE rowid = ?"
+_ORIGINALS = "SELECT * FROM original_record"
+"""Only a backup has this table. See `backup_form.py`."""
 
 
 class Salvaged(NamedTuple):
@@ -55,6 +57,10 @@ def _salvage(path: Path) -> Salvaged:
             named |= {row[0]: row for row in _rows_until_error(connection, _BY_INDEX + direction)}
         for number in named.keys() - records.keys():
             records |= {row[0]: row for row in _rows_until_error(connection, _BY_NUMBER, number)}
+        originals = list(_rows_until_error(connection, _ORIGINALS))
+    reduced = {row[1:3] for row in originals}
+    records = {number: row for number, row in records.items() if row[1:3] not in reduced}
+    records |= {row[0]: row for row in originals}
     rows: dict[str, dict[str, bytes]] = {}
     for number in sorted(records):  # the newer of two rows with the same key wins
         with suppress(UnicodeDecodeError, AttributeError, TypeError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from msgspec.structs import replace
 
-from node.backup.missing import Stranded, find_stranded, needed_archives
+from node.backup.missing import Stranded, find_needs, find_stranded, needed_archives
 from scheduler.model.actions import StartContainer
 from scheduler.model.events import CancelJob, ContainerEnded, ContainerStarted
 from scheduler.model.spec.files import Files
@@ -33,9 +33,8 @@ async def test_only_unfinished_jobs_whose_data_is_lost_are_named(autojump_clock)
         await hold(files=Files(inputs=(Input(pending),)), image="a", image_digest=f"a:1@{OTHER}")
         upload, unnamed = await hold(files=Files(uploads=(OTHER,))), await hold(image="a", image_digest=OTHER)
         await node.effects.request(CancelJob(await hold(files=Files(uploads=(OTHER,))), 0.0))
-    assert find_stranded([ledger.durable], 100.0, {NAMED}) == Stranded(
-        [f"job {upload}"], [f"job {step}"], [f"job {unnamed}"]
-    )
-    needed = needed_archives([ledger.durable], 100.0)
+    needs = find_needs([ledger.durable], 100.0, {NAMED})
+    assert find_stranded(needs) == Stranded([f"job {upload}"], [f"job {step}"], [f"job {unnamed}"])
+    needed = needed_archives(needs)
     assert [archive.digest for archive in needed] == [OTHER]
-    assert find_stranded([ledger.durable], 100.0, None, needed) == Stranded([], [], [])
+    assert find_stranded(find_needs([ledger.durable], 100.0, None), needed) == Stranded([], [], [])
