@@ -6,6 +6,8 @@ data=/var/lib/fofoca
 former_state=/run/fofoca.before
 # The files that the tarball's installer has created.
 manifest=/usr/lib/fofoca/installed-files
+# Running commands lock a directory in here. See node/base/host/running_release.py.
+in_use=/usr/lib/fofoca/in-use
 
 fail() {
     echo "fofoca: $*" >&2
@@ -58,6 +60,29 @@ stop_agent() {
     systemctl stop fofoca.service || true
 }
 
+delete_unused_modules() {
+    for release in "$in_use"/*; do
+        if [ -d "$release" ] && flock --nonblock "$release" true; then rm -rf "$release"; fi
+    done
+    [ ! -d $in_use ] || rmdir --ignore-fail-on-non-empty $in_use
+}
+
+# Links the installed modules to where the running commands can still import them after an upgrade.
+retain_modules() {
+    delete_unused_modules
+    [ -d $in_use/current ] || return 0
+    rm -rf $in_use/current/lib
+    if ! cp -al $in_use/../lib $in_use/current/ || ! mv -T $in_use/current "$in_use/$(stat -c %i $in_use/current)"; then
+        rm -rf $in_use/current
+        echo "fofoca: warning: cannot keep the former version's modules, so running commands such as srun may fail" >&2
+    fi
+}
+
+track_running_commands() {
+    delete_unused_modules
+    install -d -m 755 $in_use $in_use/current
+}
+
 create_configuration() {
     [ ! -e /etc/fofoca/agent.toml ] || return 0
     install -m 640 /usr/share/fofoca/agent.toml /etc/fofoca/agent.toml
@@ -86,6 +111,7 @@ raise_kernel_limits() {
 # activate [COMMAND] prepares the host and starts the agent, unless it was stopped before an upgrade.
 # COMMAND replaces systemctl if there was no agent before.
 activate() {
+    track_running_commands
     create_ingress_account
     has_systemd || return 0
     reload_systemd
@@ -125,6 +151,7 @@ prepare_removal() {
         stop_agent
         echo "fofoca: warning: its Python no longer runs, so containers and network rules remain until the next reboot." >&2
         echo "fofoca: jobs, images and keys are unchanged. Install the package again to continue." >&2
+        rm -rf $in_use
         return
     fi
     others=$(other_agents)
@@ -143,6 +170,7 @@ $others"
         if grep -qsx active $former_state; then systemctl start --no-block fofoca.service || true; fi
         fail "not removed: fix the error above, then remove it again"
     fi
+    rm -rf $in_use
 }
 
 stop_containers_unit() {

@@ -15,8 +15,11 @@ import os
 import sys
 from typing import NoReturn
 
+from node.base.host.running_release import retain_modules
+
 
 def main() -> NoReturn:
+    retain_modules()
     atexit.register(gc.freeze)  # The collections at exit would take a tenth of a short command's time.
     from node.cli.quick import find_quick_command
 

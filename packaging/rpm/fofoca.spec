@@ -41,7 +41,10 @@ mkdir -p '%{buildroot}/etc/fofoca' '%{buildroot}/var/lib/fofoca'
 @LIFECYCLE@
 check_glibc
 check_no_tarball
-if [ "$1" -gt 1 ]; then stop_agent; fi
+if [ "$1" -gt 1 ]; then
+    stop_agent
+    retain_modules
+fi
 
 %post
 @LIFECYCLE@
@@ -53,7 +56,7 @@ fi
 %posttrans
 @LIFECYCLE@
 # The former version's files have been deleted only now.
-if [ -e $former_state ]; then finish_upgrade; fi
+if [ -e $former_state ]; then finish_upgrade; else track_running_commands; fi
 
 %preun
 @LIFECYCLE@

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
+from node.base.host.running_release import retain_modules
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
@@ -40,6 +41,7 @@ def main() -> NoReturn:
 
     The process exits without interpreter shutdown, which would take as long as the command itself.
     """
+    retain_modules()
     name, arguments = os.path.basename(sys.argv[0]), sys.argv[1:]
     if name not in COMMANDS and arguments:
         name, *arguments = arguments
