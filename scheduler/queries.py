@@ -40,6 +40,7 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.queue_view import queue_view
 from scheduler.settings.associations import has_qos
 from scheduler.settings.inherited import without_inherited
+from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.quotas import (
     describe_exceeded_quotas,
     exceeded_quotas,
@@ -398,9 +399,14 @@ class Queries(LedgerQueries, WorkloadQueries):
         warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         has_default_time = spec.time_limit_s is None and queued.time_limit_s is not None
         if has_default_time and (budget := self._parts.job_policy.budget_behind_default(owner, queued)):
+            quota, _ = budget
+            if can_requeue(queued):
+                effect = "If part of it is spent, the job gets a shorter limit and is requeued at that limit."
+            else:
+                effect = "The job cannot be requeued, so it waits while any part of the budget is spent."
             text = (
-                f"the job has no time limit, so it needs the whole budget of {budget} or most of its remainder. It can "
-                "wait for other jobs, and its limit shrinks as the budget is spent. Set a time limit with --time."
+                f"the job has no time limit, so it needs the whole budget of {quota}. {effect} "
+                "Set a time limit with --time."
             )
             warnings.append(JobWarning(text, WarningCode.WHOLE_BUDGET))
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self._parts.settings.settings):

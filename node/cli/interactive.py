@@ -22,14 +22,6 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.waiting import is_retryable
 
-PLACEHOLDER_SCRIPT = """\
-n=0
-until [ -s /tmp/.session ]; do n=$((n+1)); [ $n -lt 300 ] || exit 1; sleep 0.2; done
-read -r pid </tmp/.session
-while kill -0 "$pid" 2>/dev/null; do sleep 0.2; done
-read -r code </tmp/.session.code || code=1
-exit "$code"
-"""
 SESSION_SCRIPT = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.session.code; exit $code'
 POLL_INTERVAL_S = 0.1
 EXPLAIN_AFTER_S = 2.0

@@ -16,6 +16,7 @@ import msgspec
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
+from scheduler.home import budget_limits
 from scheduler.home.dependencies import (
     NAMED_MAX,
     NEVER_SATISFIED,
@@ -272,6 +273,7 @@ class Eligibility(Component):
             self._recheck_times.append(recheck_s)
             yield reason
         yield from self._job_policy.limit_reasons(job.record.owner, job.planning_spec, job.exclusive_demand.total)
+        yield from budget_limits.pending_reasons(self._job_policy, job)
         if queueing.singleton:
             yield from self.singletons.pending_reasons(job)
         if queueing.after:

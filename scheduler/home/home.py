@@ -32,6 +32,7 @@ from scheduler.home import archived
 from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
 from scheduler.home.attempts import AdmitOptions, Attempts
 from scheduler.home.broken_nodes import BrokenNodes
+from scheduler.home.budget_limits import is_too_short
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs, may_restart
@@ -133,7 +134,9 @@ class Home(Component):
         self.gangs = Gangs(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
         self._broken_nodes = BrokenNodes(actions)
-        self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes, self._broken_nodes)
+        self._restarts = RestartPolicy(
+            actions, self.gangs, self.leases, self._unfit_nodes, self._broken_nodes, self.eligibility
+        )
         self.ranges = HomeRanges(actions, self._restarts, self.quotas)
         self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges, self._broken_nodes)
         self.handovers: Handovers = Handovers(actions, self._fast_path)
@@ -284,9 +287,9 @@ class Home(Component):
         for job in self._jobs.values():
             if not job.spec.queueing.has_default_time or job.finished or job.slots:
                 continue
-            if self._job_policy.budget_behind_default(job.record.owner, job.spec):
+            if has_budgets(self._settings) and self._job_policy.budget_behind_default(job.record.owner, job.spec):
                 self._budget_timed.add(job.id)
-            elif job.id not in earlier:
+            elif job.id not in earlier and not is_too_short(job, job.spec):
                 continue
             spec = self._job_policy.with_current_default_time(job.record.owner, job.spec)
             if spec.time_limit_s != job.spec.time_limit_s:
@@ -589,8 +592,7 @@ class Home(Component):
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
         self._changed.update(dict.fromkeys(job.id for job in self.meters.close_long_intervals(fx)))
         self.quotas.recount_budgets()
-        if has_budgets(self._settings):
-            self._renew_default_times(fx)
+        self._renew_default_times(fx)
         if self._view.alive(self._view.leader):
             self.usage.send_charges(fx, self._view.leader)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)

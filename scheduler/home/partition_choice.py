@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
+from scheduler.home.budget_limits import is_too_short
 from scheduler.home.jobs import Job
 from scheduler.model.job import FORMER_TERMS_MAX, JobSpec
 from scheduler.model.settings import Partition
@@ -26,7 +27,10 @@ def can_move(job: Job) -> bool:
 
 def other_specs(policy: JobPolicy, job: Job) -> dict[str, JobSpec]:
     """Return the spec that a job would have in each of its other partitions in which it may start now."""
-    return policy.in_other_partitions(job.record.owner, job.spec) if can_move(job) else {}
+    if not can_move(job):
+        return {}
+    specs = policy.in_other_partitions(job.record.owner, job.spec)
+    return {name: spec for name, spec in specs.items() if not is_too_short(job, spec)}
 
 
 def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:

@@ -2,7 +2,7 @@
 
 All rules for restarts and retries are in one table. `classify_exit` determines the outcome of the attempt, and
 `RESTART_RULES` maps that outcome and the kind of job to the next step. `task_actions.py` applies the step to the task,
-and `gangs.py` applies it to a whole gang.
+and `gangs.py` applies it to a whole gang. `budget_limits.py` has the only exception.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.home.broken_nodes import BrokenNodes, failed_start_nodes
+from scheduler.home.budget_limits import REQUEUED_AT_LIMIT, record_reached_limit, returns_to_queue
+from scheduler.home.eligibility import Eligibility
 from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
@@ -115,15 +117,23 @@ class RestartPolicy(HomeComponent):
         leases: LeaseGranter,
         unfit_nodes: UnfitNodes,
         broken_nodes: BrokenNodes,
+        eligibility: Eligibility,
     ) -> None:
         super().__init__(actions)
         self._gangs = gangs
         self._leases = leases
         self._unfit_nodes = unfit_nodes
         self._broken_nodes = broken_nodes
+        self._eligibility = eligibility
 
     def attempt_ended(self, fx: Effects, job: Job, index: int, result: Result) -> None:
         """Handle the exit of a task's latest attempt, including a setup failure or a stop for rescheduling."""
+        if result.timed_out and returns_to_queue(self._job_policy, job, index):
+            self._requeue_at_limit(fx, job, index, result)
+        else:
+            self._apply_rules(fx, job, index, result)
+
+    def _apply_rules(self, fx: Effects, job: Job, index: int, result: Result) -> None:
         record = job.tasks[index]
         outcome = classify_exit(record, job.spec.on_lost, result)
         if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.NEVER_RAN):
@@ -163,8 +173,20 @@ class RestartPolicy(HomeComponent):
         if result is not None and result.not_started:
             job.unfit[job.tasks[index].node].failed_start = result
         again = job.spec.gang is None or may_restart(job, (index,))
-        for each in list(job.live) if job.spec.gang is not None else (index,):
-            job.put(each, msgspec.structs.replace(job.tasks[each], leaving=reason, again=again))
+        self._reschedule(fx, job, index, reason, result, again=again)
+
+    def _requeue_at_limit(self, fx: Effects, job: Job, index: int, result: Result) -> None:
+        record_reached_limit(fx, job, index)
+        self._reschedule(fx, job, index, REQUEUED_AT_LIMIT, result, again=True)
+        self._eligibility.review(fx, job)
+
+    def _reschedule(
+        self, fx: Effects, job: Job, index: int, reason: str, result: Result | None, *, again: bool
+    ) -> None:
+        """Give up the attempt of a task or of its whole gang, without counting it toward `attempts_max`."""
+        members = list(job.live) if job.spec.gang is not None else [index]
+        for member in members:
+            job.put(member, msgspec.structs.replace(job.tasks[member], leaving=reason, again=again))
         self.attempt_lost(fx, job, index, reason, result)
 
     def node_reserved(self, fx: Effects, job: Job, node: str, reason: str) -> None:

@@ -18,7 +18,9 @@ from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
-from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
+from scheduler.model.job import Constraint, JobKind, JobSpec, OnLost, Operator, PendingReason
+from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
+from scheduler.model.reasons import Limit
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Association, Licence, Partition, Qos, Reservation, User
 from scheduler.model.spec.part import require
@@ -178,7 +180,7 @@ class JobPolicy:
             return spec
         return msgspec.structs.replace(
             spec,
-            time_limit_s=shortened_limit_s(self.settings, shape, spent),
+            time_limit_s=shortened_limit_s(self.settings, shape, spent) if can_requeue(spec) else spec.time_limit_s,
             queueing=msgspec.structs.replace(spec.queueing, has_default_time=True),
         )
 
@@ -192,13 +194,24 @@ class JobPolicy:
         limit_s = limit_s or partition.time_limit_default_s or partition.time_limit_max_s
         return msgspec.structs.replace(spec, time_limit_s=limit_s)
 
-    def budget_behind_default(self, owner: str, spec: JobSpec) -> str:
-        """Return the quota whose budget determines the default time limit of a queued spec, or ""."""
+    def is_time_shortened(self, owner: str, spec: JobSpec) -> bool:
+        """Return whether a budget has given a queued spec another time limit than its full default."""
+        if not spec.queueing.has_default_time:
+            return False
+        partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
+        partition_s = partition.time_limit_default_s or partition.time_limit_max_s or inf
+        allowed_s = default_time_limit_s(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
+        if spec.queueing.partitions and not self.budget_behind_default(owner, spec):
+            return False  # Its limit can be the former default of a partition.
+        return spec.time_limit_s != min(allowed_s or inf, partition_s)
+
+    def budget_behind_default(self, owner: str, spec: JobSpec) -> Limit | None:
+        """Return the budget that determines the default time limit of a queued spec, or None."""
         partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
         total = self.exclusive_demand(owner, spec).total
         limit_s = default_time_limit_s(self.settings, owner, spec, total)
         if limit_s is None or limit_s > (partition.time_limit_default_s or partition.time_limit_max_s or inf):
-            return ""
+            return None
         return whole_budget(self.settings, job_shape(owner, spec, total)._replace(time_limit_s=limit_s))
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
@@ -539,6 +552,13 @@ class JobPolicy:
             overlaps = value.start_unix_s <= unix_s or value.start_unix_s < unix_s + run_s
             if name != spec.queueing.reservation and overlaps and unix_s < value.end_unix_s:
                 yield name, value
+
+
+def can_requeue(spec: JobSpec) -> bool:
+    """Return whether a job may run again. The client of an interactive job would not attach to another attempt."""
+    is_allocation = spec.script is not None and spec.script.text in (HOLD, SLEEP_SCRIPT)
+    is_interactive = is_allocation or PLACEHOLDER_SCRIPT in spec.argv
+    return spec.on_lost is not OnLost.FAIL and not is_interactive
 
 
 def describe_window(name: str, value: Reservation) -> str:

@@ -426,20 +426,22 @@ def default_time_limit_s(
     return min(*maxima, 1e9) if maxima else None
 
 
-def _affordable_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> list[tuple[int, str]]:
-    """Return the run time that each of a job's budgets covers beside the `spent` part, with the budget's quota."""
+def _affordable_s(
+    settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]
+) -> list[tuple[int, Limit]]:
+    """Return the run time that each of a job's budgets covers beside the `spent` part, with that budget."""
     return [
-        ((quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)) // need, name)
+        ((quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)) // need, (name, dimension))
         for name, amount in _demands(settings, shape._replace(time_limit_s=1.0))
         for dimension, need in amount.extra
         if dimension.endswith(MINUTES)
     ]
 
 
-def whole_budget(settings: ClusterSettings, shape: JobShape) -> str:
-    """Return the quota of which a job's time limit needs the whole budget, or ""."""
+def whole_budget(settings: ClusterSettings, shape: JobShape) -> Limit | None:
+    """Return the budget that a job's time limit needs entirely, or None."""
     budgets = _affordable_s(settings, shape, {}) if has_budgets(settings) else []
-    return next((name for run_s, name in budgets if run_s == shape.time_limit_s), "")
+    return next((budget for run_s, budget in budgets if run_s == shape.time_limit_s), None)
 
 
 def shortened_limit_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> float:

@@ -36,6 +36,7 @@ from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, TEMPORARY_FAILURE, CommandError
 from node.operations.services import display_state, ready_count
+from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 from scheduler.services.projects import qualified_name
 
 services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
@@ -448,7 +449,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
         resolve = partial(_session_command, project, dict(body), is_typed=bool(command))
         body.pop("arguments", None)
         with deployment.errors():
-            accepted = agents.submit_job(body | {"argv": ["sh", "-c", session.PLACEHOLDER_SCRIPT]}).json()
+            accepted = agents.submit_job(body | {"argv": ["sh", "-c", PLACEHOLDER_SCRIPT]}).json()
         output.print_warnings(accepted)
         raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
     with deployment.errors():

@@ -28,6 +28,7 @@ from node.command_support.task_pages import fetch_full_job, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from node.operations.job_outcome import describe_outcome
 from scheduler.model.job_name import job_name
+from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 
 EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0
@@ -120,7 +121,7 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
 
     session.check(options, command)
     name = options["name"] or os.path.basename(command[0])
-    placeholder = ("sh", "-c", session.PLACEHOLDER_SCRIPT)
+    placeholder = ("sh", "-c", PLACEHOLDER_SCRIPT)
     accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name), "args": False})
     print_warnings(accepted)
     agents = connect.agents()

@@ -30,10 +30,8 @@ from node.slurm.options.sbatch_options import from_environment
 from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options
 from node.slurm.options.submission_messages import SubmissionRejected
 from node.slurm.options.ulimits import current_limits
+from scheduler.model.placeholders import HOLD
 
-HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
-SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
-"""The script that holds the nodes until the job reaches its time limit or is cancelled."""
 PRINT_ENVIRONMENT = r"cat /proc/$$/environ; printf '\0'"
 """Prints the shell's initial environment, followed by an empty entry as a terminator."""
 KEEPALIVE_COMMAND = ["/bin/sh", "-c", f"{PRINT_ENVIRONMENT}; exec {PROGRAM} --keep"]

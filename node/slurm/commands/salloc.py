@@ -17,8 +17,6 @@ from node.base.terminal.streams import verbatim
 from node.command_support import connect
 from node.slurm.commands.allocation import (
     ABORT_SIGNALS,
-    HOLD,
-    SLEEP_SCRIPT,
     NewAllocation,
     allocation_request,
     immediate_timeout_s,
@@ -27,6 +25,7 @@ from node.slurm.commands.terminal import ignore_ctrl_c, on_terminal
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.sbatch_options import SALLOC
 from node.slurm.syntax import parse_signal
+from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 
 
 def main(arguments: Sequence[str]) -> int:

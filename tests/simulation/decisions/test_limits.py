@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually
@@ -49,6 +52,87 @@ def test_job_does_not_start_on_the_last_seconds_of_a_budget(shell: Shell) -> Non
     shell.finish(first)
     shell.advance(70)
     assert not shell.attempts(second)
+
+
+def spend_part_of_a_budget(shell: Shell, minutes: int, *, ha: bool = False) -> Shell:
+    """Start a cluster, and return the shell of a user whose default time limits are halved."""
+    shell.start_cluster([HostSpec(cpus=4)] * (3 if ha else 2), ha=ha)
+    shell.ok("settings", "set", "user/ana", f"minutes_max=cpu={minutes}", "budget_decays=false")
+    shell.advance(5)
+    ana = shell.login("ana")
+    job = int(ana.output(SBATCH))
+    shell.advance(5)
+    shell.finish(job)
+    shell.advance(65)
+    return ana
+
+
+@pytest.mark.parametrize(("options", "minutes", "containers"), [("", 2, 1), ("-N2", 4, 2), ("-a 0-59", 2, 1)])
+@with_shell
+def test_job_is_requeued_at_a_shortened_limit_and_waits_for_a_longer_one(
+    shell: Shell, options: str, minutes: int, containers: int
+) -> None:
+    ana = spend_part_of_a_budget(shell, minutes)
+    job = int(ana.output(f"{SBATCH} {options}"))
+    dependant = int(ana.output(f"{SBATCH} -t 1 -d afternotok:{job}"))
+    shell.advance(150)
+    assert shell.attempts(job) == [1] * containers
+    assert set(ana.output(f"squeue -h -j {job} -o %T,%r").split()) == {"PENDING,AssocGrpCPUMinutesLimit"}
+    assert ana.output(f"squeue -h -j {dependant} -o %r") == "Dependency"
+    assert set(ana.output(f"sacct -nXPD -j {job} -o State").split()) == {"REQUEUED", "PENDING"}
+    assert "budget covers a longer time limit than 1m" in ana.ok("job", "explain", job).out
+
+    shell.ok("settings", "set", "user/ana", "minutes_max=cpu=100")
+    shell.wait_for_task(job, "running", attempt=2)
+    shell.advance(70)
+    shell.finish(job)
+    shell.wait_for_task(job, "succeeded", attempt=2)
+
+
+@with_shell
+def test_wait_for_a_longer_limit_survives_a_failover_and_uses_no_retry(shell: Shell) -> None:
+    ana = spend_part_of_a_budget(shell, 2, ha=True)
+    job = int(ana.at("n3").output("fofoca submit --cpu 1 --attempts 1 --retries 1 --image busybox -- sleep 600"))
+    shell.advance(70)
+    shell.cluster.hosts["n3"].destroy()
+    shell.advance(150)
+    assert shell.attempts(job) == [1]
+    ana.ok("job", "update", job, "--time", "10s")
+    shell.wait_for_task(job, "failed")
+    assert shell.attempts(job) == [1, 2, 3]
+
+
+@with_shell
+def test_array_gets_no_second_short_attempt_after_its_budget_is_removed(shell: Shell) -> None:
+    ana = spend_part_of_a_budget(shell, 2)
+    job = int(ana.output("fofoca submit --cpu 1 --array 0-1 --image busybox -- sleep 70"))
+    shell.advance(20)
+    shell.ok("settings", "remove", "user/ana")
+    shell.advance(180)
+    shell.wait_for_task(job, "succeeded")
+    assert shell.attempts(job) == [1, 1, 2, 2]
+
+
+@with_shell
+def test_job_that_cannot_be_requeued_waits_instead_of_starting_with_a_shortened_limit(shell: Shell) -> None:
+    ana = spend_part_of_a_budget(shell, 2)
+    submissions = [
+        ana.run(f"{SBATCH} --no-requeue"),
+        ana.run("sbatch --parsable --mem=50M", stdin=HOLD),
+        ana.run("sbatch --parsable --mem=50M", stdin=SLEEP_SCRIPT),
+        ana("submit", "--cpu", 1, "--image", "busybox", "--", "sh", "-c", PLACEHOLDER_SCRIPT),
+    ]
+    shell.advance(40)
+    assert ana.output("squeue -h -o %l,%r").split() == ["2:00,AssocGrpCPUMinutesLimit"] * len(submissions)
+    assert all("cannot be requeued" in submission.err for submission in submissions)
+
+
+@with_shell
+def test_job_that_has_used_the_whole_budget_times_out(shell: Shell) -> None:
+    ana = start(shell, "minutes_max=cpu=1", "budget_decays=false")
+    job = int(ana.output(SBATCH))
+    shell.advance(70)
+    assert ana.output(f"sacct -nXPD -j {job} -o State") == "TIMEOUT"
 
 
 @with_shell
