@@ -110,3 +110,29 @@ def test_only_a_long_running_container_is_introduced_and_only_once():
     assert [one.book.next_introduction(now_s) for now_s in (1.0, 3.0)] == [None, "b"]
     exchange(one, other)
     assert one.book.next_introduction(100.0) is None
+
+
+def test_versions_continue_after_the_saved_state_when_the_clock_was_set_back():
+    node = Node("a", "b")
+    node.restart(1000, {})
+    node.replace_container(2, "ana")
+    unacknowledged = node.book.request("b")
+    restarted = AddressBook(POOLS["a"], 0, node.book.peers)
+    assert restarted.request("b").version > unacknowledged.version
+
+
+def test_second_long_running_container_is_introduced_too():
+    node = Node("a", "b")
+    node.replace_container(2, "ana")
+    assert exchange(node, Node("b", "a"))
+    node.replace_container(3, "ana")
+    assert node.book.next_introduction(100.0) == "b"
+
+
+def test_unresponsive_peer_does_not_block_introductions_to_other_peers():
+    node = Node("a", "b")
+    node.book.set_peer("c", ("10.0.3.0/24",), is_polled=False)
+    node.replace_container(2, "ana")
+    for peer in ("b", "c", "b", "c"):
+        assert node.book.next_introduction(100.0) == peer
+        node.book.request(peer)

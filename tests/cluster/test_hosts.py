@@ -81,3 +81,10 @@ def test_home_is_taken_over_again_when_its_failover_agent_is_down():
     planner = FailoverPlanner("n1", after_s=5.0)
     assert planner.due_homes(0.0, states) == []
     assert planner.due_homes(60.0, states) == ["n3"]
+
+
+def test_earliest_correction_is_due_next():
+    recorder = HostRecorder("n1")
+    recorder.due(0.0, 0.0, {}, {"n2": RUNNING})
+    recorder.due(1.0, 0.0, {}, {"n2": RUNNING, "n3": Sighting(3, "c", is_running=True)})
+    assert recorder.next_due_s() == CORRECTION_DELAY_S

@@ -2,7 +2,16 @@
 
 from msgspec.structs import replace
 
-from cluster.volume_backups import Backup, BackupPolicy, BackupStatus, is_due, retained, state_of
+from cluster.volume_backups import (
+    Backup,
+    BackupPolicy,
+    BackupStatus,
+    Repository,
+    has_expired,
+    is_due,
+    retained,
+    state_of,
+)
 
 HOUR, DAY = 3_600, 86_400
 POLICY = BackupPolicy(repository="r", volume_id="v", every_s=900, keep="1h", since_unix_s=1_000)
@@ -42,3 +51,10 @@ def test_volume_without_a_repository_on_another_host_is_late_and_backed_up_at_on
     on_request = replace(POLICY, every_s=0)
     assert [is_due(on_request, SUCCEEDED, 2_020, is_exposed=each) for each in (False, True)] == [False, True]
     assert [state_of(POLICY, SUCCEEDED, 2_020, is_exposed=each) for each in (False, True)] == ["ok", "late"]
+
+
+def test_retired_repository_expires_after_the_longest_retention_rule():
+    retired = Repository("old", retired_unix_s=DAY)
+    keep = "24h,4w,10d"
+    assert not has_expired(retired, keep, Backup("a", 29 * DAY, 0.1))
+    assert has_expired(retired, keep, Backup("b", 30 * DAY, 0.1))

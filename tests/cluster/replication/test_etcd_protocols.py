@@ -16,6 +16,8 @@ from cluster.replication.model import (
     LedgerLocation,
     ListedMember,
     MemberProbe,
+    newest_location,
+    version_conflict,
 )
 from cluster.replication.planner import Add, Remove
 from cluster.replication.reconciler import ClusterView, Reconciler, UpdateAddress
@@ -139,3 +141,23 @@ def test_member_is_blamed_for_different_data_only_if_a_quorum_agrees(
     hashes: list[DataHash], expected: tuple[Verdict, str]
 ) -> None:
     assert compare_hashes(dict(zip(NAMES, hashes, strict=False)), len(NAMES)) == expected
+
+
+@pytest.mark.parametrize("newest", NAMES)
+def test_recovery_keeps_the_member_with_the_newest_data(newest: str) -> None:
+    seven_members = LOCATION.successor("e1", {f"n{number}": f"client-n{number}" for number in range(1, 8)})
+    probes = {name: MemberProbe(f"id-{name}", "", index=100) for name in NAMES}
+    probes[newest] = replace(probes[newest], index=101)
+    assert choose_survivor(seven_members, probes, hosts()) == newest
+
+
+def test_newest_published_location_is_adopted() -> None:
+    recovered = LOCATION.successor("e2", {"n2": "client-n2"})
+    statuses = [host("n1").status, host("n2", place=recovered).status, None, host("n3").status]
+    assert newest_location(statuses) == recovered
+
+
+def test_lowest_member_version_determines_which_etcd_can_join() -> None:
+    member_versions = [(3, 5, 16), (3, 4, 23), (3, 5, 16)]
+    assert version_conflict((3, 4, 23), member_versions) == ""
+    assert "members that run 3.4" in version_conflict((3, 6, 0), member_versions)

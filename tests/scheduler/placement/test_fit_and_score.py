@@ -6,10 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.limits import Limits, Rlimit
+from scheduler.placement.diagnosis import Diagnosis
 from scheduler.placement.fit import first_unmet, fits, shortages
+from scheduler.placement.node import Membership, Node
 from scheduler.placement.requirements import requirements
+from scheduler.placement.residue import FIRST_BUILD, Residue
 from scheduler.placement.score import POLICIES, balance, cosine, dot_product, mix_bits, norm
 
 AMOUNTS = st.integers(0, 50)
@@ -85,3 +89,23 @@ def test_limit_on_core_files_is_not_compared_with_the_highest_core_number():
     labels = {"limits": "rlimits", "max.core": "1"}
     assert first_unmet(requirements(spec), labels) is None
     assert first_unmet(requirements(spec), labels | {"max.core-file": "0"}) is not None
+
+
+def test_residue_is_the_capacity_that_the_best_combination_of_requests_leaves():
+    model = Residue(128, 128)
+    model.learn(48, 48, FIRST_BUILD // 2)
+    model.learn(32, 32, FIRST_BUILD // 2)
+    assert model.residue_of(80, 80) == 0
+    assert model.residue_of(56, 56) == 2 * (56 - 48) / 128
+
+
+def test_diagnosis_reports_the_largest_free_amount():
+    size = Resources(1000, 1000)
+    diagnosis = Diagnosis(Resources(900, 1), ())
+    for number, free_milli in enumerate((200, 700, 400), 1):
+        node = Node(f"n{number}", number, Membership.ALIVE)
+        node.set_report(Report(node.name, number, 1, 1, size, size))
+        node.free = Resources(free_milli, 1000)
+        diagnosis.add_node(node)
+    (shortage,) = diagnosis.exhausted()
+    assert shortage.most_free == 700

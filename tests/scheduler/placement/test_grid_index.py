@@ -13,6 +13,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import NOTHING, WHOLE, Resources
 from scheduler.placement.engine import PlacementEngine
 from scheduler.placement.fit import fits
+from scheduler.placement.grid_index import LINEAR_SCAN_MAX
 from scheduler.placement.node import Membership, Node
 from scheduler.placement.score import POLICIES
 
@@ -114,3 +115,20 @@ def test_batch_placement_on_idle_cluster_avoids_full_scan():
     counted.reads = 0
     assert len(engine.place(size, (), 20, 1)) == 20
     assert counted.reads < 100
+
+
+@pytest.mark.parametrize("released", [Resources(2, 0), Resources(0, 2)], ids=["cpu", "memory"])
+def test_node_in_a_crowded_row_is_found_after_a_small_release(released: Resources):
+    engine = PlacementEngine(POLICIES["best-fit"], 4)
+    size = Resources(1000, 1000)
+    nodes = [Node(f"n{number}", number, Membership.ALIVE) for number in range(1, LINEAR_SCAN_MAX + 10)]
+    for node in nodes:
+        node.set_report(Report(node.name, node.number, 1, 1, size, size))
+        node.free = Resources(300, 300)
+        engine.update_node(node)
+    request = Resources(299, 299) + released
+    assert engine.place(request, (), 1, 0) == {}
+    nodes[0].free += released
+    engine.update_free(nodes[0])
+    # The same request would be served from the list of recent updates, without a search of the row.
+    assert engine.place(request + Resources(1, 1), (), 1, 0) == {"n1": 1}

@@ -108,3 +108,9 @@ def test_gang_prefers_the_switch_with_headroom_but_does_not_split_for_it():
 def test_node_without_an_estimate_counts_its_requests_or_its_higher_usage():
     view = view_of(node(tasks=8, spare=None), node(tasks=1, used=TASK * 8, spare=None), node(spare=None))
     assert view.place(TASK, (), 1, 0) == {"n3": 1}
+
+
+def test_peak_applies_together_with_another_preference():
+    view = view_of(node(8, 2), node(8, 4), node(8, 6))
+    preferences = (prefer_headroom(3 * GIB), Constraint("node", Operator.NOT_IN, ("n1",), soft=True))
+    assert view.place(TASK, preferences, 3, 0) == {"n2": 1, "n3": 2}

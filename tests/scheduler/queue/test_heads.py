@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from scheduler.model.settings import Account, Partition, Preemption, PreemptMode, Qos, User
+from scheduler.model.settings import Account, Licence, Partition, Preemption, PreemptMode, Qos, User
 from tests.scheduler.queue.mixed_site import (
     NODES,
     SELECTORS,
@@ -170,3 +170,24 @@ def test_gang_preempts_as_soon_as_its_last_node_is_free(free_s: float) -> None:
         Submission(2, job("later", 4, 100, on_nodes("e2"), partition="owner"), 100),
     ]
     assert MixedSite(work, OWNERS, 60).starts_s.get("gang") == pytest.approx(free_s, abs=1)
+
+
+def test_licence_is_held_for_the_first_of_equal_jobs() -> None:
+    work = [
+        Submission(0, job("running", 1, 300, licences={"solver": 3}), 300),
+        Submission(1, job("first", 1, 100, licences={"solver": 6}), 100),
+        Submission(2, job("between", 1, 900, licences={"solver": 1}), 900),
+        Submission(3, job("last", 1, 100, licences={"solver": 6}), 100),
+    ]
+    expected_s = {"running": 0, "first": 300, "between": 400}
+    assert MixedSite(work, {}, 500).starts_s == pytest.approx(expected_s, abs=1)
+
+
+def test_held_licence_is_lent_until_all_licences_of_the_head_are_free() -> None:
+    work = [
+        Submission(0, job("running", 1, 300, licences={"solver": 6}), 300),
+        Submission(1, job("head", 1, 100, licences={"solver": 1, "mesher": 1}), 100),
+        Submission(2, job("short", 1, 100, licences={"mesher": 1}), 100),
+    ]
+    site = MixedSite(work, {"licence/mesher": Licence(count=1)}, 310)
+    assert site.starts_s == pytest.approx({"running": 0, "short": 2, "head": 300}, abs=1)

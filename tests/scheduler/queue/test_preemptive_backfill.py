@@ -55,3 +55,13 @@ def test_job_does_not_overtake_a_head_that_waits_for_run_min() -> None:
     ]
     settings = OWNERS | {"preemption/default": Preemption(mode=PreemptMode.REQUEUE, run_min_s=60.0)}
     assert MixedSite(work, settings, 140).starts_s.get("head") == pytest.approx(130, abs=3)
+
+
+def test_no_task_is_preempted_for_a_job_that_would_delay_the_preemption_of_the_head() -> None:
+    work = [
+        Submission(0, job("guest", 4, 900, E1), 900),
+        Submission(0, job("own", 4, 100, on_nodes("e2"), partition="owner"), 100),
+        Submission(1, job("head", 4, 100, on_nodes("e1", "e2"), nodes=2, partition="owner"), 100),
+        Submission(2, job("later", 4, 500, E1, partition="owner"), 500),
+    ]
+    assert MixedSite(work, OWNERS, 90).stopped == set()

@@ -129,3 +129,15 @@ def test_worker_leaves_a_cordoned_node():
     worker = cluster.start(100, "a")
     cluster.world.hosts["n1"].request(SetAccepting(False), lambda _: None)
     assert cluster.requested() == {worker}
+
+
+def test_another_node_is_chosen_if_one_necessary_worker_is_in_a_long_call():
+    cluster = Pools(nodes=2)
+    for _ in range(6):
+        cluster.start(330, "a")
+    cluster.start(600)
+    slow_workers = cluster.requested()
+    (slow_node,) = {task(cluster, worker).node for worker in slow_workers}
+    further_workers = cluster.requested(SLOW_S) - slow_workers
+    assert len(further_workers) == 2
+    assert slow_node not in {task(cluster, worker).node for worker in further_workers}

@@ -244,3 +244,23 @@ def test_backlog_does_not_take_the_room_while_a_batch_task_finishes(shell):
     shell.finish(running)
     eventually("the job runs", lambda: shell.running(job))
     assert not shell.attempts(backlog)
+
+
+@with_shell
+def test_imbalance_must_last_for_two_consecutive_checks(shell, monkeypatch):
+    check_s = 8.0
+    monkeypatch.setattr("node.operations.rebalancer.CHECK_S", check_s)
+    start(shell)
+    shell.ok("node", "cordon", "n2", "n3")
+    deploy(shell, "web", 2)
+    shell.ok("settings", "set", "policy/default", "rebalance_moves_per_hour=9")
+    # Each round shifts by half an interval, so single checks find n2 available regardless of when they began.
+    for _ in range(4):
+        shell.ok("node", "uncordon", "n2")
+        shell.advance(0.75 * check_s)
+        shell.ok("node", "cordon", "n2")
+        shell.advance(1.75 * check_s)
+    assert shell.ok("operation", "ls", "--json").json == []
+    shell.ok("node", "uncordon", "n2")
+    shell.advance(2.5 * check_s)
+    assert hosts_of(shell, "web")["n2"] == 1
