@@ -43,12 +43,12 @@ class DependencyTracker:
         self._after = job.spec.queueing.after
         self._owner = job.record.owner
         self.corresponding = job.spec.queueing.corresponding
-        self._met = set(job.record.met)
+        self._settled = set(job.record.settled)
         self._waiting: dict[int, None] = {}
         self._outdated = dict.fromkeys(range(len(self._after)))
         self._delayed: list[tuple[float, int]] = []
         self._positions: dict[Target, list[int]] = {}
-        self._saved_count = len(self._met)
+        self._saved_count = len(self._settled)
         self._save_s = inf
         self.outcome = DependencyState.WAITS
         job.failed_dependencies = {}
@@ -78,9 +78,9 @@ class DependencyTracker:
         if not status.known or not self._watches.is_final(status.job, self._owner):
             return False
         position = self._after.index(self.corresponding)
-        if position not in self._met or job.record.released != job.released_ranges:
+        if position not in self._settled or job.record.released != job.released_ranges:
             job.record = replace(job.record, released=job.released_ranges)
-            self._mark_satisfied([position])
+            self._mark_settled([position])
             self._save(fx)
         return True
 
@@ -91,13 +91,13 @@ class DependencyTracker:
         satisfied = [position for position in self._outdated if self._evaluate(position, fx.now)]
         self._outdated.clear()
         if satisfied:
-            self._mark_satisfied(satisfied)
+            self._mark_settled(satisfied)
             self._save_s = min(self._save_s, fx.now + SAVE_DELAY_S)
         former = self.outcome
         counts = {DependencyState.WAITS: len(self._waiting), DependencyState.NEVER: len(self._job.failed_dependencies)}
         counts[DependencyState.MET] = len(self._after) - sum(counts.values())
         self.outcome = combine((state for state in counts if counts[state]), self._job.spec.queueing.after_any)
-        unsaved = len(self._met) - self._saved_count
+        unsaved = len(self._settled) - self._saved_count
         batch_size = len(self._after) // BATCHES if len(self._after) > UNBATCHED_MAX else 1
         is_due = self.outcome is not former or fx.now >= self._save_s or unsaved >= batch_size
         if unsaved and is_due:
@@ -132,7 +132,7 @@ class DependencyTracker:
         """Record the state of one dependency, and return whether it has just become permanently satisfied."""
         dependency = self._after[position]
         progress = self._watches.progress(dependency.target, self._owner)
-        state = DependencyState.MET if position in self._met else evaluate(dependency, progress, now)
+        state = DependencyState.MET if position in self._settled else evaluate(dependency, progress, now)
         groups = {DependencyState.WAITS: self._waiting, DependencyState.NEVER: self._job.failed_dependencies}
         for group_state, positions in groups.items():
             if state is group_state:
@@ -142,24 +142,25 @@ class DependencyTracker:
         begun_s = None if progress is None else progress.begun_s
         if state is DependencyState.WAITS and dependency.delay_s and begun_s is not None:
             heapq.heappush(self._delayed, (begun_s + dependency.delay_s, position))
-        return state is DependencyState.MET and position not in self._met and dependency.kind is not After.CORRESPONDING
+        is_new = position not in self._settled
+        return is_new and state is DependencyState.MET and dependency.kind is not After.CORRESPONDING
 
-    def _mark_satisfied(self, positions: list[int]) -> None:
+    def _mark_settled(self, positions: list[int]) -> None:
         record = self._job.record
-        new = tuple(position for position in positions if position not in self._met)
-        self._job.record = replace(record, met=record.met + new)
-        self._met.update(new)
+        new = tuple(position for position in positions if position not in self._settled)
+        self._job.record = replace(record, settled=record.settled + new)
+        self._settled.update(new)
         for target in {self._after[position].target: None for position in positions}:
             if not any(map(self._needs_status, self._positions[target])):
                 self._watches.unwatch(target, self._owner, record.id)
 
     def _save(self, fx: Effects) -> None:
         put_job(fx, self._job.record)
-        self._saved_count = len(self._met)
+        self._saved_count = len(self._settled)
         self._save_s = inf
 
     def _needs_status(self, position: int) -> bool:
         """Return whether a dependency's job must be watched. A rerun can release tasks that `aftercorr` has blocked."""
-        if position not in self._met:
+        if position not in self._settled:
             return True
         return self._after[position].kind is After.CORRESPONDING and bool(self._job.never_released)

@@ -421,7 +421,7 @@ def _describe_needed_nodes(job: Job) -> str:
 def _counterparts_have_finished(job: Job) -> bool:
     """Return whether the job of an `aftercorr` dependency has finished, so that it releases no further tasks."""
     after, dependency = job.spec.queueing.after, job.spec.queueing.corresponding
-    return dependency is not None and bool(job.never_released) and after.index(dependency) in job.record.met
+    return dependency is not None and bool(job.never_released) and after.index(dependency) in job.record.settled
 
 
 def _corresponding(job: Job) -> int:

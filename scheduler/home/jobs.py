@@ -196,9 +196,9 @@ class Job:
             spec = msgspec.structs.replace(spec, env=tuple(spec.env) if base is None else base.share(spec.env))
         former, record = self.spec, msgspec.structs.replace(self.record, spec=spec)
         positions = {dependency: position for position, dependency in enumerate(spec.queueing.after)}
-        satisfied = (former.queueing.after[position] for position in record.met)
-        met = tuple(positions[dependency] for dependency in satisfied if dependency in positions)
-        self.record = msgspec.structs.replace(record, met=met)
+        stored = (former.queueing.after[position] for position in record.settled)
+        settled = tuple(positions[dependency] for dependency in stored if dependency in positions)
+        self.record = msgspec.structs.replace(record, settled=settled)
         if (spec.indices(), spec.queueing.corresponding) != (self.indices, former.queueing.corresponding):
             self.record, self.released_ranges = msgspec.structs.replace(self.record, released=()), ()
             self.__post_init__()

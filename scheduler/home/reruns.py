@@ -103,12 +103,12 @@ def cancelled_dependents(jobs: JobTable, job: Job) -> Iterator[Job]:
     for other in sorted(filter(_was_blocked, owned), key=lambda other: other.record.first_run):
         if other.record.first_run in repeated or jobs.reruns_of(other) or other.spec.workflow or other.spec.attached:
             continue
-        met = set(other.record.met)
+        satisfied = other.record.satisfied_dependencies(other.indices)
         needed = [
             jobs.find(*dependency.target)
             for position, dependency in enumerate(other.spec.queueing.after)
             if dependency.kind is After.OK
-            and position not in met
+            and position not in satisfied
             and home_number(dependency.job) == home_number(job.id)
         ]
         if all(needed) and any(target and target[0].record.first_run in repeated for target in needed):

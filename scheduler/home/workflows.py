@@ -61,7 +61,8 @@ def plan_rerun(
         steps = _plan_steps(jobs, job, failed_only, new_workflow, continues)
     if (failed_only or tasks) and not job.spec.workflow:
         for dependent in cancelled_dependents(jobs, job):
-            spec = with_origin(jobs, dependent, _repetition(jobs, dependent, set(), True), continues=True)
+            spec = _repetition(jobs, dependent, dependent.spec, stale=set(), failed_only=True)
+            spec = with_origin(jobs, dependent, spec, continues=True)
             steps.append(Step(spec, (), _rerun_of(dependent)))
     return steps
 
@@ -94,9 +95,10 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
         if not step.finished:
             raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")
         stale = {id_ for other in repeated for id_ in ids_by_name[other]}
-        spec = _repetition(jobs, templates[name], stale, failed_only)
+        spec = templates[name].spec
         if failed_only and not repeated:
             spec = _without_covered_tasks(jobs, spec, step)
+        spec = _repetition(jobs, templates[name], spec, stale=stale, failed_only=failed_only)
         spec = with_origin(jobs, templates[name], spec, continues=continues)
         positions[name] = len(steps)
         spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
@@ -107,12 +109,13 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
     return steps
 
 
-def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -> JobSpec:
+def _repetition(jobs: JobTable, step: Job, spec: JobSpec, *, stale: set[int], failed_only: bool) -> JobSpec:
     """Return a job's spec without satisfied dependencies and without references to the `stale` jobs.
 
+    `spec` is the spec of `step` with only the tasks to repeat.
     A stale array remains an input if only its failed tasks are repeated, because it has the other tasks' artifacts.
     """
-    spec, met = step.spec, set(step.record.met)
+    met = step.record.satisfied_dependencies(spec.indices())
     if lacks_secrets(spec):
         raise OperationNotAllowed(
             f"Cannot rerun job {step.id}: it has been archived, and the archive does not store its secrets and "
@@ -146,7 +149,7 @@ def _selected_tasks(jobs: JobTable, job: Job, tasks: Ranges) -> JobSpec:
         )
     if not all(job.is_cancelled(index) or job.task(index).state.final for index in indices):
         raise OperationNotAllowed(f"Cannot rerun these tasks of job {job.id}, because some have not finished.")
-    return _with_indices(_repetition(jobs, job, set(), False), indices)
+    return _repetition(jobs, job, _with_indices(job.spec, indices), stale=set(), failed_only=False)
 
 
 def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:

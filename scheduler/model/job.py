@@ -19,7 +19,7 @@ import msgspec
 
 from scheduler.model import released_reasons
 from scheduler.model.environment import EnvironmentReference
-from scheduler.model.ranges import Ranges, sequence_of, union_ranges
+from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
@@ -320,8 +320,11 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     cancelled: bool = False
     held: str = ""
     """The hold that prevents the job from starting (see `home/user_holds.py`)."""
-    met: tuple[int, ...] = ()
-    """The positions of the dependencies that are permanently satisfied."""
+    settled: tuple[int, ...] = msgspec.field(default=(), name="met")
+    """The positions of the dependencies whose outcome is stored, so that the other job may be deleted.
+
+    The outcome of `aftercorr` differs between tasks. Use `satisfied_dependencies` to find what a task still needs.
+    """
     released: Ranges = ()
     """The indices whose corresponding task (`aftercorr`) succeeded. They are stored once the other job has finished."""
     why_cancelled: str = ""
@@ -362,6 +365,14 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     def first_run(self) -> int:
         """The ID of the unsuccessful job that this job and any earlier reruns repeat, or else this job's own ID."""
         return self.rerun_of or self.id
+
+    def satisfied_dependencies(self, indices: Sequence[int]) -> set[int]:
+        """Return the positions of the dependencies that are permanently satisfied for all of these tasks."""
+        satisfied = set(self.settled)
+        corresponding = self.spec.queueing.corresponding
+        if corresponding is not None and positions_in(indices, self.released) != ((0, len(indices) - 1),):
+            satisfied.discard(self.spec.queueing.after.index(corresponding))
+        return satisfied
 
     def before_update(self, spec: JobSpec, attempts: int, unix_s: float) -> JobRecord:
         """Return the record with its current terms preserved, if `spec` changes them and an attempt has used them."""

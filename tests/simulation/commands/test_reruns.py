@@ -193,3 +193,28 @@ def test_elements_own_id_cancels_its_rerun(shell):
     ana.at("n2").output(f"scancel {element}")
     shell.advance(5)
     assert ana.output("squeue -h -r -o %K").split() == ["2", "4"]
+
+
+@pytest.mark.parametrize(
+    ("command", "running"),
+    [
+        ("fofoca job rerun {} --failed", []),
+        ("fofoca job rerun {}", ["2"]),
+        ("scontrol requeue {}_3", []),
+        ("scontrol requeue {}", ["2"]),
+    ],
+)
+@with_shell
+def test_rerun_of_an_element_still_needs_its_counterpart(shell, command, running):
+    ana, first, _ = array_with_cancelled_element(shell, "2-3")
+    second = int(ana.at("n2").output(f"sbatch --parsable -J next --mem=100M -a 2-3 -d aftercorr:{first} --wrap true"))
+    shell.finish(second)
+    shell.advance(5)
+    ana.output(f"scancel {second}_3")
+    ana.output(command.format(second))
+    shell.advance(30)
+    assert ana.output("squeue -h -t R -o %K").split() == running
+    assert ana.output("squeue -h -t PD -o %E") == f"aftercorr:{first}(failed)"
+    shell.finish(int(ana.output(f"fofoca job rerun {first} --failed")))
+    shell.advance(60)
+    assert ana.output("squeue -h -n next -t R -o %K").split() == [*running, "3"]
