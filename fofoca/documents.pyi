@@ -502,6 +502,11 @@ class JobActionBody(TypedDict):
     jobs: Sequence[str]
     reruns: NotRequired[bool]
 
+class JobAliasDocument(TypedDict):
+    id: int
+    task: int | None
+    is_inherited: bool
+
 class JobDocument(TypedDict):
     id: int
     name: str
@@ -558,6 +563,7 @@ class JobSummaryDocument(TypedDict):
     nodes: NotRequired[list[str]]
     operator_holds: NotRequired[str]
     imposed_constraints: NotRequired[list[int]]
+    aliases: NotRequired[list[JobAliasDocument]]
     steps: NotRequired[list[TaskStepsDocument]]
 
 class JobUsageSummaryDocument(TypedDict):

@@ -111,8 +111,7 @@ def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
     if job_filter.ids:
         selected = {job.id: job for job, _ in filter(None, map(jobs.resolve, job_filter.ids))}
         if job_filter.reruns:
-            originals = {*job_filter.ids, *selected}
-            selected |= {rerun.id: rerun for job_id in originals for rerun in jobs.continuations_of(job_id)}
+            selected |= {rerun.id: rerun for rerun in jobs.reruns_with_ids(job_filter.ids)}
         ordered = sorted(selected.values(), key=list_position)
     elif job_filter.owner is None:
         ordered = jobs.in_list_order()

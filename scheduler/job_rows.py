@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.components import UNEXPLAINED, Components
+from scheduler.home.aliases import find_aliases
 from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
 from scheduler.job_list import SCAN_BATCH_SIZE, TASKS_LISTED_MAX, JobFilter, ShownTasks, select_in_batches
@@ -72,26 +73,29 @@ class JobRows:
         """
         reasons = self._new_reasons()
         tasks = job_filter.tasks
+        ids = sorted(job_filter.ids)
         for batch in select_in_batches(self._parts.home.jobs, job_filter, PART_TASKS):
             self._check_common_inputs(encode)
             reasons.begin_batch()
             if batch and _is_long(batch[0], tasks):
-                yield self._long_row(batch[0], tasks, reasons)
+                yield self._long_row(batch[0], tasks, reasons, ids)
             else:
-                yield self._rows(batch, tasks, reasons, encode)
+                yield self._rows(batch, tasks, reasons, encode, ids)
 
     def of_archived(
-        self, jobs: Iterable[FinishedJob], tasks: ShownTasks, encode: Encode
+        self, jobs: Iterable[FinishedJob], job_filter: JobFilter, encode: Encode
     ) -> Iterator[list[Row] | LongRow]:
         """Like `in_batches`, for archived jobs of any home. The rows are in any order, and are not stored."""
         reasons = self._new_reasons()
+        tasks = job_filter.tasks
+        ids = sorted(job_filter.ids)
         rows: list[Row] = []
         for finished in jobs:
             if _is_long(finished.job, tasks):
-                summary, parts = self._long_row(finished.job, tasks, reasons)
+                summary, parts = self._long_row(finished.job, tasks, reasons, ids)
                 yield LongRow(replace(summary, home=finished.home), parts)
                 continue
-            summary, _, _ = self._summary(finished.job, tasks, reasons)
+            summary = self._with_aliases(finished.job, tasks, reasons, ids)
             rows.append((summary.submitted_unix_s, summary.id, encode(replace(summary, home=finished.home))))
             if len(rows) == SCAN_BATCH_SIZE:
                 yield rows
@@ -109,11 +113,17 @@ class JobRows:
             for entries in self._entries.values():
                 entries.clear()
 
-    def _rows(self, jobs: list[Job], tasks: ShownTasks, reasons: ListedReasons, encode: Encode) -> list[Row]:
+    def _rows(
+        self, jobs: list[Job], tasks: ShownTasks, reasons: ListedReasons, encode: Encode, ids: list[int]
+    ) -> list[Row]:
         with_tasks = self._entries[tasks]
         without_tasks = self._entries[ShownTasks.NONE]
         rows = []
         for job in jobs:
+            if ids and find_aliases(job.id, job.spec, ids):  # This row depends on the request, so it is not stored.
+                summary = self._with_aliases(job, tasks, reasons, ids)
+                rows.append((summary.submitted_unix_s, summary.id, encode(summary)))
+                continue
             entries = with_tasks if job.tasks else without_tasks
             inputs = self._inputs(job)
             entry = entries.get(job.record.id)
@@ -172,9 +182,9 @@ class JobRows:
         for entries in self._entries.values():
             self._discard(entries, job_id)
 
-    def _long_row(self, job: Job, tasks: ShownTasks, reasons: ListedReasons) -> LongRow:
+    def _long_row(self, job: Job, tasks: ShownTasks, reasons: ListedReasons, ids: list[int]) -> LongRow:
         """Select the tasks now, so that each one is either listed or among the summary's unattempted tasks."""
-        summary, _, _ = self._summary(job, ShownTasks.NONE, reasons)
+        summary = self._with_aliases(job, ShownTasks.NONE, reasons, ids)
         if tasks is ShownTasks.ALL:
             indices = sorted(job.tasks)
         else:
@@ -186,6 +196,10 @@ class JobRows:
             view = job_view(job, summary.home, "", indices, first, PART_TASKS)
             view = with_running(view, self._parts.home.batch_grace.presumed_running(job))
             yield replace(summary, tasks=view.tasks)
+
+    def _with_aliases(self, job: Job, tasks: ShownTasks, reasons: ListedReasons, ids: list[int]) -> JobSummary:
+        summary, _, _ = self._summary(job, tasks, reasons)
+        return replace(summary, aliases=find_aliases(job.id, job.spec, ids)) if ids else summary
 
     def _summary(
         self, job: Job, tasks: ShownTasks, reasons: ListedReasons

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from scheduler.executor.allocation import LocalAllocation
+from scheduler.home.aliases import JobAlias
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -107,6 +108,8 @@ class JobSummary(JobFacts, frozen=True):
     """The nodes that run the job's tasks, or the node on which its only task has finished."""
     imposed_constraints: tuple[int, ...] = ()
     """The positions of the spec's constraints that the job's partition or reservation has added."""
+    aliases: tuple[JobAlias, ...] = ()
+    """The IDs in the list request that select this job, other than its own."""
 
 
 class JobView(JobFacts, frozen=True):

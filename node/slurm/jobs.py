@@ -23,10 +23,11 @@ from fofoca.documents import (
     TaskDocument,
 )
 from node.base.notation.host_lists import compress_hosts
-from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
+from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, format_ranges, parse_ranges
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model import released_reasons
-from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, subtract_ranges, union_ranges
+from scheduler.model.job_id import element_id
+from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, sequence_of, subtract_ranges, union_ranges
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -121,11 +122,24 @@ class JobRow:
 
     @property
     def number(self) -> int:
-        """The numeric ID of the job or array element, as in `SLURM_JOB_ID`.
+        """The numeric ID that selects the job or array element.
 
-        As in Slurm, an element that has never run has the array's ID.
+        As in Slurm, the elements that wait together for their first run have the array's ID.
         """
         return self.element_id or int(self.job["id"])
+
+    @property
+    def slurm_job_id(self) -> int:
+        """The value of `SLURM_JOB_ID`, which also appears in file names."""
+        inherited: int | None = self.task.get("original_job_id") or self.asked.get("original_job")
+        if inherited:
+            return inherited
+        is_last = self.number >= ELEMENTS_FROM and self.asked.get("elements_have_ids")
+        return int(self.job["id"]) if is_last else self.number
+
+    def only_element(self, index: int) -> JobRow:
+        """Return a separate row, with its own ID, for one of the elements that have never run."""
+        return self.replace(waiting="", index=index, element_id=_untried_id(self.job, index))
 
     @property
     def elements(self) -> Ranges:
@@ -497,11 +511,31 @@ def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) ->
         ranges = parse_ranges(indices.removesuffix(",..."))
         own = sorted(index for index in map(int, limits) if ranges_contain(ranges, index))
         for index in own:
-            yield JobRow(job, "PENDING", index=index, held=held, task={"time_limit_s": limits[str(index)]})
+            yield JobRow(job, "PENDING", held=held, task={"time_limit_s": limits[str(index)]}).only_element(index)
         rest = subtract_ranges(ranges, union_ranges((index, index) for index in own))
         indices = format_ranges(rest) + ",..." * indices.endswith(",...")
     if indices:
-        yield JobRow(job, "PENDING", waiting=indices + throttle, held=held)
+        own_id = _untried_id(job, int(indices)) if held and indices.isdecimal() else 0
+        yield JobRow(job, "PENDING", waiting=indices + throttle, held=held, element_id=own_id)
+
+
+def _untried_id(job: ListedJob, index: int) -> int:
+    """Return an ID that selects only one element. The last element will have the array's ID, which selects all."""
+    indices = _array_indices(job["asked"]["array"])
+    is_last = len(indices) > 1 and index == indices[-1]
+    if is_last or not job["asked"].get("elements_have_ids"):
+        return element_number(job["id"], index)
+    return element_id(job["id"], indices.index(index), len(indices))
+
+
+@lru_cache(maxsize=8)
+def _array_indices(array: str) -> Sequence[int]:
+    """Return the indices of an array such as `0-9:3%2` or `1,5-7`."""
+    listed, _, step = array.partition("%")[0].partition(":")
+    if not step:
+        return sequence_of(parse_ranges(listed))
+    first, _, last = listed.partition("-")
+    return range(int(first), int(last or first) + 1, int(step))
 
 
 def earlier_attempts(line: JobRow) -> Iterator[JobRow]:

@@ -7,9 +7,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
+from scheduler.home.aliases import find_aliases
 from scheduler.home.archived import JobsRecalled, Spans
 from scheduler.home.jobs import Job
-from scheduler.model.job_id import home_number, sequence_distance
+from scheduler.model.job_id import element_position, home_number
 
 list_position = attrgetter("record.submitted_unix_s", "record.id")
 """The sort key of job lists. Concurrent submissions and clock changes give the table itself another order."""
@@ -106,8 +107,18 @@ class JobTable(dict[int, Job]):
         if not (before := bisect_right(ids, id_)):
             return None
         array = self[ids[before - 1]]
-        position = sequence_distance(array.id, id_) - 1
-        return (array, array.indices[position]) if position < len(array.indices) - 1 else None
+        position = element_position(array.id, id_, len(array.indices))
+        return None if position is None else (array, array.indices[position])
+
+    def reruns_with_ids(self, ids: Iterable[int]) -> list[Job]:
+        """Return the reruns that have inherited one of these IDs of jobs or array elements."""
+        ordered = sorted(ids)
+        resolved = [self.resolve(id_) for id_ in ordered]
+        originals = {job.id for job, _ in filter(None, resolved)}
+        if not all(resolved):  # The first job may be archived.
+            originals.update(job_id for job_id in self._continuations if job_id not in self)
+        reruns = (rerun for job_id in sorted(originals) for rerun in self.continuations_of(job_id))
+        return [rerun for rerun in reruns if find_aliases(rerun.id, rerun.spec, ordered)]
 
     # --- Archived jobs
 

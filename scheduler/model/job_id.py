@@ -46,6 +46,13 @@ def element_id(array_id: int, position: int, count: int) -> int:
     return make_job_id(sequence + 1 + position, number)
 
 
+def element_position(array_id: int, id_: int, count: int) -> int | None:
+    """Return the position of the element that has an ID, or None. The array's own ID selects no single element."""
+    position = sequence_distance(array_id, id_) - 1
+    is_element = home_number(id_) == home_number(array_id) and 0 <= position < count - 1
+    return position if is_element else None
+
+
 def sequence_distance(first: int, later: int) -> int:
     """Return the difference between the sequence numbers of two job IDs of the same home."""
     return split_job_id(later)[0] - split_job_id(first)[0]

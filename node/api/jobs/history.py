@@ -84,7 +84,7 @@ async def _archived_reruns(
 
 
 async def _rows_of(context: RequestContext, jobs: Sequence[FinishedJob], job_filter: JobFilter) -> list[Row]:
-    batches = context.services.jobs.machine.archived_job_rows(jobs, job_filter.tasks, encode_summary)
+    batches = context.services.jobs.machine.archived_job_rows(jobs, job_filter, encode_summary)
     return await collect(for_caller(context, batches), context.services.job_list_cache.building)
 
 

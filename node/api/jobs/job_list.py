@@ -103,7 +103,8 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     Parameter(
         "fields",
         "string",
-        "omit all fields except these, `id`, `submitted_unix_s` and `ended_unix_s`, such as `state,asked.partition`",
+        "omit all fields except these, `id`, `aliases`, `submitted_unix_s` and `ended_unix_s`, "
+        "such as `state,asked.partition`",
     ),
     Parameter("steps", YES, "add the `steps` of the listed tasks of scripts, where they are readily available"),
     Parameter("page_bytes", "integer", "only between nodes: end the list once it has this size", PAGE_BYTES),

@@ -21,8 +21,8 @@ from scheduler.job_rows import LongRow, Row
 from scheduler.views import JobSummary
 
 SPLIT_ROWS = 2_000
-ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s")
-"""The fields with which a node merges and filters the lists of other nodes."""
+ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases")
+"""The fields with which a node merges and filters the lists of other nodes, and a client matches its IDs."""
 FIELDS = frozenset(
     (*JobSummaryDocument.__struct_fields__, *(f"asked.{name}" for name in AskedDocument.__struct_fields__))
 )

@@ -11,6 +11,7 @@ from typing import Any, NotRequired, TypedDict
 import msgspec
 
 from node.base.security.tokens import Role
+from scheduler.home.aliases import JobAlias
 from scheduler.model.spec.gang import GangComponent
 from scheduler.model.task import Resize
 
@@ -383,6 +384,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
+    `aliases` has the requested `ids` that select this job or one of its tasks, other than its own ID.
     `steps` is the response of GET /v1/jobs/ID/steps. It may be present if the request has `steps=1`.
     """
 
@@ -416,6 +418,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
     imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    aliases: tuple[JobAlias, ...] | msgspec.UnsetType = msgspec.UNSET
     steps: list[TaskStepsDocument] | msgspec.UnsetType = msgspec.UNSET
 
 

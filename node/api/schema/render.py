@@ -93,6 +93,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         cancelled_by=job.cancelled_by or msgspec.UNSET,
         operator_holds=job.operator_holds or msgspec.UNSET,
         imposed_constraints=job.imposed_constraints or msgspec.UNSET,
+        aliases=job.aliases or msgspec.UNSET,
     )
 
 

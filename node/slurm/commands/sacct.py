@@ -19,6 +19,7 @@ from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.brief_lists import fields_for
 from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
+    ResolvedIds,
     by_job,
     filters,
     is_selected,
@@ -26,7 +27,6 @@ from node.slurm.options.job_selection import (
     narrowed,
     one_row_per_element,
     only_owner,
-    resolve_element_ids,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, fields, records
@@ -174,13 +174,8 @@ def _named_records(shown: Iterable[AccountingRecord], named: Sequence[StepSelect
 
 def _with_all_runs(jobs: Sequence[ListedJob], wanted: Sequence[StepSelector]) -> list[StepSelector]:
     """Resolve the IDs of elements, and also select the reruns of the wanted jobs, which are the same jobs in Slurm."""
-    resolved = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
-    named = [(job, ranges, step) for (job, ranges), (_, _, step) in zip(resolved, wanted, strict=True)]
-    selectors = by_job(named)
-    for rerun in jobs:
-        of_original = selectors.get(rerun["asked"].get("original_job", 0), ())
-        named += [(rerun["id"], ranges, step) for _, ranges, step in of_original]
-    return named
+    resolved = ResolvedIds(jobs)
+    return [(*run, step) for job, ranges, step in wanted for run in resolved.all_runs((job, ranges))]
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:

@@ -7,36 +7,46 @@ import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from fofoca.documents import SignalBody
 from fofoca.job_syntax import normalize_signal
 from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.task_ranges import ELEMENTS_FROM
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
 from node.slurm.jobs import UNFINISHED, lines, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
+    ResolvedIds,
     api_selector,
     by_job,
+    current_runs,
+    current_task,
     filters,
     is_selected,
     only_owner,
-    with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.options.steps import PROGRAM
 from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_signal
-from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
+from scheduler.model.ranges import intersect_ranges, union_ranges
 
 OPTIONS = table_of(
     values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u "
     "nodelist/w wckey",
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
 )
-_STEP = re.compile(r"(\d{1,19})(?:_(\d{1,10}))?\.(\d{1,9})", re.ASCII)
+_STEP = re.compile(r"(\d{1,19}(?:_\d{1,10})?)\.(\d{1,9})", re.ASCII)
 START_TIMEOUT_S, POLL_S = 5.0, 0.1
 FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
+
+
+class _Step(NamedTuple):
+    word: str
+    job: JobSelector
+    number: str
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -49,34 +59,58 @@ def main(arguments: Sequence[str]) -> int:
     if not parsed.words and not filtered:
         print("scancel: error: No job identification provided", file=sys.stderr)
         return 1
+    named, steps = _parse_ids(parsed.words)
+    code = int(len(named) + len(steps) < len(parsed.words))
     agent = AgentClient()
-    return _cancel_filtered(agent, parsed) if filtered else _cancel_named(agent, parsed)
+    for step in steps:
+        if not filtered or _matching_jobs(agent, parsed, [step.job]):
+            code |= _cancel_step(agent, parsed, step)
+        code |= bool(agent.missing)
+    if parsed.words and not named:  # Without IDs, the filters would select every job that they match.
+        return code
+    if filtered:
+        named = _matching_jobs(agent, parsed, named)
+        code |= bool(agent.missing)  # Jobs on unreachable nodes are not cancelled.
+    elif _signal_name(parsed):
+        named = current_runs(agent, *named)
+    return code | _cancel(agent, parsed, named, reruns=not filtered)
 
 
-def _cancel_named(agent: AgentClient, parsed: ParsedOptions) -> int:
-    """Cancel or signal the named steps and jobs. A job includes its reruns, which are the same job in Slurm."""
-    named = [_job(word) for word in parsed.words if not _STEP.fullmatch(word)]
-    code = 0
-    for step in filter(None, map(_STEP.fullmatch, parsed.words)):
-        code |= _cancel_step(parsed, step)
-    if named and _signal_name(parsed):
-        jobs = agent.jobs(ids=",".join(str(job) for job, _ in named), reruns=1, state="pending,running", tasks="live")
-        named += with_reruns(agent, jobs, named)[len(named) :]
-    return code | _cancel(agent, parsed, named, reruns=True)
+def _parse_ids(words: Sequence[str]) -> tuple[list[JobSelector], list[_Step]]:
+    """Return the named jobs and steps, and print an error for each malformed ID."""
+    jobs = []
+    steps = []
+    for word in words:
+        step = _STEP.fullmatch(word.strip())
+        job = _parse_job(step[1] if step else word)
+        if job is None:
+            print(f"scancel: error: Invalid job id {word}", file=sys.stderr)
+        elif step:
+            steps.append(_Step(word, job, step[2]))
+        else:
+            jobs.append(job)
+    return jobs, steps
 
 
-def _cancel_filtered(agent: AgentClient, parsed: ParsedOptions) -> int:
-    ids = [_job(word) for word in parsed.words]
+def _parse_job(word: str) -> JobSelector | None:
+    try:
+        job, elements = parse_current_job(word)
+    except InvalidValue:
+        return None
+    return (job, elements) if 0 < job < ELEMENTS_FROM else None
+
+
+def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobSelector]) -> list[JobSelector]:
+    """Return the jobs and elements that pass the filters, among `ids` if there are any."""
     query = {"state": "pending,running", "tasks": "live", "fields": BRIEF_FIELDS}
     if ids:
         query["ids"] = ",".join(str(job) for job, _ in ids)
         query["reruns"] = "1"
     query |= only_owner([current_user()] if "me" in parsed else parsed.each("user"))
     jobs = agent.jobs(**query, whole=0)
-    code = int(bool(agent.missing))  # jobs on unreachable nodes were not cancelled
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
-    selectors = by_job(with_reruns(agent, jobs, ids))
+    selectors = by_job(ResolvedIds(jobs).current_runs(*ids))
     given, in_states = filters(parsed, empty_counts=True), _states(parsed)
     if "me" in parsed:
         given["user uid"] = [current_user()]
@@ -87,9 +121,10 @@ def _cancel_filtered(agent: AgentClient, parsed: ParsedOptions) -> int:
         chosen_rows = [line for line in rows if line.state in in_states and is_selected(line, given, selectors)]
         if chosen_rows:
             chosen = () if len(chosen_rows) == len(rows) else union_ranges(*(line.elements for line in chosen_rows))
-            named = union_ranges(*(ranges for _, ranges in selectors.get(job["id"], ())))
+            selections = [ranges for _, ranges in selectors.get(job["id"], ())]
+            named = union_ranges(*selections) if all(selections) else ()
             selected.append((job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named))
-    return code | _cancel(agent, parsed, selected, reruns=False)
+    return selected
 
 
 def _is_signal(name: str) -> bool:
@@ -100,30 +135,24 @@ def _is_signal(name: str) -> bool:
     return True
 
 
-def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
+def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
     """Signal a step such as `7.0` or `7_3.0` through its `srun`, which forwards the signal."""
     from node.command_support.connect import agents
     from node.command_support.exec_session import ExecSession
 
-    words = [PROGRAM, "--signal", step[3], str(parse_signal(parsed.get("signal", "TERM")))]
-    job, tasks = parse_current_job(step[0].rpartition(".")[0])
+    if "interactive" in parsed and not _confirmed(f"step_id={step.word}"):
+        return 0
+    words = [PROGRAM, "--signal", step.number, str(parse_signal(parsed.get("signal", "TERM")))]
+    job, index = current_task(agent, step.job)
     try:
-        session = ExecSession(agents(), job, {"argv": words, "task": tasks[0][0] if tasks else 0})
+        session = ExecSession(agents(), job, {"argv": words, "task": index})
         session.end_input()
         code = [exit_code for _, _, exit_code in session.output()][-1]
     except ApiProblem as problem:
         return _failed(parsed, job, problem)
     if code and "quiet" not in parsed:
-        print(f"scancel: error: Kill job error on job step id {step[0]}: Invalid job id specified", file=sys.stderr)
+        print(f"scancel: error: Kill job error on job step id {step.word}: Invalid job id specified", file=sys.stderr)
     return 0
-
-
-def _job(word: str) -> tuple[int, Ranges]:
-    """Parse a job ID into the job and the selected elements, or () for all elements."""
-    try:
-        return parse_current_job(word)
-    except InvalidValue:
-        raise OptionError(f"error: Invalid job id {word}") from None
 
 
 def _states(parsed: ParsedOptions) -> frozenset[str]:
@@ -143,7 +172,7 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
     """Cancel or signal jobs or some of their tasks, and return the exit code."""
     name = _signal_name(parsed)
     code = 0
-    for batch in ([job] for job in jobs if _confirmed(job[0])) if "interactive" in parsed else [jobs]:
+    for batch in ([job] for job in jobs if _confirmed(f"job_id={job[0]}")) if "interactive" in parsed else [jobs]:
         ids = {api_selector(job, tasks): job for job, tasks in batch}
         results = _signal_each(agent, parsed, ids) if name else agent.change_each("cancel", list(ids), reruns=reruns)
         for selector, result in results:
@@ -205,6 +234,6 @@ def _failed(parsed: ParsedOptions, job: int, problem: ApiProblem) -> int:
     return 1
 
 
-def _confirmed(job: int) -> bool:
-    print(f"Cancel job_id={job} [y/n]? ", end="", flush=True)
+def _confirmed(subject: str) -> bool:
+    print(f"Cancel {subject} [y/n]? ", end="", flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -21,11 +21,10 @@ from node.slurm.jobs import UNFINISHED, lines
 from node.slurm.options import job_changes
 from node.slurm.options.job_selection import (
     JobSelector,
+    ResolvedIds,
     api_selector,
+    current_runs,
     matches_selector,
-    resolve_element_ids,
-    unfinished_reruns,
-    with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.own_job import parse_current_job
@@ -171,12 +170,11 @@ def _control(agent: AgentClient, job: int, ranges: Ranges, *actions: JobAction) 
 
 def _control_latest_run(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
     """Apply an action to a job and to its unfinished reruns, which are the same job in Slurm."""
-    jobs = agent.jobs(ids=job, tasks="live", reruns=1)
-    _, *reruns = with_reruns(agent, jobs, [(job, ranges)])
+    *reruns, own_run = current_runs(agent, (job, ranges))
     for rerun, elements in reruns:
         _control(agent, rerun, elements, action)
     try:
-        _control(agent, job, ranges, action)
+        _control(agent, *own_run, action)
     except ApiProblem as problem:
         if not reruns or problem.status != 409:  # The earlier run has finished.
             raise
@@ -189,11 +187,13 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: b
         _control(agent, job, ranges, *actions)
     except ApiProblem as problem:
         jobs = agent.jobs(ids=job, tasks="all", reruns=1) if problem.status == 409 else []
-        ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
+        resolved = ResolvedIds(jobs)
+        reruns = resolved.unfinished_reruns((job, ranges))
+        job, ranges = resolved.own_run((job, ranges))
         selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
-        for rerun, elements in unfinished_reruns(jobs, [(job, ranges)]):
+        for rerun, elements in reruns:
             try:
                 _control(agent, rerun, elements, *actions)
             except ApiProblem as refusal:
@@ -228,7 +228,7 @@ def _rerun(agent: AgentClient, job: int, ranges: Ranges, *, hold: bool) -> Named
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
     """Freeze or thaw the running tasks of a job or of the selected elements. Raises ApiProblem on failure."""
     jobs = agent.jobs(ids=job, tasks="live")
-    ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
+    job, ranges = ResolvedIds(jobs).own_run((job, ranges))
     running = [task["index"] for each in jobs for task in each["listed"] if task["state"] == "running"]
     for index in [each for each in running if not ranges or ranges_contain(ranges, each)] or [
         ranges[0][0] if ranges else 0
@@ -249,7 +249,9 @@ def _selector(word: str) -> str:
 def _wait(words: Sequence[str]) -> int:
     if not words:
         raise OptionError("error: too few arguments for keyword:wait_job")
-    while AgentClient().get_job(_selector(words[0]), wait_s=30)["state"] == "pending":
+    agent = AgentClient()
+    run = current_runs(agent, parse_current_job(words[0]))[0]
+    while agent.get_job(api_selector(*run), wait_s=30)["state"] == "pending":
         pass
     print(f"scontrol: Nodes are ready for job {words[0]}", file=sys.stderr)
     return 0
@@ -307,10 +309,11 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
-    named, *reruns = with_reruns(agent, listed, [parse_current_job(job)])
+    *reruns, named = ResolvedIds(listed).current_runs(parse_current_job(job))
     selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
+    is_whole = not named[1] and any(run["asked"].get("original_job") == named[0] for run in listed)
     for rerun, elements in reruns:
-        if code := _update_job(agent, f"{rerun}_[{format_ranges(elements)}]" if named[1] else str(rerun), fields):
+        if code := _update_job(agent, str(rerun) if is_whole else api_selector(rerun, elements), fields):
             return code
     if reruns and not any(line.state in UNFINISHED for line in selected):
         return 0

@@ -16,7 +16,7 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids, unfinished_reruns
+from node.slurm.options.job_selection import ResolvedIds, by_job, matches_selector, narrowed
 from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.output import show as entries
@@ -174,11 +174,12 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     agent = AgentClient()
     jobs = agent.jobs(tasks="all", **query)
     agent.add_expected_starts(jobs)
-    ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
     shown = [line for listed in jobs for line in lines(listed)]
     if job:  # Clients read the first entry, so a rerun precedes the finished run.
-        selectors = [*unfinished_reruns(jobs, [(job, ranges)]), (job, ranges)]
+        selectors = ResolvedIds(jobs).current_runs((job, ranges))
         shown = [line for selector in selectors for line in shown if matches_selector(line, *selector)]
+        named = by_job(selectors)
+        shown = [narrowed(line, named) for line in shown]
     if not shown and job:
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1

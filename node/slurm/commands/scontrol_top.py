@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.jobs import ListedJob
+from node.slurm.jobs import ListedJob, lines
+from node.slurm.options.job_selection import JobSelector, ResolvedIds
 from node.slurm.options.option_parser import OptionError
+from scheduler.model.ranges import subtract_ranges
 
 
 def top(words: Sequence[str]) -> int:
@@ -17,10 +19,11 @@ def top(words: Sequence[str]) -> int:
 
     As in Slurm, the other jobs get a higher nice value, so no job overtakes those of other users.
     """
-    wanted = [parse_job(word)[0] for word in ",".join(words).split(",") if word]
-    if not wanted:
+    named = [parse_job(word) for word in ",".join(words).split(",") if word]
+    if not named:
         raise OptionError("error: too few arguments for keyword:top")
     agent = AgentClient()
+    wanted = [_whole_job(agent, selector) for selector in named]
     point_s = AccountTree(agent.list_settings()).fields("ranking", "default").get("priority_s", 3600.0)
     if not point_s:
         raise OptionError("error: Cannot reorder jobs: the cluster's ranking ignores priorities.")
@@ -43,6 +46,19 @@ def top(words: Sequence[str]) -> int:
     for job, priority in lowered.items():
         agent.update_job(job, {"priority": priority})
     return 0
+
+
+def _whole_job(agent: AgentClient, named: JobSelector) -> int:
+    """Return the ID of a job's current run. Raises OptionError if only some of its pending elements are named."""
+    jobs = agent.jobs(ids=named[0], reruns=1, state="pending,running", tasks="live")
+    job_id, elements = ResolvedIds(jobs).current_runs(named)[0]
+    pending = (line for job in jobs if job["id"] == job_id for line in lines(job) if line.state == "PENDING")
+    if elements and any(subtract_ranges(line.elements, elements) for line in pending):
+        raise OptionError(
+            f"error: Cannot move single elements of array {job_id}, because they share one priority. "
+            f"Run `scontrol top {job_id}` to move all of them."
+        )
+    return job_id
 
 
 def _group(job: ListedJob) -> tuple[object, ...]:

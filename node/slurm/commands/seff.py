@@ -11,7 +11,7 @@ from node.base.notation.quantities import format_elapsed
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.job_selection import ResolvedIds, matches_selector
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.own_job import parse_current_job
 from scheduler.model.ranges import Ranges, ranges_contain
@@ -43,7 +43,7 @@ def main(arguments: Sequence[str]) -> int:
             print(f"Job not found: {word}", file=sys.stderr)
             code = 1
             continue
-        ((_, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
+        _, ranges = ResolvedIds(jobs).own_run((job, ranges))
         for text in _report(jobs[0], ranges):
             print(text)
     return code

@@ -17,6 +17,7 @@ from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
+from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, narrowed
 from node.slurm.options.option_parser import table_of
 from node.slurm.output.columns import Column, by_letters, print_lines, sort_items, table
 
@@ -92,7 +93,7 @@ def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, we
 def main(arguments: Sequence[str]) -> int:
     """Print each pending job's priority and its factors, in the order of the queue."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    wanted = [parse_job(word)[0] for word in parsed.each("jobs") + parsed.words]
+    wanted = [parse_job(word) for word in parsed.each("jobs") + parsed.words]
     default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
     fields = by_letters(parsed.get("format") or default_format, COLUMNS)
     agent = AgentClient()
@@ -104,13 +105,15 @@ def main(arguments: Sequence[str]) -> int:
         print("".join(each.text(each.column.header) for each in fields))
         print("".join(each.text(text) for each, text in zip(fields, texts, strict=True)))
         return 0
-    query: dict[str, QueryValue] = {"ids": ",".join(map(str, wanted))} if wanted else {}
+    query: dict[str, QueryValue] = {"ids": ",".join(str(job) for job, _ in wanted), "reruns": 1} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
+    named = by_job(ResolvedIds(jobs).current_runs(*wanted))
     waiting = [
-        line
+        narrowed(line, named)
         for job in jobs
         for line in lines(job)
         if line.state == "PENDING"
+        and is_selected(line, {}, named)
         and not line.reason.startswith("JobHeld")
         and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
         and ("partition" not in parsed or set(line.partition.split(",")) & set(parsed.each("partition")))

@@ -16,13 +16,13 @@ from node.slurm.commands.heading import print_date
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
+    ResolvedIds,
     by_job,
     filters,
     is_selected,
     narrowed,
     one_row_per_element,
     only_owner,
-    with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import by_letters, by_names, print_lines, sort_items, table
@@ -86,7 +86,7 @@ def _show(parsed: ParsedOptions) -> int:
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
-    named = with_reruns(agent, jobs, wanted) if wanted else []
+    named = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
     shown = sorted(
         _select_rows(parsed, named, (line for job in jobs for line in lines(job))),
         key=_order,

@@ -67,10 +67,12 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
         allocation = SlurmAllocation.read(os.environ)
     else:
+        from node.slurm.agent_client import AgentClient
         from node.slurm.commands.allocation import read_allocation
+        from node.slurm.options.job_selection import current_task
 
-        number, tasks = parse_current_job(job)
-        allocation = read_allocation(agents, number, tasks[0][0] if tasks else 0)
+        number, index = current_task(AgentClient(), parse_current_job(job))
+        allocation = read_allocation(agents, number, index)
     if "test-only" in parsed:
         step_request(parsed, allocation)
         return 0

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
 from node.slurm.commands.sacct import print_fields
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.job_selection import ResolvedIds, matches_selector
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.output.accounting import fields, records
 from node.slurm.output.columns import record_table
@@ -33,11 +33,11 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError("error: No job/step specified: use -j")
     columns = fields(parsed.get("format") or parsed.get("fields") or DEFAULT)
     agent = AgentClient()
-    jobs = agent.jobs(ids=",".join(str(job) for job, _ in wanted), state="running", tasks="live")
+    jobs = agent.jobs(ids=",".join(str(job) for job, _ in wanted), reruns=1, state="running", tasks="live")
     if not jobs:
         print(f"sstat: error: No steps running for job {wanted[0][0]}", file=sys.stderr)
         return 0
-    wanted = resolve_element_ids(jobs, wanted)
+    wanted = ResolvedIds(jobs).current_runs(*wanted)
     steps = (
         record
         for record in records(jobs, StepFetcher(agent))

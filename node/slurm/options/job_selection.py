@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
+from fofoca.documents import JobAliasDocument
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.slurm.agent_client import AgentClient
@@ -73,7 +74,7 @@ def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
         return line
     chosen = intersect_ranges(line.elements, union_ranges(each for elements in selections for each in elements))
     if len(chosen) == 1 and chosen[0][0] == chosen[0][1]:
-        return line.replace(waiting="", index=chosen[0][0])
+        return line.only_element(chosen[0][0])
     return line.replace(waiting=format_ranges(chosen)) if chosen else line
 
 
@@ -82,43 +83,80 @@ def matches_selector(line: JobRow, job: int, elements: Ranges) -> bool:
     return line.job["id"] == job and (not elements or bool(intersect_ranges(line.elements, elements)))
 
 
-def resolve_element_ids(jobs: Iterable[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
-    """Replace each array element's own job ID in `named` with the array's ID and the element's index."""
-    unresolved = {job for job, _ in named} - {job["id"] for job in jobs}
-    listed = ((job["id"], task) for job in jobs for task in job["listed"]) if unresolved else ()
-    elements = {
-        task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in unresolved
-    }
-    return [elements.get(job, (job, ranges)) for job, ranges in named]
+class ResolvedIds:
+    """The jobs and elements that IDs select, as their home nodes reported in a list that was requested with `ids`."""
 
+    def __init__(self, jobs: Iterable[ListedJob]) -> None:
+        self._elements: dict[int, JobSelector] = {}
+        self._reruns: dict[int, list[tuple[ListedJob, Ranges]]] = {}
+        for job in jobs:
+            for alias in job.get("aliases") or _listed_aliases(job):
+                index = alias["task"]
+                elements: Ranges = () if index is None else ((index, index),)
+                if alias["is_inherited"]:
+                    self._reruns.setdefault(alias["id"], []).append((job, elements))
+                else:
+                    self._elements[alias["id"]] = (job["id"], elements)
 
-def unfinished_reruns(jobs: Iterable[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
-    """Return the unfinished parts of reruns that continue the named jobs or elements."""
-    selectors = by_job(named)
-    reruns: list[JobSelector] = []
-    for job in jobs:
-        for _, wanted in selectors.get(job["asked"].get("original_job", 0), ()):
+    def own_run(self, named: JobSelector) -> JobSelector:
+        """Return the array and the index for an element's ID. Any other selector is returned unchanged."""
+        job, elements = named
+        return named if elements else self._elements.get(job, named)
+
+    def unfinished_reruns(self, named: JobSelector) -> list[JobSelector]:
+        """Return the unfinished parts of the reruns that continue a job or its elements."""
+        reruns: list[JobSelector] = []
+        for job, wanted in self._reruns_of(named):
             rows = [line for line in lines(job) if line.state in UNFINISHED]
             elements = union_ranges(*(line.elements for line in rows))
             if wanted:
                 elements = intersect_ranges(elements, wanted)
             if rows and (elements or not wanted):
                 reruns.append((job["id"], elements))
-    return reruns
+        return reruns
+
+    def current_runs(self, *named: JobSelector) -> list[JobSelector]:
+        """Return the unfinished reruns of each selector, followed by its own run. In Slurm, they are the same job."""
+        return [run for selector in named for run in (*self.unfinished_reruns(selector), self.own_run(selector))]
+
+    def all_runs(self, named: JobSelector) -> list[JobSelector]:
+        """Return a selector's own run, followed by all its reruns."""
+        return [self.own_run(named), *((job["id"], elements) for job, elements in self._reruns_of(named))]
+
+    def _reruns_of(self, named: JobSelector) -> Iterator[tuple[ListedJob, Ranges]]:
+        job_id, wanted = named
+        for job, elements in self._reruns.get(job_id, ()):
+            if not (elements and wanted):  # An element's ID takes no index.
+                yield job, elements or wanted
 
 
-def with_reruns(agent: AgentClient, jobs: Sequence[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
-    """Return the named jobs and elements, followed by the unfinished parts of their reruns.
+def _listed_aliases(job: ListedJob) -> Iterator[JobAliasDocument]:
+    """Yield the IDs that a row itself contains, for a home node that is unreachable or older than release 0.8."""
+    original = job["asked"].get("original_job")
+    if original:
+        yield {"id": original, "task": None, "is_inherited": True}
+    for task in job["listed"]:
+        if task.get("job_id", job["id"]) != job["id"]:
+            yield {"id": task["job_id"], "task": task["index"], "is_inherited": False}
+        if task.get("original_job_id", original) != original:
+            yield {"id": task["original_job_id"], "task": task["index"], "is_inherited": True}
 
-    `jobs` is a list that was requested with their IDs and `reruns`.
-    """
-    named = resolve_element_ids(jobs, named)
-    originals = {job["asked"].get("original_job", 0) for job in jobs} - {0}
-    known = originals | {job["id"] for job in jobs}
-    if originals and any(job not in known for job, _ in named):
-        # A finished element's own ID is only in the complete list of its first run.
-        named = resolve_element_ids(agent.jobs(ids=",".join(map(str, sorted(originals))), tasks="all"), named)
-    return [*named, *unfinished_reruns(jobs, named)]
+
+def current_runs(agent: AgentClient, *named: JobSelector) -> list[JobSelector]:
+    """Request the `ResolvedIds.current_runs` of jobs from their home nodes."""
+    ids = ",".join(str(job) for job, _ in named)
+    return ResolvedIds(agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")).current_runs(*named)
+
+
+def current_task(agent: AgentClient, named: JobSelector) -> tuple[int, int]:
+    """Return the job ID and the index of the task that has the steps of a job or an element."""
+    jobs = agent.jobs(ids=named[0], reruns=1, state="pending,running", tasks="live")
+    if not named[1]:  # Steps belong to one element, so an array's ID stands for the element that has this ID.
+        for line in (line for job in jobs for line in lines(job)):
+            if line.index is not None and line.nodes and named[0] in (line.number, line.slurm_job_id):
+                return line.job["id"], line.index
+    job, elements = ResolvedIds(jobs).current_runs(named)[0]
+    return job, elements[0][0] if elements else 0
 
 
 def api_selector(job: int, elements: Ranges) -> str:
@@ -135,4 +173,7 @@ def one_row_per_element(line: JobRow) -> Iterable[JobRow]:
     """Expand a row of pending array elements, for `--array`."""
     if not line.waiting:
         return (line,)
-    return (line.replace(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))
+    indices = (index for first, last in line.elements for index in range(first, last + 1))
+    if line.held:  # As in Slurm, an element that was held individually has its own ID.
+        return map(line.only_element, indices)
+    return (line.replace(waiting="", index=index) for index in indices)

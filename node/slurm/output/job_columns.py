@@ -70,7 +70,7 @@ def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
         return "/dev/null"
     name = line.job["name"] if "/" in line.name else line.name
     job = spec.get("original_job") or line.job["id"]
-    number = line.task.get("original_job_id") or spec.get("original_job") or line.number
+    number = line.slurm_job_id
     values = {"A": str(job), "j": str(number), "J": str(number), "u": line.job["owner"], "x": name}
     path = named(pattern, values | {"s": "batch", "t": "0", "n": "0"} | ({"a": index} if index else {}))
     return path if path.startswith("/") else f"{spec['directory']}/{path}"
