@@ -845,6 +845,7 @@ class PolicyDocument(TypedDict):
     rebalance_moves_per_hour: int
     strict_resize: bool
     inherit_sandbox: bool
+    rerun_new_ids: bool
 
 class PortDocument(TypedDict):
     protocol: str
@@ -1039,6 +1040,7 @@ class RerunBody(TypedDict):
     tasks: NotRequired[str]
     requeue: NotRequired[bool]
     hold: NotRequired[bool]
+    new_ids: NotRequired[bool | None]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]

@@ -34,7 +34,7 @@ from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, S
 from fofoca.routes import API
 from fofoca.steps import Blocking, Operation
 from fofoca.transport.agents import ApiResponse
-from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, workflow_body
+from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, rerun_body, workflow_body
 
 LONG_POLL_S = 10.0
 """The time for which a node holds a request open. A silent node is abandoned after this time plus the margin."""
@@ -162,14 +162,14 @@ class Operations:
             warn_caller(text)
         return dict(submitted["jobs"])
 
-    def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
-        request = API.rerun_job(job_id, {"failed": failed, "key": os.urandom(16).hex()})
+    def rerun(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[dict[str, int]]:
+        request = API.rerun_job(job_id, rerun_body(failed, new_ids))
         return dict((yield from naming_keywords(self._change(request))).json()["jobs"])
 
-    def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
+    def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
         name = (yield from self.status(job_id)).name
-        ids = yield from self.rerun(job_id, failed)
+        ids = yield from self.rerun(job_id, failed, new_ids)
         return ids.get(name, next(iter(ids.values())))
 
     def status(self, job_id: int) -> Operation[JobStatus]:

@@ -13,7 +13,7 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fofoca.documents import WorkflowBody
+from fofoca.documents import RerunBody, WorkflowBody
 from fofoca.errors import ClientError
 
 NAMED_MAX = 20
@@ -94,3 +94,11 @@ def _strings(location: str, value: object) -> tuple[str, ...]:
 def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> WorkflowBody:
     """Return the body of POST /v1/workflows, given each step's job body by name."""
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
+
+
+def rerun_body(failed: bool, new_ids: bool | None) -> RerunBody:
+    """Return the body of a rerun request, with a new idempotency key."""
+    body: RerunBody = {"failed": failed, "key": os.urandom(16).hex()}
+    if new_ids is not None:  # Agents before release 0.8 reject this field.
+        body["new_ids"] = new_ids
+    return body

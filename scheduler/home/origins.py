@@ -24,10 +24,11 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
     first = jobs.get(job.record.first_run, job)
     is_partial = len(job.indices) < len(first.indices)
     source = first if is_partial else job
-    origin = job.spec.origin or Origin(source.id, source.spec.array)
+    origin = job.spec.origin
+    if origin is None or (not origin.job and _is_complete(origin, job.spec)):
+        origin = Origin(source.id, source.spec.array)
     if not continues:
-        is_complete = origin.array is None or len(origin.array) == len(spec.indices())
-        return replace(spec, origin=None if is_complete else Origin(0, origin.array))
+        return replace(spec, origin=None if _is_complete(origin, spec) else Origin(0, origin.array))
     earlier = [job, *jobs.continuations_of(origin.job)]
     active = active_tasks(earlier[1:])
     runs: list[tuple[int, int]] = []
@@ -40,7 +41,24 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
         count = max((_runs(run, index) for run in earlier if index in run.indices), default=0)
         if not runs or runs[-1][1] != count:
             runs.append((index, count))
-    return replace(spec, origin=replace(origin, runs=tuple(runs)))
+    return replace(spec, origin=Origin(origin.job, origin.array, tuple(runs)))
+
+
+def keeping_output(spec: JobSpec, *, can_rename: bool) -> JobSpec:
+    """Return a rerun's spec that preserves the output files of earlier runs.
+
+    Nodes of release 0.7 cannot rename those files. Without `can_rename`, a rerun with the same IDs appends to them.
+    """
+    if spec.script is None or spec.script.append:
+        return spec
+    if can_rename:
+        origin = spec.origin or Origin(0, spec.array)
+        return replace(spec, origin=replace(origin, keeps_output=True))
+    return replace(spec, script=replace(spec.script, append=True)) if spec.original_job else spec
+
+
+def _is_complete(origin: Origin, spec: JobSpec) -> bool:
+    return origin.array is None or len(origin.array) == len(spec.indices())
 
 
 def _runs(job: Job, index: int) -> int:

@@ -41,28 +41,28 @@ def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
 
 
 def plan_rerun(
-    jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str, tasks: Ranges = (), requeue: bool = False
+    jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str, same_ids: bool, tasks: Ranges = ()
 ) -> list[Step]:
     """Return the jobs that repeat `job`, or the workflow that it belongs to, in dependency order.
 
     With `failed_only`, tasks that succeeded are not repeated. Otherwise a workflow is repeated as `new_workflow`.
     `tasks` selects the elements to repeat from an array outside a workflow, whether or not they succeeded.
     Both also repeat the jobs that were cancelled because `job` failed.
-    These reruns continue their jobs (see `origins.py`). With `requeue`, so does a full rerun outside a workflow.
+    With `same_ids`, the reruns continue their jobs (see `origins.py`), unless they form a new workflow.
     Raises OperationNotAllowed if there is nothing to repeat, or if a job to repeat has not finished.
     """
     if job.spec.kind is not JobKind.BATCH or job.spec.service is not None:
         raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
     if tasks:
-        spec = with_origin(jobs, job, _selected_tasks(jobs, job, tasks), continues=True)
+        spec = with_origin(jobs, job, _selected_tasks(jobs, job, tasks), continues=same_ids)
         steps = [Step(spec, (), _rerun_of(job))]
     else:
-        continues = failed_only or (requeue and not job.spec.workflow)
+        continues = same_ids and (failed_only or not job.spec.workflow)
         steps = _plan_steps(jobs, job, failed_only, new_workflow, continues)
     if (failed_only or tasks) and not job.spec.workflow:
         for dependent in cancelled_dependents(jobs, job):
             spec = _repetition(jobs, dependent, dependent.spec, stale=set(), failed_only=True)
-            spec = with_origin(jobs, dependent, spec, continues=True)
+            spec = with_origin(jobs, dependent, spec, continues=same_ids)
             steps.append(Step(spec, (), _rerun_of(dependent)))
     return steps
 

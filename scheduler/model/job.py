@@ -168,6 +168,8 @@ class Origin(msgspec.Struct, frozen=True, gc=False):
     """The complete array of the first job."""
     runs: tuple[tuple[int, int], ...] = ()
     """Ascending (index, number of earlier runs) pairs. Each number applies up to the next pair's index."""
+    keeps_output: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the rerun renames existing output files instead of truncating them."""
 
     def earlier_runs(self, index: int) -> int:
         position = bisect_right(self.runs, index, key=itemgetter(0))

@@ -312,6 +312,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether to refuse a resize that exceeds a limit together with the jobs of other home nodes."""
     inherit_sandbox: bool = False
     """Whether the jobs and schedules that a sandboxed job submits get the sandbox too."""
+    rerun_new_ids: bool = False
+    """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
 
 
 AnySetting = (
@@ -339,6 +341,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
         "rebalance_moves_per_hour",
         "strict_resize",
         "inherit_sandbox",
+        "rerun_new_ids",
     ),
     Safety: ("final_removal",),
 }
@@ -513,6 +516,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Preemption, "freeze_timed"): 7,
     (Preemption, "warn_signal"): 7,
     (Preemption, "by_qos"): 7,
+    (Policy, "rerun_new_ids"): 8,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

@@ -24,6 +24,7 @@ from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
 from node.driver.home_service import HomeService
 from scheduler.home.job_table import JobTable
+from scheduler.home.origins import keeping_output
 from scheduler.home.reruns import completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
@@ -33,6 +34,7 @@ from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
 STEPS_MAX = 10_000
+APPEND_WARNING = "the cluster's upgrade is not complete, so this rerun appends to the earlier run's output files"
 
 
 class StepBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -52,7 +54,9 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`failed` repeats only what did not succeed. `key` is an idempotency key, which makes the request repeatable.
 
     `tasks` repeats only these finished tasks of an array, such as `3` or `0-9,20`.
-    `requeue` gives a full rerun of a script the first job's IDs in Slurm's variables and file names.
+    `requeue` acts like `scontrol requeue`: a script has the first job's Slurm IDs, and overwrites its output files.
+    `new_ids` selects whether a script gets its own Slurm IDs. With `failed`, the policy's `rerun_new_ids` is the
+    default.
     `hold` holds the first of the new jobs.
     """
 
@@ -61,6 +65,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tasks: str = ""
     requeue: bool = False
     hold: bool = False
+    new_ids: bool | None = None
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -147,6 +152,18 @@ async def _with_relatives(home: HomeService, job_id: int) -> Callable[[], JobTab
     return table
 
 
+def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
+    """Return whether a rerun has the Slurm IDs of its first job. Raises InvalidValue for contradictory options."""
+    if body.new_ids is None:
+        # Release 0.7's `scontrol requeue` sends `tasks` without `requeue`.
+        return body.requeue or bool(body.tasks) or (body.failed and not context.services.policy.rerun_new_ids)
+    if body.new_ids and body.requeue:
+        raise InvalidValue("new_ids", True, "A requeued job keeps its IDs. Omit `requeue`.")
+    if not body.new_ids and not body.failed and context.job.spec.workflow:
+        raise InvalidValue("new_ids", False, "A workflow keeps its IDs only if just its failed steps are repeated.")
+    return not body.new_ids
+
+
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
 async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
@@ -156,6 +173,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     if context.job.id != int(context.path("id")):
         raise InvalidValue("id", context.path("id"), f"This is a task of array {context.job.id}. Use the array's ID.")
     machine, tasks = services.jobs.machine, parse_ranges(body.tasks, "tasks") if body.tasks else ()
+    same_ids = _has_same_ids(context, body)
 
     ids, warnings = await services.jobs.submitted_with(owner, body.key), list[str]()
     related = await _with_relatives(services.jobs, context.job.id)
@@ -180,7 +198,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
                 failed_only=body.failed,
                 new_workflow=workflow,
                 tasks=tasks,
-                requeue=body.requeue,
+                same_ids=same_ids,
             )
 
         async def commit(specs: list[JobSpec]) -> list[int]:
@@ -191,10 +209,15 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
         steps = plan()
         requested = [as_submitted(machine.cluster_settings, step.spec) for step in steps]
+        scripts = [spec.script for spec in requested]
+        if not body.requeue:
+            requested = [keeping_output(spec, can_rename=machine.version.allows(8)) for spec in requested]
         if body.hold:
             requested[0] = replace(requested[0], queueing=replace(requested[0].queueing, hold=True))
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
+        if scripts != [spec.script for spec in requested]:
+            warnings = [*warnings, APPEND_WARNING]
     count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
     return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

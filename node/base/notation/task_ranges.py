@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 ORIGINAL_JOB = "FOFOCA_ORIGINAL_JOB_ID"
 """The variable of a rerun that has the ID of the job which its Slurm variables describe."""
+KEPT_OUTPUT_SUFFIX = "FOFOCA_KEPT_OUTPUT_SUFFIX"
+"""The variable of a rerun that has the suffix for the output files of earlier runs (see kept_output.h)."""
 TASKS_MAX = 1_000_000
 """The maximum number of tasks in a job."""
 PARTS_MAX = 100_000

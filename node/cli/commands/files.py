@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 import click
 
 from fofoca import files as transfers
 from fofoca.documents import FileDocument
+from fofoca.workflows import rerun_body
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_ID, READ_JOB_TASKS, JobTasks
@@ -48,15 +48,21 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
 @click.command(short_help="Run a finished job or workflow again.")
 @click.argument("job", type=JOB_ID, metavar="ID")
 @click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
+@click.option(
+    "--new-ids/--same-ids",
+    default=None,
+    help="Give a script its own Slurm IDs, or those of its first job. The default is --same-ids with --failed, unless "
+    "the cluster's policy has rerun_new_ids, and otherwise --new-ids.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
 @connect.connection_options
-def rerun(job: int, failed: bool, as_json: bool) -> None:
+def rerun(job: int, failed: bool, new_ids: bool | None, as_json: bool) -> None:
     """Submit a finished job again, and print the ID of each new job.
 
     The ID of any step of a workflow selects the whole workflow. With --failed, only its failed steps and the steps that
-    depend on them run again.
+    depend on them run again. An existing output file is renamed to FILE.before-ID, with the ID of the new job.
     """
-    accepted = connect.agents().rerun_job(job, {"failed": failed, "key": os.urandom(16).hex()}).json()
+    accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids)).json()
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
 from node.base.notation.task_layout import distribute_tasks, task_slots
-from node.base.notation.task_ranges import ORIGINAL_JOB, id_of_element
+from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX, ORIGINAL_JOB, id_of_element
 from scheduler.model.allocated import GPU, whole_node
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task import Allocation
@@ -80,6 +80,8 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     if spec.original_job:
         variables[ORIGINAL_JOB] = str(spec.original_job)
+    if spec.origin is not None and spec.origin.keeps_output:
+        variables[KEPT_OUTPUT_SUFFIX] = f".before-{allocation.id.job}"
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable

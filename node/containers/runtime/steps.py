@@ -16,7 +16,7 @@ import msgspec
 
 from node.containers.runtime import compiler
 
-SRUN = compiler.Program("srun", shared=("sockets.c", "ulimits.c", "writer.c"))
+SRUN = compiler.Program("srun", shared=("kept_output.c", "sockets.c", "ulimits.c", "writer.c"))
 PROGRAM, FALLBACK_PROGRAM = "srun", "fofoca-slurm"
 STEPS = "steps"
 """The file name of the list of steps, which is next to the job's script."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 
 from node.base.errors import NodeError
+from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import StepRequest
 
@@ -52,8 +54,28 @@ def truncate_output_files(
     }
     for path in files:
         try:
-            with open(path, "wb"):
+            truncates = _keep_earlier_output(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))
+            with open(path, "wb" if truncates else "ab"):
                 pass
         except OSError as error:
             raise NodeError(f"Could not open stdout file {path}: {error.strerror}") from None
     parsed.values["open-mode"] = "append"
+
+
+def _keep_earlier_output(path: str, suffix: str) -> bool:
+    """Rename the output of an earlier run, and return whether `path` may be truncated (see kept_output.h)."""
+    if not suffix or not os.path.isfile(path):
+        return True
+    reason: str | None = "it is a symbolic link"
+    if not os.path.islink(path):
+        try:
+            os.link(path, path + suffix)
+            os.unlink(path)
+        except FileExistsError:
+            return not os.path.samefile(path, path + suffix)
+        except OSError as error:
+            reason = error.strerror
+        else:
+            return True
+    print(f"srun: cannot rename the earlier output {path} ({reason}), so this run appends to it", file=sys.stderr)
+    return False

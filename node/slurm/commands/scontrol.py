@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
-from fofoca.documents import JobAction, NamedJobsDocument, NodeAction
+from fofoca.documents import JobAction, NodeAction
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
@@ -203,26 +203,13 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: b
             ranges = subtract_ranges(ranges, elements)
             if not ranges:
                 return
-        created = _rerun(agent, job, ranges, hold=hold)
+        created = agent.rerun_job(job, {"tasks": format_ranges(ranges), "requeue": True, "hold": hold})
         ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
         for warning in created.get("warnings", ()):
             print(f"scontrol: warning: {warning}", file=sys.stderr)
         for dependent in created.get("dependents", ()):
             print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
-
-
-def _rerun(agent: AgentClient, job: int, ranges: Ranges, *, hold: bool) -> NamedJobsDocument:
-    if hold:
-        return agent.rerun_job(job, {"tasks": format_ranges(ranges), "requeue": True, "hold": True})
-    if ranges:
-        return agent.rerun_job(job, {"tasks": format_ranges(ranges)})
-    try:
-        return agent.rerun_job(job, {"requeue": True})
-    except ApiProblem as problem:
-        if problem.status != 400:
-            raise
-        return agent.rerun_job(job, {})  # Releases before 0.7 reject `requeue`.
 
 
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:

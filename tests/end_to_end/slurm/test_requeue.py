@@ -21,3 +21,23 @@ def test_requeued_elements_of_a_long_array_write_the_same_files(ana: User) -> No
         cat long.out"""
     done = ana.shell(line, script)
     assert sorted(done.out.splitlines()) == ["80 0"] * 10 + ["80 0\t80 1"] * 70, done.err
+
+
+RERUN = """rerun() { fofoca job wait "$(fofoca job rerun "$job" --failed)" 2>/dev/null; }"""
+
+
+def test_reruns_keep_the_output_of_every_run(ana: User) -> None:
+    script = "n=${SLURM_RESTART_COUNT:-0}; echo $n; echo $n >&2; srun -o step echo $n; srun -o link echo $n; exit 1"
+    line = """mkdir kept && cd kept && ln -s target link; job=$(sbatch --parsable -W -o out -e err --wrap "$1")
+        rerun; rerun; for name in out err step; do cat $(ls -v $name.before-*) $name | grep -x . | xargs; done
+        xargs <target"""
+    done = ana.shell(f"{RERUN}; {line}", script)
+    assert done.out.splitlines() == ["0 1 2"] * 4, done.err
+
+
+def test_rerun_of_a_long_array_keeps_separate_and_shared_files(ana: User) -> None:
+    script = "echo ${SLURM_RESTART_COUNT:-0}; exit 1"
+    line = """mkdir all && cd all; job=$(sbatch --parsable -W -a 0-69 --mem=64M -e shared --wrap "$1")
+        echo first >shared; rerun; cat slurm-*.before-* slurm-*.out shared.before-*"""
+    done = ana.shell(f"{RERUN}; {line}", script)
+    assert done.out.split() == ["0"] * 70 + ["1"] * 70 + ["first"], done.err

@@ -44,6 +44,8 @@ def test_rerun_differs_only_in_its_restart_count(shell, command, indices):
         ana.at("n2").output(command.format(target))
         again = latest(shell)
         added = {"SLURM_RESTART_COUNT": str(restarts), "FOFOCA_ORIGINAL_JOB_ID": str(job)}
+        if command.startswith("fofoca"):
+            added["FOFOCA_KEPT_OUTPUT_SUFFIX"] = f".before-{again.id.job}"
         assert variables(again) == variables(first) | added
         assert file_values(again, "node") == file_values(first, "node")
         shell.finish(again.id.job, 1)
@@ -218,3 +220,34 @@ def test_rerun_of_an_element_still_needs_its_counterpart(shell, command, running
     shell.finish(int(ana.output(f"fofoca job rerun {first} --failed")))
     shell.advance(60)
     assert ana.output("squeue -h -n next -t R -o %K").split() == [*running, "3"]
+
+
+@with_shell
+def test_option_and_policy_select_the_ids_of_a_rerun(shell):
+    ana, job, first = array_with_cancelled_element(shell)
+
+    def check_rerun(*, original=0, keeps_output=True):
+        again = latest(shell)
+        values = variables(again)
+        assert values["SLURM_ARRAY_JOB_ID"] == str(original or again.id.job)
+        assert ("FOFOCA_KEPT_OUTPUT_SUFFIX" in values) == keeps_output
+        assert [values[name] for name in SHAPE] == [variables(first)[name] for name in SHAPE]
+        shell.finish(again.id.job, 1)
+        shell.advance(5)
+        return again.id.job
+
+    ana.ok("job", "rerun", job, "--failed", "--new-ids")
+    check_rerun()
+    shell.client().job(job).rerun(failed=True, new_ids=True)
+    check_rerun()
+    shell.ok("settings", "set", "policy/default", "rerun_new_ids=true")
+    ana.ok("job", "rerun", job, "--failed")
+    check_rerun()
+    ana.ok("job", "rerun", job, "--failed", "--same-ids")
+    continued = check_rerun(original=job)
+    ana.output(f"scontrol requeue {continued}_3")
+    check_rerun(original=job, keeps_output=False)
+    ana.ok("job", "rerun", job)
+    complete = check_rerun()
+    ana.output(f"scontrol requeue {complete}")
+    check_rerun(original=complete, keeps_output=False)

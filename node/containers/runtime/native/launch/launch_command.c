@@ -14,6 +14,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "kept_output.h"
 #include "launch_report.h"
 #include "sockets.h"
 #include "ulimits.h"
@@ -126,7 +127,8 @@ static void read_file(const char *path) {
 
 /* Open an output file, or exit. O_NONBLOCK avoids waiting for a reader if the path is a FIFO. */
 static int open_output(const char *path) {
-    int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (self.append ? 0 : O_TRUNC);
+    int truncates = !self.append && keep_earlier_output(AT_FDCWD, path);
+    int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (truncates ? O_TRUNC : 0);
     int fd = open(path, flags, 0666);
     for (int turns = DIRECTORY_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
     /* Some tools create the directory only after submission. */
@@ -242,6 +244,7 @@ int run(const char *file, char **command) {
     }
     become(self.uid, self.gid, self.groups, self.group_count);
     umask(self.umask);
+    environ = self.environment;
     if (!command) {
         reset_task_state(file);
         update_times(self.environment);
@@ -256,7 +259,6 @@ int run(const char *file, char **command) {
     if (!command) {
         command = self.command;
     }
-    environ = self.environment;
     self.has_report = 0; /* as in a shell, a command that cannot be executed counts as the job's own failure */
     syscall(SYS_close_range, 3, ~0U, 0);
     inherit_limits("FOFOCA_ULIMITS");

@@ -13,6 +13,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "kept_output.h"
 #include "srun_binding.h"
 #include "srun_steps.h"
 #include "srun_support.h"
@@ -101,6 +102,9 @@ static int open_expanded(const char *path, const char *pattern, int flags) {
     }
     if (is_remote && self.directory && *path != '/' && (directory = open(self.directory, O_PATH | O_CLOEXEC)) < 0) {
         directory = AT_FDCWD; /* the task reports its missing directory */
+    }
+    if ((flags & O_TRUNC) && !keep_earlier_output(directory, path)) {
+        flags &= ~O_TRUNC;
     }
     int fd = openat(directory, path, flags, 0666);
     if (fd < 0) {
