@@ -164,6 +164,18 @@ def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
     return not body.new_ids
 
 
+def _requested_specs(home: HomeService, body: RerunBody, steps: list[Step]) -> tuple[list[JobSpec], list[str]]:
+    """Return the specs to admit for the steps of a rerun, and the warnings about them."""
+    specs = [as_submitted(home.machine.cluster_settings, step.spec) for step in steps]
+    if body.hold:
+        specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
+    if body.requeue:
+        return specs, []
+    keeping = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
+    must_append = [spec.script for spec in keeping] != [spec.script for spec in specs]
+    return keeping, [APPEND_WARNING] if must_append else []
+
+
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
 async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
@@ -172,7 +184,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         raise InvalidValue("key", body.key, f"Use at most {KEY_LENGTH_MAX} characters.")
     if context.job.id != int(context.path("id")):
         raise InvalidValue("id", context.path("id"), f"This is a task of array {context.job.id}. Use the array's ID.")
-    machine, tasks = services.jobs.machine, parse_ranges(body.tasks, "tasks") if body.tasks else ()
+    tasks = parse_ranges(body.tasks, "tasks") if body.tasks else ()
     same_ids = _has_same_ids(context, body)
 
     ids, warnings = await services.jobs.submitted_with(owner, body.key), list[str]()
@@ -208,16 +220,10 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             return await services.jobs.resubmit(owner, admitted, body.key)
 
         steps = plan()
-        requested = [as_submitted(machine.cluster_settings, step.spec) for step in steps]
-        scripts = [spec.script for spec in requested]
-        if not body.requeue:
-            requested = [keeping_output(spec, can_rename=machine.version.allows(8)) for spec in requested]
-        if body.hold:
-            requested[0] = replace(requested[0], queueing=replace(requested[0].queueing, hold=True))
+        requested, notes = _requested_specs(services.jobs, body, steps)
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
-        if scripts != [spec.script for spec in requested]:
-            warnings = [*warnings, APPEND_WARNING]
+        warnings = [*warnings, *notes]
     count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
     return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

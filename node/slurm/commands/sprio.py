@@ -107,7 +107,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     query: dict[str, QueryValue] = {"ids": ",".join(str(job) for job, _ in wanted), "reruns": 1} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
-    named = by_job(ResolvedIds(jobs).current_runs(*wanted))
+    named = by_job(ResolvedIds(jobs).current_runs(*wanted)) if wanted else {}
     waiting = [
         narrowed(line, named)
         for job in jobs

@@ -135,7 +135,7 @@ def _listed_aliases(job: ListedJob) -> Iterator[JobAliasDocument]:
     original = job["asked"].get("original_job")
     if original:
         yield {"id": original, "task": None, "is_inherited": True}
-    for task in job["listed"]:
+    for task in job.get("listed", ()):
         if task.get("job_id", job["id"]) != job["id"]:
             yield {"id": task["job_id"], "task": task["index"], "is_inherited": False}
         if task.get("original_job_id", original) != original:

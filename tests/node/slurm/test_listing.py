@@ -18,7 +18,7 @@ from node.slurm.commands.seff import main as seff_main
 from node.slurm.commands.sinfo import main as sinfo_main
 from node.slurm.commands.squeue import main as squeue_main
 from node.slurm.jobs import lines, read_states
-from node.slurm.options.job_selection import resolve_element_ids
+from node.slurm.options.job_selection import ResolvedIds
 from node.slurm.options.option_parser import OptionError
 from node.slurm.output import show
 from node.slurm.output.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
@@ -274,7 +274,7 @@ def test_array_element_ids_are_safe_for_json_parsers() -> None:
         "1001", "2001", "2001.batch", "1001", "1001.batch",
     ]  # fmt: skip
     named = [(2001, ()), (1001, ((4, 5),)), (7, ())]
-    assert resolve_element_ids([array], named) == [(1001, ((0, 0),)), (1001, ((4, 5),)), (7, ())]
+    assert ResolvedIds([array]).current_runs(*named) == [(1001, ((0, 0),)), (1001, ((4, 5),)), (7, ())]
 
 
 def test_array_element_from_earlier_release_keeps_its_number() -> None:

@@ -290,6 +290,18 @@ def test_remote_srun_reads_its_launch_spec_and_then_passes_on_stdin(job: Job) ->
     ]
 
 
+def test_rerun_keeps_the_earlier_output_of_a_step_on_several_nodes(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("target")
+    (tmp_path / "target").write_text("linked")
+    variables = {"FOFOCA_KEPT_OUTPUT_SUFFIX": ".before-8"}
+    for text in ("earlier run", "earlier step"):
+        (tmp_path / "out").write_text(text)
+        parsed = SRUN.parse(["-N2", "-o", "out", "-e", "link", "true"])
+        truncate_output_files(parsed, step_request(parsed, ALLOCATION), 0, ["n1", "n2"], variables, str(tmp_path))
+    files = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert files == {"out": "", "out.before-8": "earlier run", "link": "linked", "target": "linked"}
+
+
 def test_output_files_shared_by_nodes_are_truncated_once(tmp_path: Path) -> None:
     for name in ("all-7", "0-n1", "1-n1", "2-n2", "3-n2"):
         (tmp_path / name).write_text("old")

@@ -99,3 +99,20 @@ def test_scancel_of_a_step_with_a_filter_leaves_the_job(shell):
     ana.run(f"scancel --me {job}.0")
     assert ana.output("squeue -h -o %i") == str(job)
     assert ana.run(f"scancel -i {job}.0", stdin="n\n").out == f"Cancel step_id={job}.0 [y/n]? "
+
+
+@with_shell
+def test_id_of_an_archived_element_selects_its_rerun(shell):
+    shell.start_cluster([HostSpec(config={"scheduler": {"history_jobs_max": 10}})])
+    ana = shell.login("ana")
+    job = ana.output(f"{SBATCH} -a 1-3 --hold")
+    element = printed_id(ana, f"{job}_2")
+    ana.output(f"scancel {job}")
+    for _ in range(12):
+        ana.output(f"scancel {ana.output(f'{SBATCH} --hold')}")
+    shell.advance(15)
+    assert ana.output(f"sacct -nXP -j {element} -o jobid") == f"{job}_2"
+    ana.output(f"scontrol requeuehold {job}")
+    assert queue(ana, f"-j {element}") == ["2"]
+    ana.output(f"scancel {element}")
+    assert queue(ana) == ["1", "3"]

@@ -222,6 +222,7 @@ def test_rerun_of_an_element_still_needs_its_counterpart(shell, command, running
     assert ana.output("squeue -h -n next -t R -o %K").split() == [*running, "3"]
 
 
+@pytest.mark.filterwarnings("ignore:--output writes to")  # The simulated home directories are temporary.
 @with_shell
 def test_option_and_policy_select_the_ids_of_a_rerun(shell):
     ana, job, first = array_with_cancelled_element(shell)
@@ -251,3 +252,13 @@ def test_option_and_policy_select_the_ids_of_a_rerun(shell):
     complete = check_rerun()
     ana.output(f"scontrol requeue {complete}")
     check_rerun(original=complete, keeps_output=False)
+
+
+@with_shell
+def test_rerun_appends_to_the_earlier_output_during_an_upgrade(shell, monkeypatch):
+    monkeypatch.setattr("scheduler.model.cluster_version.ActiveVersion.allows", lambda _, needed: needed <= 7)
+    ana, job, _ = array_with_cancelled_element(shell)
+    assert "appends to the earlier run's output" in ana.ok("job", "rerun", job, "--failed").err
+    spec = latest(shell).spec
+    assert spec.script.append
+    assert not spec.origin.keeps_output
