@@ -78,10 +78,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
-    if spec.original_job:
-        variables[ORIGINAL_JOB] = str(spec.original_job)
-    if spec.origin is not None and spec.origin.keeps_output:
-        variables[KEPT_OUTPUT_SUFFIX] = f".before-{allocation.id.job}"
+    variables |= _rerun_variables(allocation)
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
@@ -95,6 +92,16 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "ENVIRONMENT": "BATCH",
         NODE_INDEX_VARIABLE: str(node_index),
     }
+
+
+def _rerun_variables(allocation: Allocation) -> dict[str, str]:
+    origin = allocation.spec.origin
+    variables = {}
+    if origin is not None and origin.job:
+        variables[ORIGINAL_JOB] = str(origin.job)
+    if origin is not None and origin.keeps_output:
+        variables[KEPT_OUTPUT_SUFFIX] = f".before-{allocation.id.job}"
+    return variables
 
 
 def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:

@@ -67,7 +67,7 @@ def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapp
 
 def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
     """Return a row of elements that have never run with only those that were named."""
-    if not line.waiting:
+    if not named or not line.waiting:
         return line
     selections = [elements for _, elements in named.get(line.job["id"], ())]
     if not (selections and all(selections)):
