@@ -26,6 +26,7 @@ class BusyCluster:
 
     def __init__(self, lab: MixedLab, code: Path, directory: Path, ha: bool) -> None:
         self.lab, self._ha = lab, ha
+        self._directory = directory
         self.objects, self.work = Objects(lab, code, directory), Workload(lab)
         self.objects.create()
         self.work.submit()
@@ -91,6 +92,19 @@ class BusyCluster:
         assert "n3" in fofoca.ok("nodes", *at).out
         assert fofoca.ok("explain", *at, self.work.jobs["waiting"]).out
         fofoca.ok("cancel", *at, fofoca.submit(*at, *SMALL, "--", "sleep", "1000"))
+
+    def check_backups(self, node: str) -> None:
+        """Assert that the command line of the other release saves backups and a snapshot through a node."""
+        fofoca = self.lab.old_fofoca if node in self.lab.present else self.lab.fofoca
+        at = ("--node-api", self.lab.url(node))
+        passphrase = self._directory / "passphrase"
+        passphrase.write_text("correct horse")
+        file = self._directory / "cluster.backup"
+        summary = fofoca.ok("cluster", "backup", *at, file, "--passphrase-file", passphrase, "--json").json
+        assert summary["services"] == len(self.objects.before["services"])
+        assert len(fofoca.ok("sim", "snapshot", *at).json["nodes"]) == len(NODES)
+        if not self._ha:
+            assert fofoca.ok("node", "backup", *at, self._directory / "node.backup", "--json").json["node"] == node
 
     def version(self, node: str) -> dict:
         return self.lab.client(node).get("/v1/cluster/version").json()

@@ -22,6 +22,7 @@ SETTINGS = {
     "licence/matlab": {"count": 1},
 }
 HISTORY_JOBS_MAX = 10
+LARGE_ENVIRONMENT = {f"VARIABLE_{number}": "x" * 200 for number in range(100)}
 SITE = "b:u:shimoo:1"
 GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 PROJECT = """
@@ -51,6 +52,7 @@ class Objects:
         self.old_cli = CommandLine(lab.fofoca.lab, {**lab.old_fofoca.environment, "FOFOCA_TOKEN": lab.ana})
         self.new_cli = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
         self._refused_tokens: list[str] = []
+        self._held_jobs: list[int] = []
         self._has_backup = self._age >= 5 and shutil.which("restic") is not None
         self.before: dict[str, object] = {}
 
@@ -58,7 +60,14 @@ class Objects:
         lab = self._lab
         for name, fields in (SETTINGS | released.reservation(self._code)).items():
             lab.client("n2").put(f"/v1/settings/{name}", fields)
-        steps = (self._create_second, self._create_third, self._create_fourth, self._create_fifth, self._create_sixth)
+        steps = (
+            self._create_second,
+            self._create_third,
+            self._create_fourth,
+            self._create_fifth,
+            self._create_sixth,
+            self._create_seventh,
+        )
         for create in steps[: self._age]:
             create()
         self._visits = self._visit_site()
@@ -97,6 +106,22 @@ class Objects:
             self.old_cli.ok("volume", "backup", "set", "data", "--every", "never")
             self.old_cli.ok("volume", "backup", "create", "data")
         self._archive_jobs("n3")
+
+    def _create_seventh(self) -> None:
+        lab = self._lab
+        fofoca = lab.old_fofoca
+        fofoca.ok("settings", "set", "policy/default", "strict_resize=true", "inherit_sandbox=true")
+        admin = lab.client("n2")
+        admin.put("/v1/settings/partition/night", {"preempt_notice_s": 5, "propagate": "STACK"})
+        admin.put("/v1/settings/qos/high", {"preempt_notice_s": 10})
+        admin.put("/v1/settings/preemption/default", {"by_qos": True, "freeze_timed": True, "warn_signal": True})
+        queueing = {"hold": True, "partitions": ["day", "night"]}
+        for number in range(2):  # The jobs share a stored environment.
+            environment = LARGE_ENVIRONMENT | {"NUMBER": str(number)}
+            command = ["sh", "-c", "echo $NUMBER $VARIABLE_99"]
+            job = lab.submit("n1", argv=command, env=environment, queueing=queueing, time_limit_s=60)
+            self._held_jobs.append(job)
+        fofoca.ok("cluster", "rebalance", "--pack")
 
     def _archive_jobs(self, node: str) -> None:
         lab = self._lab
@@ -217,4 +242,8 @@ class Objects:
             fofoca.ok("volume", "restore", "data", "--as", "copy")
             assert fofoca.ok("run", *SMALL, "--volume", "copy:/data:ro", "--", "cat", "/data/file").out == "stored\n"
             fofoca.ok("volume", "rm", "copy", "--force")
+        for number, job in enumerate(self._held_jobs):
+            fofoca.ok("job", "release", job)
+            fofoca.ok("wait", job)
+            assert fofoca.ok("logs", job).out == f"{number} {LARGE_ENVIRONMENT['VARIABLE_99']}\n"
         self.check()

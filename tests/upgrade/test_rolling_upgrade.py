@@ -36,6 +36,8 @@ def upgrade_first_node(cluster: BusyCluster) -> None:
     cluster.check()
     cluster.check_command_line(first)
     cluster.check_command_line(second)
+    cluster.check_backups(first)
+    cluster.check_backups(second)
     cluster.objects.add(first, "mixed")
     cluster.objects.compose(cluster.objects.new_cli, "up")  # Features of the previous release stay available.
 
