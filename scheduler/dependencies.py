@@ -65,10 +65,9 @@ def workloads(
             continue
         if finished or not job.finished:
             yield Workload("job", str(job.id), job.record.owner, job.spec, is_finished=job.finished)
-    for local in parts.executor.allocations().values():
-        if local.result is None:
-            task = local.allocation
-            yield Workload("job", str(task.id.job), task.owner, task.spec, is_controlled_here=False)
+    for occupant in parts.executor.occupants():
+        task = occupant.allocation
+        yield Workload("job", str(task.id.job), task.owner, task.spec, is_controlled_here=False)
 
 
 def identifiers(workload: Workload, kind: DataKind) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from scheduler.executor.allocation import LocalAllocation
+from scheduler.executor.occupant import Occupant
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.job import State
 from scheduler.model.job_id import element_id
@@ -14,10 +14,10 @@ from scheduler.views import JobSummary, TaskView
 
 
 def held_jobs(
-    held: Iterable[LocalAllocation], node: str, homes: Collection[str], job_filter: JobFilter
+    held: Iterable[Occupant], node: str, homes: Collection[str], job_filter: JobFilter
 ) -> Iterator[JobSummary]:
     """Yield a summary of each job of `homes` that has local allocations and matches the filter."""
-    by_job: defaultdict[int, list[LocalAllocation]] = defaultdict(list)
+    by_job: defaultdict[int, list[Occupant]] = defaultdict(list)
     for each in held:
         if each.allocation.home in homes and _matches(each.allocation, job_filter):
             by_job[each.allocation.id.job].append(each)
@@ -45,7 +45,7 @@ def _ids(allocation: Allocation) -> tuple[int, ...]:
     return id_.job, element_id(id_.job, array.indices().index(id_.index), len(array))
 
 
-def _summarize_job(job: int, tasks: Sequence[LocalAllocation], node: str, shown: ShownTasks) -> JobSummary:
+def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownTasks) -> JobSummary:
     allocation = tasks[0].allocation
     views = tuple(_task_view(each, node) for each in tasks)
     counts = Counter(each.state for each in views)
@@ -65,7 +65,7 @@ def _summarize_job(job: int, tasks: Sequence[LocalAllocation], node: str, shown:
     )
 
 
-def _task_view(held: LocalAllocation, node: str) -> TaskView:
+def _task_view(held: Occupant, node: str) -> TaskView:
     """Return the view of a local task. An exited task counts as running until its home has processed the result."""
     id_, result = held.allocation.id, held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING

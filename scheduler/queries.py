@@ -127,8 +127,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def local_spec(self, id_: AllocationId) -> JobSpec | None:
         """Return the spec of an allocation, or None if it is not on this node."""
-        local = self._parts.executor.allocations().get(id_)
-        return local.allocation.spec if local is not None else None
+        allocation = self._parts.executor.find(id_)
+        return allocation.spec if allocation is not None else None
 
     def job(
         self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
@@ -231,19 +231,21 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def is_stopping(self, id_: AllocationId) -> bool:
         """Return whether a local allocation has begun to stop."""
-        local = self._parts.executor.allocations().get(id_)
+        local = self._parts.executor.individual_allocations().get(id_)
         return local is not None and local.stopping
 
     def allocations(self) -> list[Allocation]:
-        """Return the local allocations that have not exited.
+        """Return the allocation of every task that occupies this node, including one for each slot of a range."""
+        return [occupant.allocation for occupant in self._parts.executor.occupants()]
 
-        After a restart, the driver reconciles containers with them.
-        """
-        return [held.allocation for held in self._parts.executor.allocations().values() if held.result is None]
+    def individual_allocations(self) -> list[Allocation]:
+        """Return `allocations` without the ranges. After a restart, the agent reconciles containers with them."""
+        records = self._parts.executor.individual_allocations().values()
+        return [local.allocation for local in records if local.result is None]
 
     def running_allocations(self) -> list[Allocation]:
-        """Return the local allocations that have started and are neither frozen nor stopping, oldest first."""
-        local = self._parts.executor.allocations().values()
+        """Return the allocations that can be entered, oldest first: running, not frozen and not in a range."""
+        local = self._parts.executor.individual_allocations().values()
         running = (
             each for each in local if each.running and each.live and not (each.frozen_for or each.condition.frozen)
         )
@@ -253,7 +255,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return the local service tasks that would have to wait if they were evicted, because no other node has
         capacity.
         """
-        live = (each.allocation for each in self._parts.executor.allocations().values() if each.live)
+        live = (occupant.allocation for occupant in self._parts.executor.occupants() if occupant.live)
         services = [each for each in live if each.spec.kind is JobKind.SERVICE]
         return find_stranded(services, self._parts.view, self._parts.job_policy, now)
 
@@ -261,31 +263,32 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return the local tasks, sorted by job: those that are running, and those whose result the home has not
         acknowledged.
         """
-        held = sorted(self._parts.executor.allocations().items())
-        absence_of, orphans = self._parts.home.known_homes.describe_home, self._parts.executor.orphans
-        return [
-            held_task(
-                each,
-                f"{each.allocation.home} {ORPHANED_REASON}" if id_ in orphans else absence_of(each.allocation.home),
-            )
-            for id_, each in held
-        ]
+        executor = self._parts.executor
+        tasks = []
+        for occupant in sorted(executor.occupants(finished=True), key=lambda occupant: occupant.allocation.id):
+            home = occupant.allocation.home
+            if occupant.allocation.id in executor.orphans:
+                home_status = f"{home} {ORPHANED_REASON}"
+            else:
+                home_status = self._parts.home.known_homes.describe_home(home)
+            tasks.append(held_task(occupant, home_status))
+        return tasks
 
     def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> list[JobSummary]:
         """Return summaries of the jobs that have tasks on this node and whose home node is in `homes`.
 
         The summaries are partial, because they cover only the local tasks.
         """
-        held = self._parts.executor.allocations().values()
+        held = self._parts.executor.occupants(finished=True)
         return list(held_jobs(held, self._parts.node, homes, job_filter))
 
     def needs(self) -> list[TaskNeed]:
         executor = self._parts.executor
-        return list(executor.learning.needs(executor.allocations()))
+        return list(executor.learning.needs(executor.individual_allocations()))
 
     def suspended_s(self) -> dict[AllocationId, float]:
         """Map each local allocation that was ever frozen to the time that its time limit does not count."""
-        held = self._parts.executor.allocations().items()
+        held = self._parts.executor.individual_allocations().items()
         totals = {id_: each.freeze_totals.sum_s for id_, each in held if each.freeze_totals is not None}
         return totals | {id_: inf for id_, job in self.frozen().items() if job == SUSPENDED}
 
@@ -294,7 +297,7 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def frozen(self) -> dict[AllocationId, int]:
         """Map each allocation that is frozen, or about to be frozen, by preemption to the job that preempted it."""
-        held = self._parts.executor.allocations().items()
+        held = self._parts.executor.individual_allocations().items()
         return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
 
     def quota_draws(self, owner: str, spec: JobSpec, now: float) -> Draws:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.components import Components
-from scheduler.executor.allocation import LocalAllocation
+from scheduler.executor.occupant import Occupant
 from scheduler.model.errors import SchedulerError
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.rebalance import Demand, Inventory, Resident
@@ -38,13 +38,11 @@ def inventory(parts: Components, now: float) -> Inventory:
     """Return this host's capacity and tasks."""
     executor = parts.executor
     report = executor.reporter.report()
-    residents = []
+    occupants = list(executor.occupants())
     templates: dict[str, Resident] = {}
-    for local in executor.allocations().values():
-        if local.result is None:
-            residents.append(_resident(parts, local, templates, now))
+    residents = [_resident(parts, local, templates, now) for local in occupants]
     # The CPU use of a saturated host equals its capacity. Only the tasks' demand shows by how much it is short.
-    demand = sum((_measured(parts, local) or NOTHING for local in executor.allocations().values()), NOTHING)
+    demand = sum((_measured(parts, local) or NOTHING for local in occupants), NOTHING)
     limit = Resources(report.allocatable.cpu_milli, report.allocatable.memory_bytes * MEMORY_PERCENT_MAX // 100)
     return Inventory(
         name=parts.node,
@@ -63,25 +61,25 @@ def inventory(parts: Components, now: float) -> Inventory:
 def _used_bytes(parts: Components) -> int:
     """Return the host's memory use without the tasks that have stopped since they were measured."""
     executor = parts.executor
-    live = {id_ for id_, local in executor.allocations().items() if local.live}
+    live = {local.allocation.id for local in executor.occupants() if local.live}
     freed_bytes = sum(use.memory_bytes for id_, use in executor.learning.latest.items() if id_ not in live)
     return max(0, executor.capacity.load.used.memory_bytes - freed_bytes)
 
 
-def _measured(parts: Components, local: LocalAllocation) -> Resources | None:
+def _measured(parts: Components, local: Occupant) -> Resources | None:
     """Return a running task's latest use. CPU beyond its request is never guaranteed, so it does not count."""
     use = parts.executor.learning.latest.get(local.allocation.id)
-    if use is None or local.result is not None:
+    if use is None:
         return None
     return Resources(min(round(use.wanted_milli), local.allocation.spec.request.cpu_milli), use.memory_bytes)
 
 
-def _resident(parts: Components, local: LocalAllocation, templates: dict[str, Resident], now: float) -> Resident:
+def _resident(parts: Components, local: Occupant, templates: dict[str, Resident], now: float) -> Resident:
     """Describe a local task. `templates` caches the properties that the instances of a service share."""
     allocation = local.allocation
     spec = allocation.spec
     resident = Resident(0, NOTHING, rules=tuple(affinity_rules(affinity_constraints(spec))))
-    if spec.kind is JobKind.SERVICE and local.live and parts.executor.capacity.end_of(allocation.id) == inf:
+    if spec.kind is JobKind.SERVICE and local.live and local.end_s == inf:
         key = service_key(allocation.owner, spec.name)
         service = parts.services.definitions.get(key) if spec.service is not None else None
         if service is None:
@@ -162,7 +160,7 @@ class Blocker(NamedTuple):
 def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, Blocker]:
     """Return the services without whose departure a job can never start."""
     job = parts.home.jobs.get(job_id)
-    if job is None or not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
+    if job is None or not job.placeable or job.pending_reasons or job.slots or job.queue_status.preempting_nodes:
         return {}
     if job.queue_status.quota or parts.services.definitions.map.empty or _has_start_time(parts, job.spec, now):
         return {}

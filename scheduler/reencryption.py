@@ -48,7 +48,8 @@ def on_reencrypt_secrets(parts: Components, fx: Effects, event: ReencryptSecrets
         if (spec := event.apply_to(job.spec)) is not job.spec:
             job.record = replace(job.record, spec=spec)
             put_job(fx, job.record)
-    for local in parts.executor.allocations().values():
+    # A range is not rewritten. `workloads` lists its old ciphertexts until it finishes a few seconds later.
+    for local in parts.executor.individual_allocations().values():
         if (spec := event.apply_to(local.allocation.spec)) is not local.allocation.spec:
             local.allocation = replace(local.allocation, spec=spec)
             local.write(fx)

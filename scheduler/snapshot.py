@@ -118,12 +118,13 @@ def copy_node(
 
 
 def _allocations(executor: Executor, now: float) -> tuple[tuple[AllocationCopy, ...], int]:
-    live = [(id_, each.allocation) for id_, each in executor.allocations().items() if each.result is None]
+    live = list(executor.occupants())
     copies = []
-    for id_, allocation in live[:TASKS_PER_PAGE_MAX]:
-        end_s = executor.capacity.end_of(id_)
+    for occupant in live[:TASKS_PER_PAGE_MAX]:
+        allocation = occupant.allocation
+        end_s = occupant.end_s
         ends_in_s = None if end_s == inf else round(max(0.0, end_s - now), 3)
-        copies.append(AllocationCopy(str(id_), allocation.home, allocation.spec.request, ends_in_s))
+        copies.append(AllocationCopy(str(allocation.id), allocation.home, allocation.spec.request, ends_in_s))
     return tuple(copies), max(0, len(live) - TASKS_PER_PAGE_MAX)
 
 

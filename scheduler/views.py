@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from scheduler.executor.allocation import LocalAllocation
+from scheduler.executor.occupant import Occupant
 from scheduler.home.aliases import JobAlias
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
@@ -405,7 +405,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
     )
 
 
-def held_task(held: LocalAllocation, home_status: str) -> HeldTask:
+def held_task(held: Occupant, home_status: str) -> HeldTask:
     """Return the view of a local task that is running, or whose result the home has not acknowledged."""
     allocation, result = held.allocation, held.result
     return HeldTask(

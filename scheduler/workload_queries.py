@@ -93,15 +93,15 @@ class WorkloadQueries:
 
         Return "" if the name refers to no service that the container may reach.
         """
-        local = self._parts.executor.allocations().get(AllocationId.parse(container))
+        allocation = self._parts.executor.find(AllocationId.parse(container))
         requests = self._parts.service_requests
-        if local is None:
+        if allocation is None:
             return name
-        owner, project = local.allocation.owner, local.allocation.spec.project
+        owner, project = allocation.owner, allocation.spec.project
         if project:
             name = requests.resolve_in_project(owner, name, project)
         elif len(candidates := requests.matching_names(owner, name)) == 1:
             name = candidates[0]
         service = self._parts.services.definitions.get(service_key(owner, name))
         spec = service.spec_of(service.version) if service is not None else None
-        return "" if spec is not None and are_separated(local.allocation.spec, spec) else name
+        return "" if spec is not None and are_separated(allocation.spec, spec) else name

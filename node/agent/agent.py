@@ -385,7 +385,7 @@ class Agent:
             )
         await parts.sites.listen_for_containers(base.network, nursery)
         runner.freezer.recover(scheduler.frozen(), scheduler.suspended_s())
-        await runner.recover(scheduler.allocations(), restarted=self._boot.has_rebooted())
+        await runner.recover(scheduler.individual_allocations(), restarted=self._boot.has_rebooted())
         nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.publish_events, runner.prepare_early)
         if parts.memory is not None:
             nursery.start_soon(parts.memory.run, scheduler.guarded, driver.post)

@@ -359,7 +359,7 @@ class Assembly:
         sessions = self._exec_sessions(base, runner)
         sites = self._sites(base, driver, home, sessions, nursery)
         prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
-        node_services = NodeServices(self._name, driver, self._service_control(home, base))
+        node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,

@@ -2,48 +2,95 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from itertools import product
 
 from node.network.container_network import ContainerNetwork
 from scheduler.model.job import JobSpec
+from scheduler.model.task import Allocation, AllocationId
 from scheduler.scheduler import Scheduler
 from scheduler.services.segments import are_separated, is_restricted
 
-
-def restricted_owners(machine: Scheduler) -> set[str]:
-    """Return the owners whose services have networks or are isolated."""
-    services = machine.service_definitions()
-    return {each.owner for each in services if any(is_restricted(version.spec) for version in each.versions)}
+_Member = tuple[JobSpec, Iterable[str]]
+"""The spec and the addresses of a container or a service."""
 
 
-def separated_pairs(
-    machine: Scheduler, network: ContainerNetwork, addresses: Mapping[str, str]
-) -> frozenset[tuple[str, str]]:
-    """Return the (source, destination) pairs to block, of which at least one is a local container.
+class Separation:
+    """Maintains the blocked (source, destination) pairs, of which at least one address is a local container's.
 
-    `addresses` has the virtual address of each service.
+    The containers come from the network's own records, so the way in which a task was started does not matter.
     """
-    pairs = set[tuple[str, str]]()
-    for owner in restricted_owners(machine):
-        allocations = (each for each in machine.allocations() if each.owner == owner)
-        local = [(each.spec, network.endpoint_of(str(each.id)).addresses) for each in allocations]
-        others = [*local, *_services(machine, owner, addresses, routed=network.routed)] if local else []
-        for (spec, own), (other, theirs) in product(local, others):
-            if own != theirs and are_separated(spec, other):
-                same_family = [(one, two) for one, two in product(own, theirs) if (":" in one) == (":" in two)]
-                pairs.update(same_family, (each[::-1] for each in same_family))
-    return frozenset(pairs)
+
+    def __init__(self, machine: Scheduler, network: ContainerNetwork) -> None:
+        self._machine = machine
+        self._network = network
+        self._owners: set[str] | None = None
+        network.before_start = self._separate_new
+
+    def on_service_changed(self) -> None:
+        self._owners = None
+
+    def _restricted_owners(self) -> set[str]:
+        """Return the owners whose services or local tasks have networks or are isolated."""
+        if self._owners is None:
+            self._owners = {task.owner for task in self._machine.allocations() if is_restricted(task.spec)}
+            for service in self._machine.service_definitions():
+                if any(is_restricted(version.spec) for version in service.versions):
+                    self._owners.add(service.owner)
+        return self._owners
+
+    def update(self) -> None:
+        """Replace all pairs. The instances of all services must be known. Raises NetworkError on failure."""
+        pairs = frozenset(pair for owner in self._restricted_owners() for pair in self._pairs(owner))
+        self._network.update_separation(pairs)
+
+    def _separate_new(self, allocation: Allocation) -> None:
+        """Add the pairs of new containers. None is removed, because a restarted agent may still lack instances."""
+        owners = self._restricted_owners()
+        if is_restricted(allocation.spec):
+            owners.add(allocation.owner)
+        if allocation.owner in owners:
+            self._network.update_separation(self._network.separated.union(self._pairs(allocation.owner)))
+
+    def _pairs(self, owner: str) -> Iterator[tuple[str, str]]:
+        local = _merge_equivalent(self._containers(owner))
+        if not local:
+            return
+        others = _merge_equivalent([*local, *self._services(owner)])
+        for (spec, addresses), (other_spec, other_addresses) in product(local, others):
+            if not are_separated(spec, other_spec):
+                continue
+            for address, other in product(addresses, other_addresses):
+                if address != other and (":" in address) == (":" in other):
+                    yield address, other
+                    yield other, address
+
+    def _containers(self, owner: str) -> Iterator[_Member]:
+        for attachment in self._network.attachments().values():
+            if attachment.owner != owner:
+                continue
+            for name in attachment.containers:
+                spec = self._machine.local_spec(AllocationId.parse(name))
+                if spec is not None:
+                    yield spec, attachment.addresses
+
+    def _services(self, owner: str) -> Iterator[_Member]:
+        """Yield an owner's services with their virtual addresses, and the instances reachable on other nodes."""
+        for service in self._machine.service_definitions(owner):
+            current = service.spec_of(service.version) or service.versions[-1].spec
+            yield current, (self._network.service_addresses.address_of(service.key),)
+            if not self._network.routed:
+                continue
+            for node, instance in self._machine.instances_of(service.key):
+                if node != self._machine.node:
+                    yield service.spec_of(instance.version) or current, instance.addresses
 
 
-def _services(
-    machine: Scheduler, owner: str, addresses: Mapping[str, str], *, routed: bool
-) -> Iterator[tuple[JobSpec, tuple[str, ...]]]:
-    """Yield an owner's services with their virtual addresses, and the instances that are reachable on other nodes."""
-    for service in machine.service_definitions(owner):
-        current = service.spec_of(service.version) or service.versions[-1].spec
-        if service.key in addresses:
-            yield current, (addresses[service.key],)
-        for node, instance in machine.instances_of(service.key) if routed else ():
-            if node != machine.node:
-                yield service.spec_of(instance.version) or current, instance.addresses
+def _merge_equivalent(members: Iterable[_Member]) -> list[_Member]:
+    """Merge members with the same rules, so that the many containers of an array need only one comparison."""
+    groups: dict[object, tuple[JobSpec, set[str]]] = {}
+    for spec, addresses in members:
+        key = spec.project, spec.networking.segments, spec.networking.isolated
+        _, merged = groups.setdefault(key, (spec, set()))
+        merged.update(addresses)
+    return list(groups.values())

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import trio
 
-from node.agent.separation import restricted_owners, separated_pairs
+from node.agent.separation import Separation
 from node.base import logs
 from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
@@ -28,29 +28,39 @@ log = logs.get("services")
 class NodeServices:
     """Keeps one node's network up to date with the cluster's services."""
 
-    def __init__(self, node: str, driver: SchedulerDriver, control: ServiceControl) -> None:
+    def __init__(
+        self, node: str, driver: SchedulerDriver, control: ServiceControl, network: ContainerNetwork | None
+    ) -> None:
         self._node = node
         self._machine = driver.machine
         self._post = driver.post
         self._wake = trio.Event()
         self._published: set[PortKey] = set()
         self._taken: set[PortKey] = set()
-        self._is_restricting = False
-        """Whether a local container that starts or stops can change the separated pairs."""
+        self._network = network
+        # Containers can start before `run` does.
+        self._separation = Separation(self._machine, network) if network is not None else None
         self.control = control
 
     def changed(self, key: str) -> None:
         self.control.changed(key)
+        if self._separation is not None:
+            self._separation.on_service_changed()
         self._wake.set()
 
-    async def run(self, network: ContainerNetwork | None) -> None:
+    async def run(self) -> None:
         """Route the ports and addresses of services to their ready instances, until cancelled."""
-        if network is not None:
-            network.subscribe(lambda: self._wake.set() if self._is_restricting else None)
-            async with trio.open_nursery() as nursery:
-                await self._update_routes(network, LoopbackPorts(nursery))
+        if self._network is None or self._separation is None:
+            return
+        self._network.subscribe(self._on_containers_changed)
+        async with trio.open_nursery() as nursery:
+            await self._update_routes(self._network, self._separation, LoopbackPorts(nursery))
 
-    async def _update_routes(self, network: ContainerNetwork, loopback: LoopbackPorts) -> None:
+    def _on_containers_changed(self) -> None:
+        if self._network is not None and self._network.separated:
+            self._wake.set()
+
+    async def _update_routes(self, network: ContainerNetwork, separation: Separation, loopback: LoopbackPorts) -> None:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
@@ -62,16 +72,15 @@ class NodeServices:
                 self._post(PinServiceAddress(key, step))
             routes = self._without_busy_ports(routes_of(served, self._node), network.gateways)
             loopback.update_routes(routes)
-            private, self._is_restricting = loopback_ports(served), bool(restricted_owners(self._machine))
+            private = loopback_ports(served)
             routes = {key: route for key, route in routes.items() if key not in private}
-            pairs = separated_pairs(self._machine, network, addresses)
             address_routes = {
                 address: address_route(address, served[key], self._node, routed=network.routed)
                 for key, address in addresses.items()
                 if served.get(key)
             }
             try:
-                network.update_separation(pairs)
+                separation.update()
                 await trio.to_thread.run_sync(network.update_services, routes, address_routes)
             except NetworkError as error:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))

@@ -140,7 +140,7 @@ class ContainerNetwork:
             self._enter_in_book(attachment)
         self._gang_nodes: set[str] = set()
         self.packet_queue: PacketQueue | None = None
-        self._separated = known_cluster.read_separation(directory)
+        self.separated = known_cluster.read_separation(directory)
         self._ingress = known_cluster.read_ingress(directory)
         self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
         self.service_addresses = ServiceAddresses(ip_network(settings.services))
@@ -164,6 +164,8 @@ class ContainerNetwork:
         self.last_missing_s = -inf
         """The monotonic time at which part of the network was last found missing."""
         self._subscribers: list[Callable[[], None]] = []
+        self.before_start: Callable[[Allocation], None] = lambda _allocation: None
+        """Called with one of a job's newly attached containers. If it raises NetworkError, they do not start."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the attached containers change."""
@@ -224,6 +226,7 @@ class ContainerNetwork:
         if attachment is None:
             attachment = self._attach(allocation, allocation.spec.networking, owner_mark)
             self._notify_subscribers()
+        self.before_start(allocation)
         return self._spec(allocation, attachment)
 
     def attach_all(self, allocations: Sequence[Allocation], owner_mark: int) -> list[NetworkSpec]:
@@ -235,6 +238,7 @@ class ContainerNetwork:
         attachments = [self._attach(each, each.spec.networking, owner_mark, add_rules=False) for each in allocations]
         self._add_rules(*attachments)
         self._notify_subscribers()
+        self.before_start(allocations[0])
         common = self._spec(allocations[0], attachments[0])
         return [common.with_addresses(attachment.interfaces) for attachment in attachments]
 
@@ -448,11 +452,11 @@ class ContainerNetwork:
 
     def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
         """Block exactly these (source, destination) pairs of one owner's containers. Raises NetworkError on failure."""
-        if pairs == self._separated:
+        if pairs == self.separated:
             return
         with self._rules_lock:
-            self._rule_loader.run(rules.separation_changed(self._context.table, self._separated, pairs))
-            self._separated = pairs
+            self._rule_loader.run(rules.separation_changed(self._context.table, self.separated, pairs))
+            self.separated = pairs
         try:
             known_cluster.write_separation(self._directory, pairs)
         except OSError as error:
@@ -549,7 +553,7 @@ class ContainerNetwork:
             services = self._routes, self._addresses
             text = rules.all_rules(self._context, containers, self.book.entries(), *services)
             text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
-            self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self._separated)}")
+            self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
             self.book.take_changes()
             self._needs_reload = False
             if self.packet_queue is not None:

@@ -156,14 +156,17 @@ def services_changed(
     )
 
 
-def separation_changed(table: str, before: frozenset[tuple[str, str]], after: frozenset[tuple[str, str]]) -> str:
+def separation_changed(table: str, before: frozenset[tuple[str, str]], after: frozenset[tuple[str, str]]) -> Script:
     """Return a script that updates the pairs of addresses between which Compose networks allow no connection."""
-    return "\n".join(
-        f"{action} element {family} {table} separated{6 if ':' in source else 4} {{ {source} . {destination} }}"
-        for action, pairs in (("delete", before - after), ("add", after - before))
-        for source, destination in sorted(pairs)
-        for family in FAMILIES
-    )
+    return ElementChange(table, deleted=[*_pair_elements(before - after)], added=[*_pair_elements(after - before)])
+
+
+def _pair_elements(pairs: Iterable[tuple[str, str]]) -> Iterator[Element]:
+    for source, destination in sorted(pairs):
+        set_name = "separated6" if ":" in source else "separated4"
+        key = Value.address(source).concatenate(Value.address(destination))
+        for family in FAMILIES:
+            yield Element(family, set_name, key)
 
 
 def ingress_changed(table: str, access: IngressAccess) -> str:

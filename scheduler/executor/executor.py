@@ -9,8 +9,9 @@ The executor sees only individual attempts. It has no access to whole jobs, queu
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from math import inf
 
 from msgspec.structs import replace
 
@@ -31,6 +32,7 @@ from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.executor.learning import UsageLearning, permission_of
 from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
+from scheduler.executor.occupant import Occupant
 from scheduler.executor.orphans import Orphans
 from scheduler.executor.part import NodeShared
 from scheduler.executor.pool_workers import NodePoolWorkers
@@ -151,13 +153,39 @@ class Executor(Component):
 
     # --- Interface for the rest of this node
 
-    def allocations(self) -> dict[AllocationId, LocalAllocation]:
-        """Return this node's allocations, including finished ones with unacknowledged results. Do not modify them."""
+    def occupants(self, *, finished: bool = False) -> Iterator[Occupant]:
+        """Yield every task that occupies this node, including one for each slot of a range.
+
+        With `finished`, also yield the tasks whose results their home nodes have not acknowledged.
+        """
+        for id_, local in self._allocations.items():
+            if finished or local.result is None:
+                yield Occupant(
+                    local.allocation,
+                    running=local.running,
+                    live=local.live,
+                    end_s=self.capacity.end_of(id_) if local.result is None else inf,
+                    started_unix_s=local.started_unix_s,
+                    condition=local.condition,
+                    result=local.result,
+                )
+        yield from self.ranges.occupants(finished=finished)
+
+    def find(self, id_: AllocationId) -> Allocation | None:
+        """Return the allocation of a local task, which may be in a range and may not have started yet."""
+        local = self._allocations.get(id_)
+        return self.ranges.find(id_) if local is None else local.allocation
+
+    def individual_allocations(self) -> dict[AllocationId, LocalAllocation]:
+        """Return the records of the tasks outside ranges, including finished ones with unacknowledged results.
+
+        Use `occupants` or `find`, except for state that no task of a range has, such as a ledger row or a freeze.
+        """
         return self._allocations
 
     def homes(self) -> tuple[str, ...]:
         """Return the homes of the tasks that have not exited."""
-        return tuple({each.allocation.home: None for each in self._allocations.values() if each.result is None})
+        return tuple(dict.fromkeys(occupant.allocation.home for occupant in self.occupants()))
 
     def restore(self, fx: Effects, rows: Rows) -> None:
         """Restore the allocations from the ledger. The agent reports the state of their containers afterwards."""
@@ -573,7 +601,7 @@ class Executor(Component):
         self.capacity.reserve(
             id_, claim, fx.now + expected_run_s(spec, self._config), local.allocation.memory_peak_bytes
         )
-        self.reporter.running_tags.add(id_, spec)
+        self.reporter.running_tags.add(id_, id_.job, spec)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
         self._homes.setdefault(local.allocation.home, _HomeAllocations()).live[id_] = None
 

@@ -7,15 +7,17 @@ all of their entries again. A home node may therefore get a task's outcome twice
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import islice
 
 from msgspec.structs import replace
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.executor.admission import Admission, Refusal
+from scheduler.executor.occupant import Occupant
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.actions import RemoveRange, ShortenRange, StartRange
 from scheduler.model.config import RESULT_RETENTION_S
@@ -30,8 +32,8 @@ from scheduler.model.messages import (
     RangeStatus,
 )
 from scheduler.model.ranges import size
-from scheduler.model.task import Allocation, Result
-from scheduler.model.task_range import RANGES, RangeId, RangeProgress, TaskRange, occupancy_s
+from scheduler.model.task import Allocation, AllocationId, Result
+from scheduler.model.task_range import FIRST_ATTEMPT, RANGES, RangeId, RangeProgress, TaskRange, occupancy_s
 from scheduler.overcommit.node import claim_of
 
 CLOSED_RANGES_MAX = 10_000
@@ -65,6 +67,8 @@ class _LocalRange:
     """The tasks whose results wait for the next status, because the home node is slow."""
     sent_s: float = 0.0
     """The time at which the range started or last sent results."""
+    unreported: dict[int, None] = field(default_factory=dict)
+    """The indices of the tasks without an outcome, in the order in which they start."""
 
 
 class NodeRanges(NodePart):
@@ -83,6 +87,33 @@ class NodeRanges(NodePart):
         """The time at which this agent started."""
         self._progress = self._retransmitter("range_progress", self._send_progress, follows_load=True)
         self._timers.handle(range_expiry=self._forget)
+
+    def occupants(self, *, finished: bool) -> Iterator[Occupant]:
+        """Yield the task in each slot, and with `finished` also the tasks with unacknowledged results.
+
+        Workers report only outcomes. The slots have the first tasks without one, as of the latest report.
+        """
+        for id_, local_range in self._ranges.items():
+            work = local_range.task_range
+            if work is None:
+                continue
+            for slot, index in enumerate(islice(local_range.unreported, local_range.slots)):
+                end_s = self._capacity.end_of(_slot_key(id_, slot))
+                yield Occupant(work.allocation(index), running=True, live=True, end_s=end_s)
+            if finished:
+                for index, outcome in local_range.unacknowledged.items():
+                    if isinstance(outcome, Result):
+                        yield Occupant(work.allocation(index), result=outcome)
+
+    def find(self, id_: AllocationId) -> Allocation | None:
+        """Return the allocation of a task that belongs to a local range."""
+        for local_range in self._ranges.values():
+            work = local_range.task_range
+            if work is None or (id_.job, id_.attempt) != (work.id.job, FIRST_ATTEMPT):
+                continue
+            if id_.index in local_range.unreported or id_.index in local_range.unacknowledged:
+                return work.allocation(id_.index)
+        return None
 
     def on_bind(self, fx: Effects, home: str, bind: BindRange) -> None:
         """Accept a task range from its home node, or refuse it, and send the range's status in response.
@@ -137,7 +168,9 @@ class NodeRanges(NodePart):
         local_range.cause = progress.cause
         while local_range.slots > progress.slots:
             local_range.slots -= 1
-            self._capacity.release(("slot", progress.id, local_range.slots))
+            slot = _slot_key(progress.id, local_range.slots)
+            self._capacity.release(slot)
+            self._reporter.running_tags.drop(slot)
             self._reporter.push()
         if local_range.task_range is not None:  # a previous agent's tasks are recovered like containers
             for index in progress.long_running:
@@ -145,6 +178,8 @@ class NodeRanges(NodePart):
             fx.count(Count.ADMISSION, len(progress.ended) + len(progress.long_running))
             fx.count(Count.ATTEMPT_ENDED, len(progress.ended))
             fx.count(Count.ATTEMPT_FAILED, sum(result.failed for _, result in progress.ended))
+        for index in progress.indices():
+            local_range.unreported.pop(index, None)
         local_range.unacknowledged.update(progress.ended)
         local_range.unacknowledged.update(dict.fromkeys(progress.long_running, _Outcome.LASTING))
         local_range.unacknowledged.update(dict.fromkeys(progress.untouched, _Outcome.UNTOUCHED))
@@ -181,7 +216,9 @@ class NodeRanges(NodePart):
         refusal = self._overlap(work)
         while refusal is None and slots < bind.slots:
             if (refusal := self._admission.refusal_for(fx, home, request)) is None:
-                self._capacity.reserve(("slot", bind.id, slots), claim, end_s)
+                slot = _slot_key(bind.id, slots)
+                self._capacity.reserve(slot, claim, end_s)
+                self._reporter.running_tags.add(slot, request.job, request.spec)
                 slots += 1
         if refusal is not None and not slots:
             fx.count(Count.REFUSAL)
@@ -189,7 +226,9 @@ class NodeRanges(NodePart):
             return
         self._holds.on_started(request.job, 1)
         work = replace(work, slots=slots, failures_max=bind.failures_max)
-        self._ranges[bind.id] = _LocalRange(home, work, slots, size(bind.positions), sent_s=fx.now)
+        self._ranges[bind.id] = _LocalRange(
+            home, work, slots, size(bind.positions), sent_s=fx.now, unreported=dict.fromkeys(work.indices())
+        )
         fx.act(StartRange(work))
 
     def _overlap(self, work: TaskRange) -> Refusal | None:
@@ -242,6 +281,10 @@ class NodeRanges(NodePart):
                         _progress_of(id_, local_range, indices[start : start + TASKS_PER_STATUS_MAX]), local_range.keep
                     ),
                 )
+
+
+def _slot_key(id_: RangeId, number: int) -> tuple[str, RangeId, int]:
+    return "slot", id_, number
 
 
 def _progress_of(id_: RangeId, local_range: _LocalRange, indices: list[int]) -> RangeProgress:

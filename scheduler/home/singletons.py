@@ -203,4 +203,4 @@ def _submission_order(job: Job) -> SubmissionOrder:
 
 
 def _has_started(job: Job) -> bool:
-    return bool(job.live or job.stopping) or job.begun_s is not None
+    return bool(job.slots or job.stopping) or job.begun_s is not None

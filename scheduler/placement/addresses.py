@@ -11,7 +11,6 @@ from collections.abc import Hashable
 
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED
-from scheduler.model.task import AllocationId
 
 SELECTOR = "addresses"
 SCARCE = 16
@@ -24,23 +23,23 @@ def needs_address(spec: JobSpec) -> bool:
 
 
 class AddressUse:
-    """The addresses of a node's live allocations. `capacity` is None if the node has no container network."""
+    """The addresses of a node's allocations and slots. `capacity` is None if the node has no container network."""
 
     def __init__(self) -> None:
         self.capacity: int | None = None
-        self._holders: dict[AllocationId, Hashable] = {}
+        self._holders: dict[Hashable, Hashable] = {}
         self._tasks: Counter[Hashable] = Counter()
         """The number of tasks at each address. A gang with a shared network has one address on a node."""
 
-    def add(self, id_: AllocationId, spec: JobSpec) -> None:
-        self.drop(id_)
+    def add(self, key: Hashable, job: int, spec: JobSpec) -> None:
+        self.drop(key)
         if needs_address(spec):
-            holder = id_.job if spec.network == SHARED else id_
-            self._holders[id_] = holder
+            holder = job if spec.network == SHARED else key
+            self._holders[key] = holder
             self._tasks[holder] += 1
 
-    def drop(self, id_: AllocationId) -> None:
-        if (holder := self._holders.pop(id_, None)) is not None:
+    def drop(self, key: Hashable) -> None:
+        if (holder := self._holders.pop(key, None)) is not None:
             self._tasks[holder] -= 1
             if not self._tasks[holder]:
                 del self._tasks[holder]

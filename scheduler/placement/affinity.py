@@ -10,14 +10,13 @@ some tags, but the executing node checks all of them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from functools import lru_cache
 from hashlib import blake2b
 
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.spec.networking import SHARED
 from scheduler.model.spec.placement import Placement
-from scheduler.model.task import AllocationId
 from scheduler.placement import addresses
 
 RUNNING_TAGS = "~runs"
@@ -129,17 +128,19 @@ class RunningTags:
         self.addresses = addresses.AddressUse()
         self._named: Counter[str] = Counter()
         self._plain: Counter[str] = Counter()
-        self._tasks: dict[AllocationId, tuple[Counter[str], tuple[str, ...]]] = {}
+        self._tasks: dict[Hashable, tuple[Counter[str], tuple[str, ...]]] = {}
 
-    def add(self, id_: AllocationId, spec: JobSpec) -> None:
-        counts, task_tags = self._plain if spec.placement == _PLAIN else self._named, tags(id_.job, spec)
-        self._tasks[id_] = counts, task_tags
+    def add(self, key: Hashable, job: int, spec: JobSpec) -> None:
+        """Count a task of a job. `key` identifies its allocation, or its slot in a range."""
+        counts = self._plain if spec.placement == _PLAIN else self._named
+        task_tags = tags(job, spec)
+        self._tasks[key] = counts, task_tags
         counts.update(task_tags)
-        self.addresses.add(id_, spec)
+        self.addresses.add(key, job, spec)
 
-    def drop(self, id_: AllocationId) -> None:
-        self.addresses.drop(id_)
-        counts, task_tags = self._tasks.pop(id_)
+    def drop(self, key: Hashable) -> None:
+        self.addresses.drop(key)
+        counts, task_tags = self._tasks.pop(key)
         for each in task_tags:
             counts[each] -= 1
             if counts[each] <= 0:

@@ -276,7 +276,7 @@ class ScheduleController(Component):
 
     def _active_runs(self, key: str) -> tuple[int, ...]:
         """Return the unfinished runs whose home is this node, and those that run here for unreachable home nodes."""
-        held = (each.allocation for each in self._executor.allocations().values() if each.result is None)
+        held = (occupant.allocation for occupant in self._executor.occupants())
         schedule = self.definitions.get(key)
         name = (schedule.owner, schedule.spec.name) if schedule is not None else ()
         orphans = (

@@ -150,7 +150,7 @@ class ServiceController(Component):
 
     def upcoming_images(self, key: str) -> list[str]:
         """Return the image digests of a service's desired version, if this node runs an instance with other images."""
-        service, allocations = self.definitions.get(key), self._executor.allocations()
+        service, allocations = self.definitions.get(key), self._executor.individual_allocations()
         spec = service.spec_of(service.version) if service is not None and service.replicas else None
         local = (
             allocations[id_].allocation.spec for id_ in self._executor.instances.of_service(key) if id_ in allocations
@@ -280,7 +280,7 @@ class ServiceController(Component):
         if request.spec.service is None or not request.spec.files.volumes:
             return False
         key = service_key(request.owner, request.spec.service.name)
-        service, allocations = self.definitions.get(key), self._executor.allocations()
+        service, allocations = self.definitions.get(key), self._executor.individual_allocations()
         return (service is None or service.replicas <= 1) and any(
             share_files(request.spec, allocations[id_].allocation.spec)
             for id_ in self._executor.instances.of_service(key)

@@ -2,12 +2,10 @@
 
 import itertools
 import random
-import socket
 from collections import Counter
 from contextlib import suppress
 from unittest.mock import patch
 
-import dns.message
 import pytest
 import trio
 
@@ -17,6 +15,7 @@ from node.peers.rpc import Peers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges.firewall import Queue, send_packet
 from tests.simulation.edges.process import Unreachable, current_host
+from tests.simulation.task_network import address, resolve
 
 USERS = ("ana", "ben", "cem")
 
@@ -42,10 +41,6 @@ async def start(cluster, user, node, **options):
     return runs[0]
 
 
-def address(run):
-    return run.spec.network.address.partition("/")[0]
-
-
 def remote_pairs(cluster):
     running = [run for run in cluster.runs() if run.ended_unix_s is None]
     return [(one, other) for one, other in itertools.permutations(running, 2) if one.host != other.host]
@@ -53,17 +48,6 @@ def remote_pairs(cluster):
 
 async def reaches(cluster, one, other):
     return await send_packet(cluster.hosts[one.host], address(one), cluster.hosts[other.host], address(other))
-
-
-async def resolve(cluster, run, name):
-    async def query():
-        with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-            await client.bind((address(run), 0))
-            await client.sendto(dns.message.make_query(name, "A").to_wire(), (run.spec.network.nameserver, 53))
-            return dns.message.from_wire((await client.recvfrom(4096))[0])
-
-    response = await cluster.hosts[run.host].call(query)
-    return sorted(record.address for records in response.answer for record in records)
 
 
 async def check_isolation(cluster):

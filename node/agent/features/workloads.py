@@ -14,7 +14,7 @@ from node.operations.rebalancer import Rebalancer
 
 
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
-    wiring.nursery.start_soon(parts.services.run, base.network)
+    wiring.nursery.start_soon(parts.services.run)
     wiring.api.add(SiteDirectory, parts.sites.directory)
     wiring.api.add(Catalogue, parts.sites.catalogue)
     wiring.api.add(IngressDirectory, parts.ingress)

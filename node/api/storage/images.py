@@ -47,13 +47,9 @@ async def list_images(context: RequestContext, *, images: ImageExchange) -> list
 
 async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
     principal, held = context.principal, context.services.jobs.machine.held_tasks()
-    visible_users = (
-        None
-        if principal.operator
-        else {f"{each.job}.{each.index}.{each.attempt}" for each in held if each.owner == principal.name}
-    )
+    visible_jobs = None if principal.operator else {str(task.job) for task in held if task.owner == principal.name}
     listed = (each for each in images.list() if _is_visible(context, each.name))
-    local_images = [_document(context, image, visible_users) for image in listed]
+    local_images = [_document(context, image, visible_jobs) for image in listed]
     return (
         local_images
         if context.forwarded
@@ -128,7 +124,7 @@ async def _stream_pull(context: RequestContext, images: ImageExchange, pinned: s
     yield msgspec.json.encode({"progress": f"Pulling {pinned}"}) + b"\n"
     try:
         image = await images.pull(pinned)
-        yield msgspec.json.encode({"image": _document(context, image, visible_users=())}) + b"\n"
+        yield msgspec.json.encode({"image": _document(context, image, visible_jobs=())}) + b"\n"
     except Exception as error:  # noqa: BLE001 (as in `_stream_build`)
         yield _problem_line(error)
 
@@ -270,13 +266,13 @@ def _pruned(context: RequestContext, digest: str, size_bytes: int) -> PrunedDocu
     return PrunedDocument(node=context.services.node, digest=digest, size_bytes=size_bytes)
 
 
-def _document(context: RequestContext, image: Image, visible_users: Collection[str] | None = None) -> ImageDocument:
+def _document(context: RequestContext, image: Image, visible_jobs: Collection[str] | None = None) -> ImageDocument:
     """Return the document for this node's copy of an image.
 
-    `visible_users` limits the users that are listed, and None lists all.
+    Only the tasks and ranges of `visible_jobs` are listed as users. None lists all.
     """
     node = context.services.node
-    users = [each for each in image.users if visible_users is None or each in visible_users]
+    users = [user for user in image.users if visible_jobs is None or user.partition(".")[0] in visible_jobs]
     copy = to_document(ImageCopyDocument, image, node=node, uses=len(image.users), used_by=users[:USERS_SHOWN_MAX])
     extra_config = (("stop_signal", image.stop_signal), ("health", msgspec.to_builtins(image.config.health)))
     return to_document(

@@ -44,7 +44,7 @@ class JobUsageSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 async def summarize(context: RequestContext) -> JobUsageSummaryDocument:
     job = await context.services.jobs.find(context.job.id)
-    nodes = sorted({job.tasks[index].node for index in job.live})
+    nodes = sorted({job.tasks[index].node for index in job.live} | {bound.node for bound in job.ranges.values()})
     finished = _finished_usage(job)
     responses = await call_all(
         _sample(nodes), lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={job.id}")

@@ -138,11 +138,11 @@ def test_memory_cap_is_reapplied_after_agent_restart_and_limit_update():
     burstable = node.run(1, limit_gib=3)
     assert not of_type(node.started, CapMemory), "it may have all that its limit says"
     guard = node.machine._parts.executor.memory_guard
-    guard.on_restored(node.machine._parts.executor.allocations()[burstable])
+    guard.on_restored(node.machine._parts.executor.individual_allocations()[burstable])
     assert of_type(node.handle(ContainerStarted(burstable, node.now)), CapMemory) == [CapMemory(burstable, 0, False)]
     node.memory(1.1, **{str(burstable): 1})
     spec = msgspec.structs.replace(
-        node.machine._parts.executor.allocations()[burstable].allocation.spec, limit=Resources()
+        node.machine._parts.executor.individual_allocations()[burstable].allocation.spec, limit=Resources()
     )
     node.handle(MessagesReceived("n1", *encode([UpdateTasks(burstable.job, 1, spec, ((0, 1),))], 1 << 20)))
     assert of_type(node.handle(ContainerUpdated(burstable, 1, "")), CapMemory) == [CapMemory(burstable, 0, False)], (

@@ -1,4 +1,4 @@
-"""The firewall of a simulated host: the sets that isolate users on different nodes, and the packet queue.
+"""The firewall of a simulated host: the sets that isolate users and projects, and the packet queue.
 
 The sets outlive the agent, as the kernel's do. `tests/end_to_end/test_address_reuse.py` tests the real rules.
 """
@@ -23,7 +23,7 @@ from tests.simulation.edges.process import current_host, current_process
 if TYPE_CHECKING:
     from tests.simulation.host import Host
 
-SETS = ("owner4", "peers4", "cleared4", "fenced4")
+SETS = ("owner4", "peers4", "cleared4", "fenced4", "separated4")
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
 
 
@@ -52,6 +52,9 @@ class Firewall:
             self._sets[name][key] = data
         else:
             self._sets[name].pop(key, None)
+
+    def separates(self, source: str, destination: str) -> bool:
+        return f"{source} . {destination}" in self._sets["separated4"]
 
     def lets_out(self, source: str, destination: str) -> bool:
         marks = [mark for pool, mark in self._sets["cleared4"].items() if is_within(destination, [pool])]
