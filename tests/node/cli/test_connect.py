@@ -29,7 +29,7 @@ def agents_at(url: str) -> Agents:
 
 @pytest.fixture(autouse=True)
 def nothing_set(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    for name in ("FOFOCA_API", "FOFOCA_TOKEN", connect.IN_LAB):
+    for name in ("FOFOCA_API", "FOFOCA_LAB", "FOFOCA_TOKEN", connect.IN_LAB):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setattr(state, "load", lambda: None)
