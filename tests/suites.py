@@ -102,6 +102,8 @@ REAL_PATHS = (
     "end_to_end/test_user_volumes.py::test_container_keeps_its_files",
     "end_to_end/test_user_volumes.py::test_volume_is_shared_by_name_only",
     # Compatibility
+    "upgrade/test_released_clients.py::test_previous_release",
+    "upgrade/test_released_names.py",
     "upgrade/test_rolling_upgrade.py",
     "upgrade/test_surface.py",
 )
