@@ -45,5 +45,6 @@ def _server():
             pass_fds=[remote_end.fileno()],
             start_new_session=True,
         )
+    atexit.register(process.wait)  # Exit handlers run in reverse order.
     atexit.register(process.kill)
     return requests

@@ -20,6 +20,7 @@ import time
 from functools import partial
 
 from node import cli
+from node.base.host import pidfds
 from node.cli import commands
 from node.lab.fork_server import exit_with
 
@@ -50,7 +51,7 @@ def serve_client(descriptors):
     if pid == 0:
         client.close()
         exit_with(partial(run_command, request, streams))
-    ready, _, _ = select.select([client, os.pidfd_open(pid)], [], [])
+    ready, _, _ = select.select([client, pidfds.open_pidfd(pid)], [], [])
     if client in ready:
         os.kill(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)

@@ -136,7 +136,8 @@ FEATURE_LABELS = (
     ("images", "arguments"),
     ("limits", "cpuset,rlimits"),
     ("max.nofile", "20000"),
-    ("services", "instances"),
+    # This label must overflow by a wide margin, because msgspec omits more default values on Python 3.15.
+    ("services", "x" * 120),
 )
 LABELS = tuple(sorted(OPERATOR_LABELS + FEATURE_LABELS))
 
