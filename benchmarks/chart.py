@@ -51,15 +51,15 @@ def draw(comparisons: Sequence[Comparison], hardware: str) -> str:
         '<rect width="100%" height="100%" fill="#fff"/>',
         _text(12, 24, "Fofoca's speed relative to other systems (logarithmic scale)", ' font-weight="bold"'),
     ]
-    for row, each in enumerate(comparisons):
+    for row, comparison in enumerate(comparisons):
         y = TOP + ROW_HEIGHT * row
-        length = PIXELS_PER_DOUBLING * math.log2(min(max(each.ratio, RATIO_MIN), RATIO_MAX))
+        length = PIXELS_PER_DOUBLING * math.log2(min(max(comparison.ratio, RATIO_MIN), RATIO_MAX))
         parts += [
-            _text(12, y + 14, each.title),
-            _text(12, y + 30, each.figures, small),
+            _text(12, y + 14, comparison.title),
+            _text(12, y + 30, comparison.figures, small),
             f'<rect x="{EQUAL_X + min(length, 0):.0f}" y="{y + 8}" width="{abs(length):.0f}" height="{BAR_HEIGHT}" '
             f'fill="{FASTER if length >= 0 else SLOWER}"/>',
-            _text(EQUAL_X + max(length, 0) + 6, y + 22, f"{each.ratio:.1f}\N{MULTIPLICATION SIGN}"),
+            _text(EQUAL_X + max(length, 0) + 6, y + 22, f"{comparison.ratio:.1f}\N{MULTIPLICATION SIGN}"),
         ]
     parts += [
         f'<path d="M{EQUAL_X} {TOP}V{bottom}" stroke="#111"/>',

@@ -85,9 +85,9 @@ def main() -> None:
     hardware = f"{os.cpu_count()} {platform.machine()} cores, {memory_gib:.0f} GiB of memory"
     print(f"{hardware}, load average {os.getloadavg()[0]:.1f}", flush=True)
     began_s, measured = time.monotonic(), []
-    for each in comparisons(options.hyperqueue):
-        print(f"{each.title:48}{each.ratio:6.2f} x   {each.figures}", flush=True)
-        measured.append(each)
+    for comparison in comparisons(options.hyperqueue):
+        print(f"{comparison.title:48}{comparison.ratio:6.2f} x   {comparison.figures}", flush=True)
+        measured.append(comparison)
     if not options.chart and len(measured) < len(RATES) + len(LATENCIES) + len(GOSSIP_TIMES):
         raise SystemExit("The chart was not redrawn, because it needs HyperQueue, Slurm and Serf. Use --chart FILE.")
     chart = options.chart or CHART

@@ -55,7 +55,7 @@ def allowed_domains(settings: IngressSettings, user: str) -> tuple[str, ...] | N
 
 
 def is_within(host: str, domains: Iterable[str]) -> bool:
-    return any(host == each or host.endswith(f".{each}") for each in domains)
+    return any(host == domain or host.endswith(f".{domain}") for domain in domains)
 
 
 def host_name_problem(host: str) -> str:
@@ -84,9 +84,9 @@ def active_routes(requested: Iterable[Route], owner_of: Callable[[str], str | No
     for route in requested:
         if owner_of(route.host) == route.owner and not host_name_problem(route.host):
             routes.setdefault((route.host, route.path.lower()), route)  # Caddy ignores the case of paths.
-    return sorted(routes.values(), key=lambda each: (each.host, -len(each.path), each.path))
+    return sorted(routes.values(), key=lambda route: (route.host, -len(route.path), route.path))
 
 
 def choose_issuer(nodes: Sequence[str], unusable_s: Mapping[str, float]) -> str:
     """Return the one node that requests and renews certificates. `unusable_s` is how long a node has been down."""
-    return next((each for each in nodes if unusable_s.get(each, 0.0) < ISSUER_GRACE_S), "")
+    return next((node for node in nodes if unusable_s.get(node, 0.0) < ISSUER_GRACE_S), "")

@@ -110,7 +110,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     def is_exclusive(self) -> bool:
         """Whether an exclusive step is running or may still run."""
         remaining = self.rules[self.position :]
-        return any(each.is_exclusive and (self.error is None or self._runs(each)) for each in remaining)
+        return any(rule.is_exclusive and (self.error is None or self._runs(rule)) for rule in remaining)
 
     @property
     def has_failed(self) -> bool:
@@ -146,7 +146,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
 def overlapping(targets: Collection[str], operations: Iterable[Operation]) -> list[Operation]:
     """Return the unfinished operations that change any of the targets."""
-    return [each for each in operations if not each.is_finished and not set(targets).isdisjoint(each.targets)]
+    return [
+        operation
+        for operation in operations
+        if not operation.is_finished and not set(targets).isdisjoint(operation.targets)
+    ]
 
 
 def project_target(owner: str, project: str) -> str:
@@ -196,6 +200,13 @@ def is_rollback_overtaken(history: Sequence[Operation], unix_s: float) -> bool:
 
 
 def expired(operations: Iterable[Operation], unix_s: float) -> list[Operation]:
-    finished = sorted((each for each in operations if each.is_finished), key=lambda each: -each.finished_unix_s)
+    finished = sorted(
+        (operation for operation in operations if operation.is_finished),
+        key=lambda operation: -operation.finished_unix_s,
+    )
     oldest_unix_s = unix_s - RETENTION_S
-    return [each for rank, each in enumerate(finished) if rank >= RETAINED_MAX or each.finished_unix_s < oldest_unix_s]
+    return [
+        operation
+        for rank, operation in enumerate(finished)
+        if rank >= RETAINED_MAX or operation.finished_unix_s < oldest_unix_s
+    ]

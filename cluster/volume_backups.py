@@ -153,12 +153,14 @@ def retained(backups: Sequence[Backup], keep: str) -> set[str]:
     Hours retain every backup, and the other units retain the last one of each period. Ages count from the newest
     backup, so a volume whose backups have stopped loses none.
     """
-    ordered = sorted(backups, key=lambda each: each.unix_s)
+    ordered = sorted(backups, key=lambda backup: backup.unix_s)
     ids: set[str] = set()
     for rule in keep.split(","):
         period_s = PERIOD_S[rule[-1]]
-        recent = [each for each in ordered if ordered[-1].unix_s - each.unix_s < int(rule[:-1]) * period_s]
-        ids.update({each.id if rule[-1] == "h" else each.unix_s // period_s: each.id for each in recent}.values())
+        recent = [backup for backup in ordered if ordered[-1].unix_s - backup.unix_s < int(rule[:-1]) * period_s]
+        ids.update(
+            {backup.id if rule[-1] == "h" else backup.unix_s // period_s: backup.id for backup in recent}.values()
+        )
     return ids
 
 

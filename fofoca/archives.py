@@ -66,7 +66,7 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
 
 def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
     """Pack some relative paths of a directory, each with everything below it. Special files are left out."""
-    return _measure(partial(_pack, [(directory / each, each) for each in names], skip_special=True))
+    return _measure(partial(_pack, [(directory / name, name) for name in names], skip_special=True))
 
 
 def pack_bytes(files: Mapping[str, bytes | memoryview]) -> Archive:
@@ -87,7 +87,7 @@ def find_matches(directory: Path, pattern: str) -> list[str]:
     """Return the relative paths below `directory` that match a shell pattern. Symbolic links are not followed."""
     matches = [""]
     for part in PurePath(pattern).parts:
-        parents = [each for each in matches if stat.S_ISDIR((directory / each).lstat().st_mode)]
+        parents = [match for match in matches if stat.S_ISDIR((directory / match).lstat().st_mode)]
         matches = [
             f"{parent}/{name}".removeprefix("/")
             for parent in parents
@@ -282,7 +282,7 @@ def spool_files(chunks: Iterable[bytes], digest: str, prefix: str) -> dict[str, 
     with ExitStack() as opened:
         with _members(chunks, digest) as members:
             files = {
-                name: opened.enter_context(spool(each.content)) for name, each in members if name.startswith(prefix)
+                name: opened.enter_context(spool(member.content)) for name, member in members if name.startswith(prefix)
             }
         opened.pop_all()
     return files

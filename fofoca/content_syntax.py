@@ -62,7 +62,7 @@ def parse_config(text: str) -> dict[str, Any]:
 def with_base(value: Any, base: Path) -> Any:
     """Return the value of a secret or config option, with each relative `@FILE` starting at `base`."""
     if isinstance(value, list):
-        return [with_base(each, base) for each in value]
+        return [with_base(child, base) for child in value]
     if not isinstance(value, str):
         return value
     name, _, source = value.partition("=")

@@ -76,7 +76,7 @@ def select_agents(
 
     def agents(login: Login, advice: str = "") -> Agents:
         addresses = [parse_address(url) for url in login.urls]
-        trust = (ca_file or login.ca_file or preferences().ca_file) if any(each.tls for each in addresses) else ""
+        trust = (ca_file or login.ca_file or preferences().ca_file) if any(address.tls for address in addresses) else ""
         return Agents(addresses, token or login.token or None, trust or None, advice)
 
     if selection.cluster:
@@ -88,7 +88,11 @@ def select_agents(
     if urls := selection.urls or tuple(filter(None, [os.environ.get("FOFOCA_API")])):
         if lab and all(in_lab := [_lab_address(lab, url_of(url)) for url in urls]):
             return Agents(filter(None, in_lab), token or lab.token)
-        stored = (each for each in read_logins().clusters.values() if set(map(url_of, urls)) <= set(each.urls))
+        stored = (
+            stored_login
+            for stored_login in read_logins().clusters.values()
+            if set(map(url_of, urls)) <= set(stored_login.urls)
+        )
         login = next(stored, None) or Login((), token or preferences().token)
         return agents(login._replace(urls=urls))
     if name := os.environ.get(CONTEXT):

@@ -63,7 +63,7 @@ def with_image(operations: Operations, body: Mapping[str, Any]) -> Operation[dic
     if (yield from _accepts_image(operations, {**body, "image": image})):
         return {**body, "image": image}
     images = yield from operations.fetch(API.list_images())
-    names = sorted(f"{each['name']}:{each['tag']}" for each in images)
+    names = sorted(f"{document['name']}:{document['tag']}" for document in images)
     detail = (
         f"No image was specified, and the cluster lacks its default Python image {image}. Ask an administrator to "
         f"import it, or specify an image that contains Python. Available images: {', '.join(names[:20]) or 'none'}."
@@ -108,17 +108,17 @@ def build(
     source = yield Blocking(partial(pack_bytes, _source_files(requirements)))
     policy = yield from _policy(operations)
     job = _build_job(body, interpreters, policy.get("python_index", "") if policy else "")
-    variables = sorted(each for each in job["env"].items() if each[0].startswith(("UV_", "PIP_")))
+    variables = sorted(variable for variable in job["env"].items() if variable[0].startswith(("UV_", "PIP_")))
     image = yield from _image_identity(operations, job.get("image", "host"))
     key = json.dumps([source.digest, job["argv"], image, job.get("constraints"), variables])
     name = f"pip-{hashlib.sha256(key.encode()).hexdigest()[:24]}"
     owner = (yield from operations.whoami()).user
     earlier = yield from operations.jobs(name=name, owner=owner, state="pending,running,succeeded")
-    for each in (each for each in earlier if each.is_finished):
-        digest = (yield from operations.tasks(each.id))[1][0].artifacts
+    for status in (status for status in earlier if status.is_finished):
+        digest = (yield from operations.tasks(status.id))[1][0].artifacts
         if digest and not (yield from operations.fetch(API.find_missing_files({"digests": [digest]})))["digests"]:
             return digest
-    if not (job_id := next((each.id for each in earlier if not each.is_finished), 0)):
+    if not (job_id := next((status.id for status in earlier if not status.is_finished), 0)):
         yield from operations.cluster.transfer(partial(upload_archive, archive=source))
         job_id = yield from operations.submit_body(merged(job, {"name": name, "files": {"uploads": [source.digest]}}))
     return (yield from _follow(operations, job_id))
@@ -127,7 +127,7 @@ def build(
 def _image_identity(operations: Operations, image: str) -> Operation[list[str]]:
     """Return the digests behind an image's name where they are known, so that a new image causes a new build."""
     listed = [] if image == "host" else (yield from operations.fetch(API.list_images()))
-    digests = {f"{each['name']}:{each['tag']}": each["digest"] for each in listed}
+    digests = {f"{document['name']}:{document['tag']}": document["digest"] for document in listed}
     return [digests.get(name) or digests.get(f"{name}:latest", name) for name in image.split(";")]
 
 

@@ -142,7 +142,7 @@ class Failover:
 
     def _demote(self, address: AgentAddress) -> None:
         with self._lock:
-            self.addresses = (*(each for each in self.addresses if each != address), address)
+            self.addresses = (*(agent for agent in self.addresses if agent != address), address)
 
     def _greet(self, address: AgentAddress) -> Operation[None]:
         """Find out which node has this address, and periodically learn the addresses of the other nodes."""
@@ -151,15 +151,15 @@ class Failover:
             self._names[address] = identity["node"]
             if address.socket_path and not self._agents.authorization:
                 with self._lock:  # Only a socket identifies a user who has no token.
-                    self.addresses = tuple(each for each in self.addresses if each.socket_path)
+                    self.addresses = tuple(agent for agent in self.addresses if agent.socket_path)
         if address.host and (self._learned_at is None or self.clock() > self._learned_at + RELEARN_S):
             nodes = yield from _fetch_for_greeting(address, API.list_nodes())
             resolved = yield Blocking(partial(_resolve, address.host))
             learned = other_addresses(address, resolved, self._names[address], nodes)
             with self._lock:
                 self._learned_at = self.clock()
-                known = {(each.host, each.port) for each in self.addresses}
-                self.addresses += tuple(each for each in learned if (each.host, each.port) not in known)
+                known = {(agent.host, agent.port) for agent in self.addresses}
+                self.addresses += tuple(agent for agent in learned if (agent.host, agent.port) not in known)
 
 
 def _fetch_for_greeting(address: AgentAddress, request: Request[Decoded]) -> Operation[Decoded]:
@@ -186,7 +186,7 @@ def other_addresses(
 
 def _resolve(host: str) -> set[str]:
     try:
-        return {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+        return {str(address_info[4][0]) for address_info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
     except OSError:  # The client then continues with the addresses that it has.
         return set()
 

@@ -97,7 +97,9 @@ def download(
         name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
         chunks = fetch(agents, digest, job["owner"], progress, name)
         try:
-            paths += [Path(directory, each) for each in extract(chunks, directory, digest, below=below)]
+            paths += [
+                Path(directory, relative_path) for relative_path in extract(chunks, directory, digest, below=below)
+            ]
         except OSError as error:
             path = error.filename2 or error.filename or directory
             raise ArchiveError(f"Cannot write {path}: {error.strerror}.") from None

@@ -99,7 +99,7 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     is_mapping = form in _MAPPING_FORMS and isinstance(value, Mapping)
     if (is_collection or form == "dependencies") and not is_mapping:
         value = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else [value]
-    if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(each, str) for each in value):
+    if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(element, str) for element in value):
         raise InvalidArgument(keyword, "...", "Use a dictionary, or a list of strings as on the command line.")
     # An array is text on the command line, but Python also has ranges and lists for it.
     convert = _array if keyword == "array" else _CONVERTERS.get(form, _plain)
@@ -119,7 +119,7 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any, _keyword: str) -> Any:
-    return [_path_as_text(each) for each in value] if isinstance(value, list) else _path_as_text(value)
+    return [_path_as_text(element) for element in value] if isinstance(value, list) else _path_as_text(value)
 
 
 def _text(value: float | str) -> str:
@@ -136,7 +136,7 @@ def _array(value: str | int | Iterable[int], keyword: str) -> str:
     if isinstance(indices, range) or not (numbers := sorted(set(map(operator.index, indices)))) or numbers[0] < 0:
         expected = "Use a number of tasks, an ascending range, a list of indices, or text such as '0-99%10'."
         raise InvalidArgument(keyword, value, expected)
-    runs = ([each for _, each in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
+    runs = ([index for _, index in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
@@ -148,7 +148,7 @@ def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[A
 
     def convert(files: Mapping[str, str | bytes] | list[str], _keyword: str) -> list[Any]:
         if isinstance(files, list):
-            return [parse(each) for each in files]
+            return [parse(file) for file in files]
         return [{key: name, "content": encode(content)} for name, content in files.items()]
 
     return convert
@@ -193,20 +193,20 @@ def _timestamp(value: Any, keyword: str) -> Any:
 def _dependencies(values: list[Any], keyword: str) -> dict[str, Any]:
     """Convert jobs, IDs, API objects and text such as `afterany:1001`. A bare ID must succeed, even as a string."""
     fields: dict[str, Any] = {"after": []}
-    for each in values:
-        if isinstance(each, str) and (each == "0" or not each.isdecimal()):
-            parsed = job_syntax.parse_dependencies(each)
+    for value in values:
+        if isinstance(value, str) and (value == "0" or not value.isdecimal()):
+            parsed = job_syntax.parse_dependencies(value)
             if parsed.get("after_any") and len(values) > 1:
-                raise InvalidArgument(keyword, each, "Do not combine alternatives ('?') with other dependencies.")
+                raise InvalidArgument(keyword, value, "Do not combine alternatives ('?') with other dependencies.")
         else:
-            parsed = {"after": [each if isinstance(each, Mapping) else {"kind": "afterok", "job": int(each)}]}
+            parsed = {"after": [value if isinstance(value, Mapping) else {"kind": "afterok", "job": int(value)}]}
         fields |= parsed | {"after": [*fields["after"], *parsed.get("after", ())]}
     return fields
 
 
 def _each(parse: Callable[[str], Any]) -> Callable[[list[Any], str], list[Any]]:
     """Return a converter for a list of API objects or of values in the command line's syntax."""
-    return lambda values, _: [each if isinstance(each, Mapping) else parse(str(each)) for each in values]
+    return lambda values, _: [value if isinstance(value, Mapping) else parse(str(value)) for value in values]
 
 
 _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {

@@ -65,10 +65,10 @@ def parse_dependencies(text: str, unit: str = "s", parse_job: JobParser = _split
     parts = [part.strip() for part in re.split(r"[,?]", text)]
     singleton = {"singleton": True} if "singleton" in parts and "?" not in text else {}
     dependencies = [
-        each
+        dependency
         for part in parts
         if not (singleton and part == "singleton")
-        for each in _dependencies(part, text, unit, parse_job)
+        for dependency in _dependencies(part, text, unit, parse_job)
     ]
     after = list({frozenset(dependency.items()): dependency for dependency in dependencies}.values())
     if singleton:
@@ -80,7 +80,7 @@ def _dependencies(part: str, text: str, unit: str, parse_job: JobParser) -> list
     kind, *targets = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
     if kind not in KINDS or not targets:
         raise InvalidArgument("dependency", text, DEPENDENCY_EXPECTED)
-    return [_dependency(kind, each, text, unit, parse_job) for each in targets]
+    return [_dependency(kind, target, text, unit, parse_job) for target in targets]
 
 
 def _dependency(kind: str, target: str, text: str, unit: str, parse_job: JobParser) -> dict[str, Any]:
@@ -128,14 +128,14 @@ def parse_mail_types(text: str) -> list[str]:
     for word in words:
         if word not in MAIL_TYPE_EVENTS:
             raise InvalidArgument("mail-type", text, "Use NONE, or one or more of BEGIN, END, FAIL, REQUEUE and ALL.")
-    return list(dict.fromkeys(each for word in words for each in MAIL_TYPE_EVENTS[word]))
+    return list(dict.fromkeys(event for word in words for event in MAIL_TYPE_EVENTS[word]))
 
 
 def with_gpus(gpus: str, extra: Sequence[str]) -> tuple[str, ...]:
     """Return the NAME:COUNT items of `extra`, with the one that is equivalent to `gpus`."""
     if not re.fullmatch(r"([^:\s]+:)?[1-9][0-9]{0,8}", gpus):
         raise InvalidArgument("gpus", gpus, "Use a positive number, or a type and a number, such as 2 or a100:2.")
-    if any(each.partition(":")[0] == "gpu" for each in extra):
+    if any(resource.partition(":")[0] == "gpu" for resource in extra):
         raise InvalidArgument("gpus", gpus, "Use either --gpus or --extra gpu:N, not both.")
     return (*extra, f"gpu:{gpus}")
 

@@ -24,7 +24,7 @@ def log_in(url: str, name: str | None, ca_file: str | None, default_ca_file: str
     address, token = parse_address(url_of(url)), _read_token()
     cluster = Failover(Agents([address], token, ca_file or None), retry_s=0)
     identity = run_blocking(cluster, Operations(cluster).whoami())
-    urls = tuple(each.label for each in cluster.addresses)
+    urls = tuple(agent.label for agent in cluster.addresses)
     if not name and (stored := logins.clusters.get(identity.cluster)) and not set(urls) & set(stored.urls):
         raise ClientError(
             f"The login {identity.cluster} already refers to {stored.urls[0]}. "

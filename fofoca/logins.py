@@ -46,8 +46,8 @@ def read_logins() -> Logins:
         with open(path, "rb") as file:
             raw = json.load(file)
         clusters = {
-            name: Login(tuple(map(str, each["urls"])), str(each["token"]), str(each["ca_file"]))
-            for name, each in raw["clusters"].items()
+            name: Login(tuple(map(str, cluster["urls"])), str(cluster["token"]), str(cluster["ca_file"]))
+            for name, cluster in raw["clusters"].items()
         }
         return Logins(str(raw["current"]), clusters)
     except OSError as error:
@@ -61,7 +61,7 @@ def write_logins(logins: Logins) -> None:
     import tempfile
 
     path = config_path("clusters.json")
-    raw = {"current": logins.current, "clusters": {name: each._asdict() for name, each in logins.clusters.items()}}
+    raw = {"current": logins.current, "clusters": {name: login._asdict() for name, login in logins.clusters.items()}}
     try:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
         descriptor, temporary = tempfile.mkstemp(prefix=".clusters.", dir=os.path.dirname(path))  # mode 0600

@@ -73,7 +73,7 @@ def parse_duration(text: str, field: str = "time") -> float:
             (Fraction(number) * _SECONDS[unit if unit in _SECONDS else unit[0]] for number, unit in parts), Fraction(0)
         )
     elif match := _CLOCK.fullmatch(trimmed):
-        days, hours, minutes, rest = (int(each or 0) for each in match.groups())
+        days, hours, minutes, rest = (int(group or 0) for group in match.groups())
         seconds = Fraction(((days * 24 + hours) * 60 + minutes) * 60 + rest)
     else:
         raise InvalidArgument(field, text, EXPECTED_DURATION)

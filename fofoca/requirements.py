@@ -44,7 +44,7 @@ class Requirements:
         from importlib import metadata
 
         versions: dict[str, str] = {}
-        pending = [each.removeprefix("./").partition("-")[0] if each.startswith("./") else each for each in self.lines]
+        pending = [line.removeprefix("./").partition("-")[0] if line.startswith("./") else line for line in self.lines]
         seen = set[str]()
         while pending:
             if (line := pending.pop()) in seen or not (name := _NAME.match(line)):
@@ -56,7 +56,9 @@ class Requirements:
                 continue
             versions[installed.name.lower()] = installed.version
             pending += (
-                each for each in installed.requires or () if "[" in line or "extra" not in each.partition(";")[2]
+                requirement
+                for requirement in installed.requires or ()
+                if "[" in line or "extra" not in requirement.partition(";")[2]
             )
         return replace(self, preferences=[f"{name}=={version}" for name, version in sorted(versions.items())])
 
@@ -64,12 +66,12 @@ class Requirements:
 def read_requirements(pip: Pip) -> Requirements:
     """Read the value of `pip=`. Raises InvalidArgument."""
     items = [pip] if isinstance(pip, str | os.PathLike) else pip
-    if not isinstance(items, Iterable) or not all(isinstance(each, str | os.PathLike) for each in items):
+    if not isinstance(items, Iterable) or not all(isinstance(requirement, str | os.PathLike) for requirement in items):
         raise InvalidArgument(
             "pip", pip, "Use a list of packages, or the path of a requirements file or pyproject.toml."
         )
     reader = _Reader()
-    for text in (os.fspath(each) for each in items):
+    for text in (os.fspath(requirement) for requirement in items):
         if text.lower().endswith(_FILES) and not re.search(r"^-|://", text):
             reader.read_file(Path(text), reader.result.lines)
         else:
@@ -149,7 +151,7 @@ def _dependencies(path: Path, text: str) -> list[str]:
         raise InvalidArgument("pip", str(path), f"The file is not valid TOML: {error}.") from None
     project = document.get("project")
     listed = project.get("dependencies") if isinstance(project, dict) else None
-    if not isinstance(listed, list) or not all(isinstance(each, str) for each in listed):
+    if not isinstance(listed, list) or not all(isinstance(dependency, str) for dependency in listed):
         expected = "The file needs a list `dependencies` in [project]. Otherwise export a requirements file."
         raise InvalidArgument("pip", str(path), expected)
     try:

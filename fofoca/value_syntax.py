@@ -10,7 +10,7 @@ from fofoca.quantities import parse_size
 
 def parse_port(text: str) -> dict[str, Any]:
     """Parse `8080:80`, `80` or `53/udp`, each with an optional `:local` or `:loopback` suffix."""
-    scope = next((each for each in ("local", "loopback") if text.endswith(f":{each}")), "")
+    scope = next((scope for scope in ("local", "loopback") if text.endswith(f":{scope}")), "")
     mapping = text.removesuffix(f":{scope}") if scope else text
     ports, _, protocol = mapping.partition("/")
     host, colon, port = ports.rpartition(":")

@@ -56,7 +56,7 @@ def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
     defaults = _options("defaults", document.get("defaults", {}))
     steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
     for name, step in steps.items():
-        for unknown in (each for each in step.needs if each not in steps):
+        for unknown in (dependency for dependency in step.needs if dependency not in steps):
             names = ", ".join(list(steps)[:NAMED_MAX]) + (" and others" if len(steps) > NAMED_MAX else "")
             raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {names}.")
     try:
@@ -86,7 +86,7 @@ def _step(location: str, options: dict[str, Any]) -> Step:
 
 
 def _strings(location: str, value: object) -> tuple[str, ...]:
-    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
+    if not isinstance(value, list) or not all(isinstance(element, str) for element in value):
         raise WorkflowError(f"{location}: {value!r} is not valid. Use a string or a list of strings.")
     return tuple(value)
 

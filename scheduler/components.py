@@ -78,7 +78,7 @@ class Components:
         self.schedules = ScheduleController(shared, jobs, self.executor)
         self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)
         tables: tuple[ObjectTable[Any], ...] = self.settings, self.services.definitions, self.schedules.definitions
-        self.object_tables = {each.name: each for each in tables}
+        self.object_tables = {table.name: table for table in tables}
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""

@@ -78,12 +78,12 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
     """
     spec = workload.spec
     if kind is DataKind.IMAGE:
-        return [each.rpartition("@")[2] for each in spec.image_digest.split(";") if each]
+        return [image.rpartition("@")[2] for image in spec.image_digest.split(";") if image]
     if kind is DataKind.VOLUME:
         is_instance = workload.kind == "job" and spec.service is not None  # its service is listed instead
-        return [] if is_instance else [f"{workload.owner}/{each}" for each in spec.files.personal_volumes]
-    names = spec.files.archives if kind is DataKind.UPLOAD else [str(each.job) for each in spec.files.inputs]
-    return [f"{workload.owner}/{each}" for each in names]
+        return [] if is_instance else [f"{workload.owner}/{volume}" for volume in spec.files.personal_volumes]
+    names = spec.files.archives if kind is DataKind.UPLOAD else [str(job_input.job) for job_input in spec.files.inputs]
+    return [f"{workload.owner}/{name}" for name in names]
 
 
 def dependents(among: Iterable[Workload], kind: DataKind) -> dict[str, list[str]]:
@@ -92,4 +92,4 @@ def dependents(among: Iterable[Workload], kind: DataKind) -> dict[str, list[str]
     for workload in among:
         for identifier in identifiers(workload, kind):
             labels.setdefault(identifier, {})[workload.label] = None
-    return {identifier: list(each) for identifier, each in labels.items()}
+    return {identifier: list(workload_labels) for identifier, workload_labels in labels.items()}

@@ -127,14 +127,14 @@ def find_stranded(
     """Return the local service tasks that would fit on no other node if all of them were evicted now."""
     stranded: list[Allocation] = []
     claims: list[tuple[str, AllocationId]] = []
-    for each in services:
-        spec, job_id = each.spec, each.id.job
+    for allocation in services:
+        spec, job_id = allocation.spec, allocation.id.job
         constraints = job_policy.constraints(spec, now)
         if nodes := view.best(spec.request, constraints, job_id, count=1, avoid=frozenset({view.me})):
-            claims.append(("leaves", each.id))
+            claims.append(("leaves", allocation.id))
             view.claim(claims[-1], nodes[0], spec.request, tags=tags_in_flight(job_id, spec))
         else:
-            stranded.append(each)
+            stranded.append(allocation)
     for claim in claims:
         view.release(claim)
     return stranded
@@ -147,7 +147,7 @@ def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
     if why.fits_no_node:
         return msgspec.structs.replace(plan, would_fail=causes)
     # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.
-    replaces = any(each.action == "replace" for each in plan.instances)
+    replaces = any(instance.action == "replace" for instance in plan.instances)
     freed = replaces and (why.short or why.quota) and not (forecast.never or why.unschedulable)
     if freed or (forecast.start_in_s is not None and not forecast.needs_preemption):
         return plan

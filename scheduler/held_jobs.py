@@ -18,9 +18,9 @@ def held_jobs(
 ) -> Iterator[JobSummary]:
     """Yield a summary of each job of `homes` that has local allocations and matches the filter."""
     by_job: defaultdict[int, list[Occupant]] = defaultdict(list)
-    for each in held:
-        if each.allocation.home in homes and _matches(each.allocation, job_filter):
-            by_job[each.allocation.id.job].append(each)
+    for local in held:
+        if local.allocation.home in homes and _matches(local.allocation, job_filter):
+            by_job[local.allocation.id.job].append(local)
     for job, tasks in sorted(by_job.items()):
         summary = _summarize_job(job, tasks, node, job_filter.tasks)
         if not job_filter.states or summary.state in job_filter.states:
@@ -47,9 +47,9 @@ def _ids(allocation: Allocation) -> tuple[int, ...]:
 
 def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownTasks) -> JobSummary:
     allocation = tasks[0].allocation
-    views = tuple(_task_view(each, node) for each in tasks)
-    counts = Counter(each.state for each in views)
-    started = [each.started_unix_s for each in views if each.started_unix_s]
+    views = tuple(_task_view(local, node) for local in tasks)
+    counts = Counter(view.state for view in views)
+    started = [view.started_unix_s for view in views if view.started_unix_s]
     return JobSummary(
         job,
         allocation.spec.name,
@@ -58,7 +58,7 @@ def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownT
         allocation.owner,
         min(started, default=0.0),
         dict(counts),
-        sum(each.condition.frozen for each in views),
+        sum(view.condition.frozen for view in views),
         spec=allocation.spec,
         started_unix_s=min(started, default=0.0),
         tasks=views if shown is not ShownTasks.NONE else (),

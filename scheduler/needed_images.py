@@ -9,7 +9,7 @@ from scheduler.model.job import JobSpec
 
 def images_of(spec: JobSpec) -> list[str]:
     """Return the digests that a job needs from the image store, except those that a registry provides."""
-    return [each for each in spec.image_digest.split(";") if each and "@" not in each]
+    return [digest for digest in spec.image_digest.split(";") if digest and "@" not in digest]
 
 
 def needed_images(parts: Components) -> set[str]:

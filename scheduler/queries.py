@@ -180,7 +180,7 @@ class Queries(LedgerQueries, WorkloadQueries):
     def nodes(self) -> list[NodeStatus]:
         """Return all known nodes, including this one, sorted by name."""
         nodes = [NodeStatus(node.name, node.number, node.membership, node.report) for node in self._parts.view.nodes()]
-        return sorted(nodes, key=lambda each: each.name)
+        return sorted(nodes, key=lambda node: node.name)
 
     def node_status(self, name: str) -> NodeStatus | None:
         """Return a node's status, or None if the node is unknown."""
@@ -226,7 +226,7 @@ class Queries(LedgerQueries, WorkloadQueries):
     def settings(self) -> list[tuple[str, AnySetting]]:
         """Return this node's copy of the cluster settings, sorted by name."""
         return sorted(
-            (each.name, each.value) for each in self._parts.settings.settings.entries() if each.value is not None
+            (entry.name, entry.value) for entry in self._parts.settings.settings.entries() if entry.value is not None
         )
 
     def is_stopping(self, id_: AllocationId) -> bool:
@@ -247,16 +247,16 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return the allocations that can be entered, oldest first: running, not frozen and not in a range."""
         local = self._parts.executor.individual_allocations().values()
         running = (
-            each for each in local if each.running and each.live and not (each.frozen_for or each.condition.frozen)
+            task for task in local if task.running and task.live and not (task.frozen_for or task.condition.frozen)
         )
-        return [each.allocation for each in sorted(running, key=lambda each: each.started_unix_s)]
+        return [task.allocation for task in sorted(running, key=lambda candidate: candidate.started_unix_s)]
 
     def stranded_services(self, now: float) -> list[Allocation]:
         """Return the local service tasks that would have to wait if they were evicted, because no other node has
         capacity.
         """
         live = (occupant.allocation for occupant in self._parts.executor.occupants() if occupant.live)
-        services = [each for each in live if each.spec.kind is JobKind.SERVICE]
+        services = [allocation for allocation in live if allocation.spec.kind is JobKind.SERVICE]
         return find_stranded(services, self._parts.view, self._parts.job_policy, now)
 
     def held_tasks(self) -> list[HeldTask]:
@@ -289,7 +289,7 @@ class Queries(LedgerQueries, WorkloadQueries):
     def suspended_s(self) -> dict[AllocationId, float]:
         """Map each local allocation that was ever frozen to the time that its time limit does not count."""
         held = self._parts.executor.individual_allocations().items()
-        totals = {id_: each.freeze_totals.sum_s for id_, each in held if each.freeze_totals is not None}
+        totals = {id_: local.freeze_totals.sum_s for id_, local in held if local.freeze_totals is not None}
         return totals | {id_: inf for id_, job in self.frozen().items() if job == SUSPENDED}
 
     def is_changing_suspension(self, id_: AllocationId) -> bool:
@@ -298,7 +298,7 @@ class Queries(LedgerQueries, WorkloadQueries):
     def frozen(self) -> dict[AllocationId, int]:
         """Map each allocation that is frozen, or about to be frozen, by preemption to the job that preempted it."""
         held = self._parts.executor.individual_allocations().items()
-        return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
+        return {id_: local.frozen_for.job for id_, local in held if local.frozen_for is not None}
 
     def quota_draws(self, owner: str, spec: JobSpec, now: float) -> Draws:
         """Return the quota amounts that one task or gang of a new job would use. Raises InvalidSpec like `forecast`."""
@@ -332,7 +332,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         placements = {}
         never = any(describe_exceeded_quotas(self._parts.settings.settings, owner, spec, job.exclusive_demand.total))
         blocked = (
-            never or not headroom.units or any(each.kind in ("hold", "dependency") for each in job.pending_reasons)
+            never or not headroom.units or any(reason.kind in ("hold", "dependency") for reason in job.pending_reasons)
         )
         if not blocked and not job.pending_reasons and not waiting:
             placements = places_now(job, constraints, self._parts.view, headroom.units, self._seed)
@@ -394,8 +394,11 @@ class Queries(LedgerQueries, WorkloadQueries):
         """
         if spec.queueing.inherited is not None:  # An update can move the job out of the partition that added these.
             spec = without_inherited(spec, spec.queueing.inherited)
-        absent = ((each, self._parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
-        warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
+        absent = (
+            (dependency, self._parts.home.eligibility.unavailable_reason(dependency))
+            for dependency in spec.queueing.after
+        )
+        warnings = [self._missing_dependency_warning(dependency, reason) for dependency, reason in absent if reason]
         queued = self._as_queued(owner, spec, now)
         total = self._parts.job_policy.exclusive_demand(owner, queued).total
         limits = exceeded_quotas(self._parts.settings.settings, owner, queued, total)

@@ -29,13 +29,13 @@ class ReencryptSecrets(Event, frozen=True, gc=False):
     def apply_to(self, spec: JobSpec) -> JobSpec:
         """Return the specification with the new ciphertexts, or `spec` itself if it has none of the old ones."""
         files = spec.files
-        if not any(each.sealed in self.replacements for each in encrypted_files(spec)):
+        if not any(file.sealed in self.replacements for file in encrypted_files(spec)):
             return spec
         secrets, configs = self._replace(files.secrets), self._replace(files.configs)
         return replace(spec, files=replace(files, secrets=secrets, configs=configs))
 
     def _replace(self, files: tuple[_File, ...]) -> tuple[_File, ...]:
-        return tuple(replace(each, sealed=self.replacements.get(each.sealed, each.sealed)) for each in files)
+        return tuple(replace(file, sealed=self.replacements.get(file.sealed, file.sealed)) for file in files)
 
 
 def encrypted_files(spec: JobSpec) -> tuple[Secret | Config, ...]:
@@ -56,7 +56,7 @@ def on_reencrypt_secrets(parts: Components, fx: Effects, event: ReencryptSecrets
     parts.sites.replace_equivalent_specs(fx, event.apply_to)
     # As status updates, these writes lose to a user's concurrent change. The agent's next pass then repeats them.
     for service in parts.services.definitions.all():
-        versions = tuple(replace(each, spec=event.apply_to(each.spec)) for each in service.versions)
+        versions = tuple(replace(version, spec=event.apply_to(version.spec)) for version in service.versions)
         if service.keeper == parts.node and versions != service.versions:
             parts.services.definitions.write(fx, service.key, replace(service, versions=versions), status_only=True)
     for schedule in parts.schedules.definitions.all():

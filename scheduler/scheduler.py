@@ -271,8 +271,8 @@ class Scheduler(Queries):
         return proposal.answer(fx.now)
 
     def _on_container_events(self, fx: Effects, event: events.ContainerEvents) -> None:
-        for each in event.events:
-            self._events[type(each)](fx, each)
+        for container_event in event.events:
+            self._events[type(container_event)](fx, container_event)
 
     def _suspensions_changed(self, fx: Effects, event: events.SuspensionsChanged) -> None:
         parts = self._parts
@@ -354,10 +354,10 @@ class Scheduler(Queries):
             self._parts.schedules.on_older_ledger(fx)
 
     def _update_timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
-        former = {each.id for each in self._parts.view.timelines(home)}
+        former = {timeline.id for timeline in self._parts.view.timelines(home)}
         if self._parts.view.set_timelines(home, timelines, boot_epoch):
             self._parts.executor.on_timelines(fx, home)
-            if former and former.isdisjoint(each.id for each in timelines):
+            if former and former.isdisjoint(timeline.id for timeline in timelines):
                 self._parts.leader.on_forgotten(home)
             self._stored_usage.on_members()
 
@@ -580,7 +580,7 @@ def _with_newest_report(items: list[messages.Item]) -> list[messages.Item]:
     reports = [item for item in items if isinstance(item, messages.ReportUpdate)]
     if len(reports) < 2:
         return items
-    first, newest = reports[0], replace(reports[-1], push=any(each.push for each in reports))
+    first, newest = reports[0], replace(reports[-1], push=any(report.push for report in reports))
     return [
         newest if item is first else item
         for item in items

@@ -44,7 +44,7 @@ def shares_view(waitlist: Waitlist, settings: ClusterSettings, owner: str | None
     """Return the shares and quotas of all users, or only those that affect `owner`."""
     usage = waitlist.shares.usage_s()
     pairs = {*usage, *((user.account, name) for name, user in settings.of_kind(User) if user.account and name != "*")}
-    pairs |= {(account, user) for account, each in settings.of_kind(Account) for user in each.users}
+    pairs |= {(account, user) for account, setting in settings.of_kind(Account) for user in setting.users}
     pairs |= {name.partition(":")[::2] for name, _ in settings.of_kind(Association)}
     totals: dict[str, float] = {}
     for (account, _), used_s in usage.items():
@@ -55,10 +55,10 @@ def shares_view(waitlist: Waitlist, settings: ClusterSettings, owner: str | None
     shares = [ShareView(name, "", totals.get(name, 0.0), None) for name in sorted(accounts)]
     shares += [ShareView(*pair, usage.get(pair, 0.0), waitlist.shares.factor(*pair)) for pair in shown]
     quotas = [
-        QuotaView(name, each, natural_amount(each, used.get(each)), natural_amount(each, maximum))
+        QuotaView(name, dimension, natural_amount(dimension, used.get(dimension)), natural_amount(dimension, maximum))
         for name, used in sorted(waitlist.quotas.totals.items())
         if owner is None or _affects(name, owner, accounts)
-        for each, maximum in quota_limits(settings, name).items()
+        for dimension, maximum in quota_limits(settings, name).items()
     ]
     return SharesView(sum(usage.values()), shares, quotas)
 

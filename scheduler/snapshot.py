@@ -104,8 +104,8 @@ def copy_node(
     """Add the node's report, rules, settings, usage and allocations to the first page."""
     held, omitted = _allocations(executor, now)
     charges = usage.charges_s(now)
-    by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda each: -each[2])
-    values = sorted((each.name, each.value) for each in settings.entries() if each.value is not None)
+    by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda charge: -charge[2])
+    values = sorted((entry.name, entry.value) for entry in settings.entries() if entry.value is not None)
     return msgspec.structs.replace(
         page,
         report=executor.reporter.report(),

@@ -23,14 +23,14 @@ KIND = "usage"
 
 
 def _ids(timelines: Iterable[Timeline]) -> tuple[str, ...]:
-    return tuple(each.id for each in timelines if each.id)
+    return tuple(timeline.id for timeline in timelines if timeline.id)
 
 
 def merged(stored: UsageDay | None, new: UsageDay) -> UsageDay:
     """Return a day's totals with the greater value of each row, so that a delayed write cannot lower them."""
     rows = dict(stored.rows) if stored is not None else {}
     for key, used in new.rows.items():
-        rows[key] = max(used, rows.get(key, used), key=lambda each: (each.attempts, each.cpu_ms, each.run_ms))
+        rows[key] = max(used, rows.get(key, used), key=lambda totals: (totals.attempts, totals.cpu_ms, totals.run_ms))
     return UsageDay(new.timelines, rows)
 
 
@@ -103,14 +103,14 @@ class StoredUsage:
         return daily_rows(self._totals(self._ledgers_without(homes)))
 
     def _ledgers_without(self, homes: Iterable[str]) -> set[str]:
-        served = {each.id for home in homes for each in self._parts.view.timelines(home)}
+        served = {timeline.id for home in homes for timeline in self._parts.view.timelines(home)}
         return {ledger for ledger, ids in self._timelines.items() if served.isdisjoint(ids)}
 
     def _totals(self, ledgers: Collection[str]) -> Iterator[tuple[UsageKey, UsageTotals]]:
         rows: Iterable[Mapping[str, UsageTotals]] = (
             day.rows for ledger in sorted(ledgers) for day in self._days[ledger].values()
         )
-        return ((UsageKey.decode(key), used) for each in rows for key, used in each.items())
+        return ((UsageKey.decode(key), used) for table in rows for key, used in table.items())
 
     # --- Budgets and fair share
 

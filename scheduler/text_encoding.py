@@ -131,9 +131,13 @@ def _check_toml_limits(text: str) -> None:
 
 def _depth(document: object) -> int:
     depth, level = 0, [document]
-    while containers := [each for each in level if isinstance(each, dict | list)]:
+    while containers := [child for child in level if isinstance(child, dict | list)]:
         depth += 1
-        level = [value for each in containers for value in (each.values() if isinstance(each, dict) else each)]
+        level = [
+            value
+            for container in containers
+            for value in (container.values() if isinstance(container, dict) else container)
+        ]
     return depth
 
 

@@ -203,8 +203,8 @@ def _facts(job: Job, home: str) -> tuple[int, str, str, State, str, float, dict[
 def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> JobSummary:
     """Return a job's summary. The cost grows only with the number of tasks that are described individually."""
     record = job.record
-    frozen = sum(each.frozen for each in job.conditions.values())
-    unhealthy = sum(each.health is HealthState.UNHEALTHY for each in job.conditions.values())
+    frozen = sum(condition.frozen for condition in job.conditions.values())
+    unhealthy = sum(condition.health is HealthState.UNHEALTHY for condition in job.conditions.values())
     waiting = _waits_for(job)
     may_retry = not job.finished and waiting.kind in ("", "pause", "priority", "resources")
     if may_retry and (cause := describe_failed_start(job)):
@@ -436,4 +436,4 @@ def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> floa
         eq_class = first.queued.eq_class
         if not eq_class.nodes and view.place(eq_class.amount, eq_class.constraints, 1, first.queued.job):
             startable.append(first)
-    return max((now - each.queued.rank.since_s for each in startable), default=0.0)
+    return max((now - entry.queued.rank.since_s for entry in startable), default=0.0)

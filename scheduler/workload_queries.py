@@ -60,7 +60,7 @@ class WorkloadQueries:
     def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
         """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
         services = self._parts.services
-        return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
+        return {key: services.serving(key) for key in services.table.services()} if services.table.settled else None
 
     def service_address_steps(self) -> dict[str, int]:
         """Map each service's key to its `address_step`, which selects another IP address after a collision.
@@ -68,15 +68,15 @@ class WorkloadQueries:
         The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
         way.
         """
-        services = sorted(self._parts.services.definitions.all(), key=lambda each: (each.born, each.key))
-        return {each.key: each.address_step for each in services}
+        services = sorted(self._parts.services.definitions.all(), key=lambda service: (service.born, service.key))
+        return {service.key: service.address_step for service in services}
 
     def published_ports(self) -> set[tuple[str, int]]:
         """Return the ports that services publish on every node, including old ports that an instance still serves."""
-        specs = (each.spec_of(each.version) for each in self._parts.services.definitions.all())
-        declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
-        instances = (each for served in (self.served() or {}).values() for _, each in served)
-        return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
+        specs = (service.spec_of(service.version) for service in self._parts.services.definitions.all())
+        declared = {(port.protocol.value, port.host_port) for spec in specs if spec for port in spec.networking.publish}
+        instances = (instance for served in (self.served() or {}).values() for _, instance in served)
+        return declared | {(port.protocol, port.port) for instance in instances for port in instance.ports}
 
     def services_named(self, name: str) -> list[tuple[str, list[tuple[str, Instance]]]] | None:
         """Return the owner and the serving (node, instance) pairs of each service with this name.
@@ -85,8 +85,8 @@ class WorkloadQueries:
         """
         if not self._parts.services.table.settled:
             return None
-        named = (each for each in self._parts.services.definitions.all() if each.name == name)
-        return [(each.owner, self._parts.services.serving(each.key)) for each in named]
+        named = (service for service in self._parts.services.definitions.all() if service.name == name)
+        return [(service.owner, self._parts.services.serving(service.key)) for service in named]
 
     def resolve_service_name(self, container: str, name: str) -> str:
         """Resolve a service name, as used by a local container, to a service of the container's owner.

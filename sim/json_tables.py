@@ -62,15 +62,15 @@ def as_table(text: str, assume: Callable[[str], None] = lambda _text: None) -> s
         raise ValueError(f"invalid or truncated JSON: {error}") from None
     if not isinstance(document, dict):
         return None
-    if isinstance(document.get("jobs"), list) and all(_is_job(each) for each in document["jobs"]):
+    if isinstance(document.get("jobs"), list) and all(_is_job(job) for job in document["jobs"]):
         table = _table(JOBS, _job_row, document["jobs"])
         if unused := _unused_job_fields(document["jobs"]):
             assume(f"these fields may affect scheduling but are not simulated: {', '.join(unused)}")
         return table
     items = document.get("items", [document])
     for kind, names, row in (("Pod", PODS, _pod_row), ("Node", NODES, _node_row)):
-        if isinstance(items, list) and items and all(_is_kind(kind, each) for each in items):
-            table = _table(names, row, [each for each in items if kind == "Pod" or not _is_cordoned(each)])
+        if isinstance(items, list) and items and all(_is_kind(kind, manifest) for manifest in items):
+            table = _table(names, row, [manifest for manifest in items if kind == "Pod" or not _is_cordoned(manifest)])
             for note in _notes(kind, items):
                 assume(note)
             return table
@@ -83,18 +83,18 @@ def _is_cordoned(node: Mapping[str, Any]) -> bool:
 
 def _notes(kind: str, items: list[Any]) -> Iterable[str]:
     """Describe the fields of Kubernetes objects that the table omits although they affect placement."""
-    specs = [each["spec"] for each in items if isinstance(each.get("spec"), dict)]
+    specs = [manifest["spec"] for manifest in items if isinstance(manifest.get("spec"), dict)]
     if kind == "Node" and (count := sum(map(_is_cordoned, items))):
         yield f"{count} cordoned nodes are left out"
     for field, count in Counter(name for spec in specs for name in _unused_fields(kind, spec)).items():
         yield f"the field {field} of {count} {kind.lower()}{'s'[: count != 1]} is ignored"
-    amounts = (each["status"]["allocatable"] for each in items) if kind == "Node" else map(_requested, specs)
-    if names := sorted({name for each in amounts for name in each if _is_unused_resource(name, each[name])}):
+    amounts = (node["status"]["allocatable"] for node in items) if kind == "Node" else map(_requested, specs)
+    if names := sorted({name for amount in amounts for name in amount if _is_unused_resource(name, amount[name])}):
         yield f"these resources are ignored: {', '.join(names)}"
-    if kind == "Node" and any("pods" in each["status"]["allocatable"] for each in items):
+    if kind == "Node" and any("pods" in node["status"]["allocatable"] for node in items):
         yield "the maximum number of pods per node is ignored"
-    owners = (str((each.get("metadata") or {}).get("ownerReferences")) for each in items if kind == "Pod")
-    if count := sum("'DaemonSet'" in each for each in owners):
+    owners = (str((pod.get("metadata") or {}).get("ownerReferences")) for pod in items if kind == "Pod")
+    if count := sum("'DaemonSet'" in owner for owner in owners):
         yield f"{count} DaemonSet pods are placed like other pods, although each added node would run its own"
 
 
@@ -104,14 +104,14 @@ def _containers(spec: Mapping[str, Any]) -> list[Any]:
 
 def _unused_fields(kind: str, spec: Mapping[str, Any]) -> Iterable[str]:
     yield from (name for name, value in spec.items() if value and not KNOWN[kind].fullmatch(name))
-    if any("hostPort" in str(each.get("ports")) for each in _containers(spec)):
+    if any("hostPort" in str(container.get("ports")) for container in _containers(spec)):
         yield "hostPort"
     if "persistentVolumeClaim" in str(spec.get("volumes")):
         yield "persistentVolumeClaim"
 
 
 def _requested(spec: Mapping[str, Any]) -> dict[str, object]:
-    return {name: amount for each in _containers(spec) for name, amount in _requests(each).items()}
+    return {name: amount for container in _containers(spec) for name, amount in _requests(container).items()}
 
 
 def _is_unused_resource(name: str, amount: object) -> bool:
@@ -151,7 +151,7 @@ def _unused_job_fields(jobs: Iterable[Mapping[str, Any]]) -> list[str]:
 def _is_set(value: object) -> bool:
     """Return whether a value contains anything but defaults. Slurm's `set` flag marks even a zero as set."""
     if isinstance(value, dict):
-        return any(_is_set(each) for name, each in value.items() if name != "set")
+        return any(_is_set(child) for name, child in value.items() if name != "set")
     return bool(value)
 
 
@@ -223,7 +223,8 @@ def _number(value: object) -> object:
 def _pod_row(pod: Mapping[str, Any]) -> Row:
     spec, status, meta = pod["spec"], pod.get("status") or {}, pod.get("metadata") or {}
     totals = {
-        name: sum(_container_request(each, name) for each in spec["containers"]) for name in ("cpu", "memory", "gpu")
+        name: sum(_container_request(container, name) for container in spec["containers"])
+        for name in ("cpu", "memory", "gpu")
     }
     for name in totals:
         sidecars = peak = 0.0
@@ -251,8 +252,8 @@ def _requests(container: Mapping[str, Any]) -> dict[str, object]:
 def _end_time(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:
     if status.get("phase") not in ("Succeeded", "Failed"):
         return str(meta.get("deletionTimestamp") or "")
-    states = (each.get("state") or {} for each in status.get("containerStatuses") or ())
-    return max((str((each.get("terminated") or {}).get("finishedAt") or "") for each in states), default="")
+    states = (containerstatuse.get("state") or {} for containerstatuse in status.get("containerStatuses") or ())
+    return max((str((state.get("terminated") or {}).get("finishedAt") or "") for state in states), default="")
 
 
 def _node_row(node: Mapping[str, Any]) -> Row:
@@ -270,8 +271,8 @@ def _amount(amounts: Mapping[str, object], name: str) -> float:
 
     For "gpu", sum all extended resources whose names end in `/gpu`, such as `nvidia.com/gpu`.
     """
-    matches: Callable[[str], bool] = (lambda each: each.endswith("/gpu")) if name == "gpu" else name.__eq__
-    return sum(_quantity(str(value)) for each, value in amounts.items() if matches(each))
+    matches: Callable[[str], bool] = (lambda resource: resource.endswith("/gpu")) if name == "gpu" else name.__eq__
+    return sum(_quantity(str(value)) for resource, value in amounts.items() if matches(resource))
 
 
 def _quantity(text: str) -> float:

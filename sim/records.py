@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 
 class _PositionalFields:
     def __get__(self, _record: object, owner: Any) -> tuple[str, ...]:
-        return tuple(each.name for each in dataclasses.fields(owner) if not each.kw_only)
+        return tuple(field.name for field in dataclasses.fields(owner) if not field.kw_only)
 
 
 class Record:

@@ -169,7 +169,10 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
     with open_text(findings) as lines:
         head = list(islice(lines, HEADER_LINES_MAX))
         lines_above = int(bool(head) and head[0].startswith("sep="))
-        wide = {each: sum(len(_cells(line, each)) >= width for line in head) for each in separator or SEPARATORS}
+        wide = {
+            candidate: sum(len(_cells(line, candidate)) >= width for line in head)
+            for candidate in separator or SEPARATORS
+        }
         separator = max(wide, key=wide.__getitem__)
         yield Table(findings, _reader(chain(head[lines_above:], lines), separator), lines_above, [], {}, separator)
 
@@ -188,7 +191,7 @@ def _find_ruler(lines: Sequence[str]) -> list[slice]:
 
 def _split_fixed_width(line: str, ruler: Sequence[slice]) -> str:
     """Convert a line of a fixed-width table to a `|`-separated line."""
-    return "|".join(line[each].strip().replace("|", " ") for each in ruler) + "\n" if line.strip() else line
+    return "|".join(line[span].strip().replace("|", " ") for span in ruler) + "\n" if line.strip() else line
 
 
 def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str = SEPARATORS) -> _Header:
@@ -198,11 +201,11 @@ def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str =
         for separator in separators:
             names = _cells(line, separator)
             headers.append(
-                _Header(number, separator, names, [each for each in needed if _find_column(names, each) < 0])
+                _Header(number, separator, names, [aliases for aliases in needed if _find_column(names, aliases) < 0])
             )
             if not headers[-1].missing:
                 return headers[-1]
-    nearest = lambda each: (-len(each.missing), len(each.names) > 1, -each.line, len(each.names))  # noqa: E731
+    nearest = lambda header: (-len(header.missing), len(header.names) > 1, -header.line, len(header.names))  # noqa: E731
     return max(headers, key=nearest, default=_Header(1, ",", [], list(needed)))
 
 
@@ -211,7 +214,7 @@ def _find_column(names: Sequence[str], wanted: Names) -> int:
 
     Return -1 if it is missing.
     """
-    plain = [normalize_name(each) for each in names]
+    plain = [normalize_name(name) for name in names]
     for name in wanted:
         if name in names:
             return names.index(name)

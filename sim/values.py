@@ -161,7 +161,7 @@ def parse_duration_s(text: str) -> int:
     match = _SPAN.fullmatch(text)
     if match is None:
         raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a duration such as 1-02:03:04")
-    days, hours, minutes, seconds = (int(each or 0) for each in match.groups())
+    days, hours, minutes, seconds = (int(group or 0) for group in match.groups())
     return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
 
 

@@ -52,7 +52,9 @@ def snapshot() -> Snapshot:
         "loop devices": list(_loop_devices()),
         "cgroups": [entry.path for top in _cgroup_roots() for entry in os.scandir(top) if entry.is_dir()],
         "controllers": [
-            f"{top} {each}" for top in _cgroup_roots() for each in _read(f"{top}/cgroup.subtree_control").split()
+            f"{top} {controller}"
+            for top in _cgroup_roots()
+            for controller in _read(f"{top}/cgroup.subtree_control").split()
         ],
         **_interfaces(),
         "routes": list(_routes()),
@@ -68,14 +70,14 @@ def differences(before: Snapshot, after: Snapshot, installed: bool = True, ignor
     they are reported as leftovers. Lines in which the regular expression `ignore` is found are not reported.
     """
     allowed = [INIT_SYSTEM, SET_UP_STEPS, *([CREATED_BY_FOFOCA] if installed else [])]
-    lines = (line for line in _changes(before, after) if not any(each.match(line) for each in allowed))
+    lines = (line for line in _changes(before, after) if not any(pattern.match(line) for pattern in allowed))
     return [line for line in lines if not (ignore and re.search(ignore, line))]
 
 
 def _changes(before: Snapshot, after: Snapshot) -> Iterator[str]:
     for kind in before:
         if kind == "sysctls":  # they appear and disappear with kernel modules and interfaces, so only values count
-            old, new = (dict(line.split(" = ", 1) for line in each[kind]) for each in (before, after))
+            old, new = (dict(line.split(" = ", 1) for line in state[kind]) for state in (before, after))
             changed = (name for name in old if new.get(name, old[name]) != old[name])
             yield from (f"{kind}: {name} = {new[name]} (was {old[name]})" for name in changed)
         else:
@@ -130,8 +132,12 @@ def _interfaces() -> Snapshot:
             links.append(
                 f"{name} mtu {link['mtu']} {'up' if 'UP' in link['flags'] else 'down'} {link.get('master', '')}".strip()
             )
-            lasting = (each for each in link["addr_info"] if each.get("scope") != "link" and not each.get("temporary"))
-            addresses += [f"{name} {each['local']}/{each['prefixlen']}" for each in lasting]
+            lasting = (
+                address
+                for address in link["addr_info"]
+                if address.get("scope") != "link" and not address.get("temporary")
+            )
+            addresses += [f"{name} {address['local']}/{address['prefixlen']}" for address in lasting]
     return {"links": links, "addresses": addresses}
 
 

@@ -30,7 +30,7 @@ def normalize(text: str, replacements: Iterable[tuple[str, str]]) -> str:
 
 def write_reference(file: Path, version: str, answers: Answers) -> None:
     """Write the reference results as JSON, one per line."""
-    head, *lines = (f"{json.dumps(key)}: {json.dumps(each, ensure_ascii=False)}" for key, each in answers.items())
+    head, *lines = (f"{json.dumps(key)}: {json.dumps(answer, ensure_ascii=False)}" for key, answer in answers.items())
     listed = "".join(f",\n  {line}" for line in lines)
     file.write_text(f'{{\n "version": {json.dumps(version)},\n "answers": {{\n  {head}{listed}\n }}\n}}\n')
 

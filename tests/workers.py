@@ -27,7 +27,7 @@ class SharedLabScheduling(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         path = super()._split_scope(nodeid)
-        return next((each for each in suites.SHARED_LABS if path.startswith(f"tests/{each}")), path)
+        return next((prefix for prefix in suites.SHARED_LABS if path.startswith(f"tests/{prefix}")), path)
 
     def _assign_work_unit(self, node) -> None:
         for unit in [name for name in self.workqueue if name.startswith(suites.SHARED_LABS)]:

@@ -30,12 +30,14 @@ def on_config(config: Any) -> None:
     for section in re.split(r"(?m)^## ", Path(config.docs_dir, "index.md").read_text())[1:]:
         links = re.findall(r"\[([^]]+)\]\(([^)#]+\.md)\)", section)
         config.nav.append({section.partition("\n")[0]: [{title: page} for title, page in links]})
-    config.extra["polyfills"] = [f"assets/{_script(each)}" for each in PACKAGES if (CACHE / _script(each)).exists()]
+    config.extra["polyfills"] = [
+        f"assets/{_script(package)}" for package in PACKAGES if (CACHE / _script(package)).exists()
+    ]
 
 
 def on_post_build(config: Any) -> None:
-    for each in config.extra["polyfills"]:
-        shutil.copy(CACHE / Path(each).name, Path(config.site_dir, each))
+    for script in config.extra["polyfills"]:
+        shutil.copy(CACHE / Path(script).name, Path(config.site_dir, script))
 
 
 def fetch(package: str, member: str, digest: str) -> None:

@@ -43,12 +43,12 @@ class Queue(Machines):
 
     def submit(self, jobs: int) -> None:
         specs = [
-            JobSpec("job", ("run",), REQUEST, time_limit_s=3600.0 * (1 + each % 3))
-            for each in range(jobs // self.users)
+            JobSpec("job", ("run",), REQUEST, time_limit_s=3600.0 * (1 + index % 3))
+            for index in range(jobs // self.users)
         ]
         for user in range(self.users):
             self.post(
-                self.host, SubmitJobs(tuple(SubmitJob(f"u{user}", each, self.unix_s) for each in specs), self.unix_s)
+                self.host, SubmitJobs(tuple(SubmitJob(f"u{user}", spec, self.unix_s) for spec in specs), self.unix_s)
             )
             self.kernel.run_until(self.kernel.now + 0.01)
 
@@ -73,7 +73,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="Number of jobs that each user starts while measuring.")
     options = parser.parse_args()
     gc.disable()  # Full collections would dominate both runs.
-    plain, limited = (measure(options.jobs, options.users, options.rounds, limited=each) for each in (False, True))
+    plain, limited = (
+        measure(options.jobs, options.users, options.rounds, limited=limited) for limited in (False, True)
+    )
     print(f"{options.jobs} pending jobs, {options.users} users, load average {os.getloadavg()[0]:.1f}")
     for name, without, within in zip(("submission", "start"), plain, limited, strict=True):
         print(

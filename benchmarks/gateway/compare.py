@@ -125,8 +125,8 @@ def cold(starts: int, count: int) -> tuple[Times, dict[str, Any]]:
         times: Times = {"cold, raw lxc-execute": [], "cold, fofoca": []}
         for number in range(0, starts, 5):
             times["cold, fofoca"] += run_client("cold", min(5, starts - number))
-            for each in range(min(5, starts - number)):
-                times["cold, raw lxc-execute"].append(trio.run(raw, runtime, image, number + each))
+            for offset in range(min(5, starts - number)):
+                times["cold, raw lxc-execute"].append(trio.run(raw, runtime, image, number + offset))
         times["thaw, fofoca"] = run_client("thaw", starts)
         burst = run_client("at-once", count)
         times[f"{count} cold at once"] = burst["times_ms"]

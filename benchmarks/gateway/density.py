@@ -137,8 +137,8 @@ def visit(sites: int, plan: Visits, send_request: Callable[[int], Response]) -> 
         for due_s, site in plan:
             time.sleep(max(0.0, began + due_s - time.monotonic()))
             futures.append(visitors.submit(visit_site, site))
-        for each in futures:
-            each.result()
+        for future in futures:
+            future.result()
     return seen
 
 
@@ -174,7 +174,7 @@ def memory_mib(roots: list[int]) -> int:
 
 def kernel_mib() -> int:
     lines = Path("/proc/meminfo").read_text().splitlines()
-    zram = sum(int(each.read_text().split()[2]) for each in Path("/sys/block").glob("zram*/mm_stat"))
+    zram = sum(int(path.read_text().split()[2]) for path in Path("/sys/block").glob("zram*/mm_stat"))
     return (sum(int(line.split()[1]) for line in lines if line.split(":")[0] in KERNEL_MEMORY_FIELDS) >> 10) + (
         zram >> 20
     )
@@ -251,7 +251,7 @@ def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
         f"daemon off; pid {directory}/pid; error_log {directory}/errors; events {{}}\n"
         f"http {{ access_log off; server {{ {server} }} }}\n"
     )
-    program = next(each for each in Path("/usr/sbin").glob("php-fpm*"))
+    program = next(path for path in Path("/usr/sbin").glob("php-fpm*"))
     fpm = subprocess.Popen([str(program), "-y", str(directory / "fpm.conf"), "-R"])
     nginx = subprocess.Popen(["/usr/sbin/nginx", "-p", str(directory), "-c", str(directory / "nginx.conf")])
     try:
@@ -271,11 +271,11 @@ def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
 
 
 def summary(seen: Measurement, sites: int) -> dict[str, Any]:
-    times = {kind: sorted(each) for kind, each in sorted(seen.times_ms.items())}
-    at = {kind: [round(each[(len(each) - 1) * p // 100], 1) for p in PERCENTILES] for kind, each in times.items()}
+    times = {kind: sorted(times_ms) for kind, times_ms in sorted(seen.times_ms.items())}
+    at = {kind: [round(time[(len(time) - 1) * p // 100], 1) for p in PERCENTILES] for kind, time in times.items()}
     gib = max(1, seen.processes_mib + seen.kernel_mib) / 1024
     return {
-        "visits": {kind: len(each) for kind, each in times.items()},
+        "visits": {kind: len(times_ms) for kind, times_ms in times.items()},
         "first_byte_ms": at,
         "processes_mib": seen.processes_mib,
         "kernel_mib": seen.kernel_mib,
@@ -322,8 +322,8 @@ def main() -> None:
         return
     visited = len({site for _, site in plan})
     print(f"{len(plan)} visits to {visited} sites; time to first byte in ms: p50, p95, p99 and maximum")
-    for name, each in results:
-        show(name, each)
+    for name, result in results:
+        show(name, result)
 
 
 if __name__ == "__main__":

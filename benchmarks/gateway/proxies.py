@@ -91,7 +91,7 @@ def run_proxies() -> Iterator[dict[str, int]]:
                     [sys.executable, __file__, "door", str(gateway), str(backend)]]  # fmt: skip
         if program := shutil.which("nginx", path="/usr/sbin:/usr/bin"):
             temp_paths = "".join(
-                f"{each}_temp_path {directory};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+                f"{kind}_temp_path {directory};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
             )
             (directory / "nginx.conf").write_text(
                 NGINX.format(folder=directory, places=temp_paths, port=nginx, backend=backend)
@@ -148,9 +148,9 @@ def _exchange(connection: socket.socket) -> None:
 
 def _free_ports(count: int) -> list[int]:
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
+    ports = [socket.getsockname()[1] for socket in sockets]
+    for sock in sockets:
+        sock.close()
     return ports
 
 

@@ -189,9 +189,9 @@ class Cluster:
             node.boot(())
         pace_s = max(10.0, len(nodes) / self.config.reports_per_second)
         states = []
-        for each in self.reporting:
-            self._simulate_history(each, -pace_s * self.rng.random())
-            states.append((each.node.name, each.node.machine._core.store.entries(each.node.name)))
+        for reporter in self.reporting:
+            self._simulate_history(reporter, -pace_s * self.rng.random())
+            states.append((reporter.node.name, reporter.node.machine._core.store.entries(reporter.node.name)))
         converge([node.machine for node in nodes])
         for node in nodes:
             node.machine._core.deltas.__init__()
@@ -200,8 +200,8 @@ class Cluster:
                 for entry in entries:
                     if other != name:
                         machine.handle(0.0, GossipReceived(other, entry.key, entry.value))
-        for each in self.reporting:
-            self._arm_timer(each)
+        for reporter in self.reporting:
+            self._arm_timer(reporter)
         self.kernel.at(ELECTED_S, self._elect)
 
     def _elect(self) -> None:
@@ -212,48 +212,48 @@ class Cluster:
         for name in self.names:
             leader.handle(self.kernel.now, MessagesReceived(name, done))
 
-    def _simulate_history(self, each: Reporting, began_s: float) -> None:
+    def _simulate_history(self, reporter: Reporting, began_s: float) -> None:
         """Simulate a node's recent past, so that it may have a change that its rate limit has not yet let it report."""
-        actions, changes_s = each.measure(began_s), began_s + self.rng.expovariate(self.busy)
+        actions, changes_s = reporter.measure(began_s), began_s + self.rng.expovariate(self.busy)
         while True:
             for action in actions:
                 if isinstance(action, Publish):
-                    each.node.set_state(action.key, action.value, action.load)
-            due_s = each.timers.next()
+                    reporter.node.set_state(action.key, action.value, action.load)
+            due_s = reporter.timers.next()
             if min(changes_s, math.inf if due_s is None else due_s) >= 0:
                 break
             if due_s is not None and due_s <= changes_s:
-                actions = each.run_timers(due_s)
+                actions = reporter.run_timers(due_s)
             else:
-                actions = each.change(changes_s)
+                actions = reporter.change(changes_s)
                 changes_s += self.rng.expovariate(self.busy)
-        self.kernel.at(changes_s, self._change, each)
+        self.kernel.at(changes_s, self._change, reporter)
 
-    def _change(self, each: Reporting) -> None:
-        if each.node.running:
-            self._execute(each, each.change(self.kernel.now))
-            self.kernel.after(self.rng.expovariate(self.busy), self._change, each)
+    def _change(self, reporter: Reporting) -> None:
+        if reporter.node.running:
+            self._execute(reporter, reporter.change(self.kernel.now))
+            self.kernel.after(self.rng.expovariate(self.busy), self._change, reporter)
 
-    def _on_timer(self, each: Reporting) -> None:
-        due_s = each.timers.next()
-        if each.node.running and due_s is not None and due_s <= self.kernel.now:
-            self._execute(each, each.run_timers(self.kernel.now))
+    def _on_timer(self, reporter: Reporting) -> None:
+        due_s = reporter.timers.next()
+        if reporter.node.running and due_s is not None and due_s <= self.kernel.now:
+            self._execute(reporter, reporter.run_timers(self.kernel.now))
 
-    def _arm_timer(self, each: Reporting) -> None:
-        if (due_s := each.timers.next()) is not None:
-            self.kernel.at(due_s, self._on_timer, each)
+    def _arm_timer(self, reporter: Reporting) -> None:
+        if (due_s := reporter.timers.next()) is not None:
+            self.kernel.at(due_s, self._on_timer, reporter)
 
-    def _execute(self, each: Reporting, actions: list[Any]) -> None:
+    def _execute(self, reporter: Reporting, actions: list[Any]) -> None:
         for action in actions:
             if isinstance(action, Publish):
                 self.reports += 1
-                each.node.set_state(action.key, action.value, action.load)
+                reporter.node.set_state(action.key, action.value, action.load)
             elif isinstance(action, Send) and action.to == self.names[0]:
                 self.sent_to_leader[0] += 1
                 self.sent_to_leader[1] += len(action.message)
                 leader = self.listening[action.to]
-                self.pushed.run(leader.handle, self.kernel.now, MessagesReceived(each.node.name, action.message))
-        self._arm_timer(each)
+                self.pushed.run(leader.handle, self.kernel.now, MessagesReceived(reporter.node.name, action.message))
+        self._arm_timer(reporter)
 
     def observe(self, node: SimNode, effect: MemberChanged | StateChanged | NameConflict) -> None:
         """Record a failure detection, or pass a gossiped value to the node's scheduler."""
@@ -280,8 +280,8 @@ class Cluster:
         """Return the cumulative counters, summed over all nodes."""
         nodes = list(self.gossip.nodes.values())
         counters = [node.machine.counters for node in nodes]
-        packets = sum(each.packets_in for each in counters)
-        received = sum(each.bytes_in for each in counters) + 28 * packets
+        packets = sum(counter.packets_in for counter in counters)
+        received = sum(counter.bytes_in for counter in counters) + 28 * packets
         sent = sum(node.bytes_sent for node in nodes)
         return self.gossip.meter.spent_s, sent, received, packets, self.reports, self.gossip_meter.spent_s
 

@@ -124,7 +124,7 @@ def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Ite
         process.wait()
         subprocess.run([*FOFOCA, "node", "shutdown", "--config", directory / "agent.toml"], check=False)
         mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
-        for mount in reversed([each for each in mounts if each.startswith(str(directory))]):
+        for mount in reversed([mount for mount in mounts if mount.startswith(str(directory))]):
             subprocess.run(["umount", "-l", mount], check=False)
         clean_up()
         print((directory / "log").read_text()[-1000:], file=sys.stderr)
@@ -134,12 +134,12 @@ def clean_up() -> None:
     """Remove the resources that outlive an agent: its bridge, firewall tables and control groups."""
     subprocess.run(["ip", "link", "delete", "brreplay"], check=False)
     tables = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=False).stdout
-    for line in filter(lambda each: "fofoca_" in each, tables.splitlines()):
+    for line in filter(lambda line: "fofoca_" in line, tables.splitlines()):
         table = line.split()[1:]
         if "brreplay" in subprocess.run(["nft", "list", "table", *table], capture_output=True, text=True).stdout:
             subprocess.run(["nft", "delete", "table", *table], check=False)
     groups = Path("/sys/fs/cgroup")
-    for path in (groups / GROUP, *(each / GROUP for each in groups.iterdir() if each.is_dir())):
+    for path in (groups / GROUP, *(path / GROUP for path in groups.iterdir() if path.is_dir())):
         remove_tree(path)
 
 
@@ -154,7 +154,7 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
         directory.chmod(0o755)
         build_busybox_rootfs(directory / "root")
         subprocess.run(["gcc", "-O1", "-static", "-o", directory / "root/bin/replay", HERE / "replay.c"], check=True)
-        (directory / "root/series").write_text("".join(" ".join(map(str, each)) + "\n" for each in series))
+        (directory / "root/series").write_text("".join(" ".join(map(str, samples)) + "\n" for samples in series))
         with agent(directory, cpu_milli, step_s, history):
             prioritize_containers()
             subprocess.run([*FOFOCA, "image", "import", *AT, NAME, directory / "root"], check=True, stdout=sys.stderr)
@@ -212,7 +212,7 @@ def simulate(
             node.reserve(live, claim)
             live += 1
             committed = Resources(live * MILLI, live * claim.request.memory_bytes)
-        shares = [each[max(0, step) % len(each)] / 100 for each in series[:live]]
+        shares = [samples[max(0, step) % len(samples)] / 100 for samples in series[:live]]
         uses = {task: Use(share * MILLI / 1000, 1 << 20) for task, share in enumerate(shares)}
         cores.append((live * MILLI / 1000, sum(use.cores for use in uses.values())))
         node.learn(first + step, uses, capacity)
@@ -267,7 +267,7 @@ def main() -> None:
     for step, (actual, expected) in enumerate(zip(real, simulated, strict=True), 1):
         print(f"{step:4}  {actual[0]:14.2f}  {expected[0]:9.2f}  {actual[1]:11.3f}  {expected[1]:9.3f}")
     for column, label in enumerate(("committed", "used")):
-        actual, expected = fmean(each[column] for each in real), fmean(each[column] for each in simulated)
+        actual, expected = fmean(sample[column] for sample in real), fmean(sample[column] for sample in simulated)
         print(f"{label}: mean {actual:.3f} cores, simulated {expected:.3f}: {actual / expected - 1:+.1%}")
     share, size = cost(sample_s)
     print(f"learning, {MANY} containers: {share:.2%} of a core, {size / 1e6:.1f} MB")

@@ -130,7 +130,12 @@ def _run(work: tuple[Sequence[Path], str, str, int, int]) -> tuple[float, float]
 
 @cache
 def _machines(directories: tuple[Path, ...]) -> list[Machine]:
-    return [each for directory in directories for each in read_machines(directory)[0] if len(each.cpu) == STEPS_PER_DAY]
+    return [
+        machine
+        for directory in directories
+        for machine in read_machines(directory)[0]
+        if len(machine.cpu) == STEPS_PER_DAY
+    ]
 
 
 def main() -> None:

@@ -81,7 +81,7 @@ def measure(count: int, tasks: int, rounds: int, idle_s: float) -> Row:
         row |= wait_until_quiet(processes, idle_s)
         loaded = [measure_load(processes, tasks) for _ in range(rounds)]
         print(f"rounds with {count} agents: {loaded}", file=sys.stderr)
-        return row | {key: statistics.median(each[key] for each in loaded) for key in loaded[0]}
+        return row | {key: statistics.median(result[key] for result in loaded) for key in loaded[0]}
 
 
 def wait_until_quiet(processes: list[psutil.Process], sample_s: float) -> Row:
@@ -131,7 +131,7 @@ def slowest_list_s(done: threading.Event) -> float:
 
 
 def cpu_s(processes: list[psutil.Process]) -> float:
-    return float(sum(sum(each.cpu_times()[:2]) for each in processes))
+    return float(sum(sum(process.cpu_times()[:2]) for process in processes))
 
 
 def targets(row: Row) -> Iterator[Goal]:

@@ -98,8 +98,8 @@ def lab(nodes: int, cpus: int, runtime: str, *more: str) -> Iterator[Client]:
 def agents_cpu_s(*, with_children: bool = False) -> float:
     """Return the total CPU time of the lab's agents. With `with_children`, include their exited child processes."""
     times = [agent.cpu_times() for agent in agents()]
-    of_children = sum(each.children_user + each.children_system for each in times) if with_children else 0
-    return float(sum(each.user + each.system for each in times) + of_children)
+    of_children = sum(time.children_user + time.children_system for time in times) if with_children else 0
+    return float(sum(time.user + time.system for time in times) + of_children)
 
 
 def agents() -> list[psutil.Process]:

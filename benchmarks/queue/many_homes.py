@@ -59,7 +59,7 @@ def workload(jobs: int) -> Workload:
     for column in ("ids", "submit_s", "run_s", "estimate_s", "needs", "users"):
         setattr(work, column, getattr(work, column)[:jobs])
     first_s = work.submit_s[0]
-    work.submit_s = [each - first_s for each in work.submit_s]
+    work.submit_s = [submit_s - first_s for submit_s in work.submit_s]
     return work
 
 

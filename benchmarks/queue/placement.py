@@ -343,7 +343,7 @@ def baselines(python: str, seeds: int) -> Iterator[Row]:
         return
     pods = read("openb_pod_list_default.csv")
     drawn = [orders(pods, seed) for seed in range(seeds)]
-    pairs = [[[(pod.cpu_milli, pod.memory_bytes) for pod in order] for order in each] for each in drawn]
+    pairs = [[[(pod.cpu_milli, pod.memory_bytes) for pod in order] for order in seed_orders] for seed_orders in drawn]
     data = {
         "nodes": [(node.cpu_milli, node.memory_bytes) for node in read("openb_node_list_all_node.csv")],
         "grown": (GROWN.cpu_milli, GROWN.memory_bytes),

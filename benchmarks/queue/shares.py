@@ -65,8 +65,8 @@ def recorded(roots: list[psutil.Process]) -> Iterator[list[PerfEvent]]:
 
     The yielded list is filled when the block exits.
     """
-    ours = {each.pid for root in roots for each in (root, *root.children(recursive=True))}
-    kernel = {KERNEL_THREADS, *(each.pid for each in psutil.Process(KERNEL_THREADS).children())}
+    ours = {process.pid for root in roots for process in (root, *root.children(recursive=True))}
+    kernel = {KERNEL_THREADS, *(child.pid for child in psutil.Process(KERNEL_THREADS).children())}
     named = {root.pid: "agents" for root in roots if root.pid != os.getpid()}
     events: list[PerfEvent] = []
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
@@ -96,7 +96,7 @@ def profiled(title: str, tasks: int, roots: list[psutil.Process]) -> Iterator[No
         begin_s = time.monotonic()
         yield
         end_s = time.monotonic()
-    samples = Counter(each.program for each in events if not each.starts and begin_s <= each.at_s <= end_s)
+    samples = Counter(event.program for event in events if not event.starts and begin_s <= event.at_s <= end_s)
     shares = {program: count * SAMPLE_MS / tasks for program, count in samples.most_common()}
     rest_ms = (end_s - begin_s) * 1000 * len(os.sched_getaffinity(0)) / tasks - sum(shares.values())
     show(f"{title}, {tasks / (end_s - begin_s):.0f} per second", shares)
@@ -132,8 +132,10 @@ def sites() -> None:
             spans = run_client("cold-spans", SITES)
     rounds = []
     for begin_s, end_s in spans:
-        started = (each for each in events if each.starts and begin_s <= each.at_s <= end_s)
-        start_times = [next(each.at_s for each in started if each.program.startswith(name)) for name in SITE_PROGRAMS]
+        started = (event for event in events if event.starts and begin_s <= event.at_s <= end_s)
+        start_times = [
+            next(event.at_s for event in started if event.program.startswith(name)) for name in SITE_PROGRAMS
+        ]
         rounds.append(
             [1000 * (to - since) for since, to in zip([begin_s, *start_times], [*start_times, end_s], strict=True)]
         )

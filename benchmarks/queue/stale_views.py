@@ -60,7 +60,7 @@ class Arrivals(Machines):
     def __init__(self, homes: int, jobs: int, requests: list[Resources], paced_as: int, seed: int = 1) -> None:
         self.rng = random.Random(f"stale views {seed}")
         self.requests = [self.rng.choice(requests) for _ in range(jobs)]
-        mean_cpu_milli = sum(each.cpu_milli for each in requests) / len(requests)
+        mean_cpu_milli = sum(request.cpu_milli for request in requests) / len(requests)
         self.run_s = LOAD * NODES * NODE.cpu_milli / (PER_SECOND * mean_cpu_milli)
         self.submitted_s: list[float] = []
         self.waited_s: dict[int, float] = {}
@@ -129,7 +129,7 @@ def simulate(homes: int, jobs: int, requests: list[Resources], paced_as: int = N
 def argmax(homes: int, jobs: int, requests: list[Resources], seed: int = 1) -> Row:
     """Simulate the baseline in which each home tries the tightest fit in a view that is up to one second old."""
     began, rng = time.process_time(), random.Random(f"stale views {seed}")
-    mean_cpu_milli = sum(each.cpu_milli for each in requests) / len(requests)
+    mean_cpu_milli = sum(request.cpu_milli for request in requests) / len(requests)
     run_s = LOAD * NODES * NODE.cpu_milli / (PER_SECOND * mean_cpu_milli)
     free = [(NODE.cpu_milli, NODE.memory_bytes)] * NODES
     views, refreshed_s = [list(free) for _ in range(homes)], [home / homes for home in range(homes)]

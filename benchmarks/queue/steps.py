@@ -99,7 +99,7 @@ def measure(run: Run, directory: Path, options: argparse.Namespace) -> Row:
     script, out = directory / "steps.sh", directory / "steps.out"
     script.write_text(SCRIPT.format(cpus=CPUS, steps=steps))
     run(["sbatch", "-Q", "--wait", "-D", str(directory), "-o", str(out), str(script)])
-    begin, middle, end = (int(each) / 1e9 for each in out.read_text().split())
+    begin, middle, end = (int(time_ns) / 1e9 for time_ns in out.read_text().split())
     held = ["sbatch", "-Q", "-H", "-D", str(directory), "-o", "/dev/null", "--mem=8M", str(script)]
     run(held)
     (directory / "start.sh").write_text(f"#!/bin/bash\ndate +%s%N >{directory}/started\n")

@@ -118,8 +118,8 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
     goals = []
     for name, times in (("one by one", 1), ("batches", 10)) if "slurm, C API" in rows else ():
         bound = times * rows["slurm, C API"]["jobs_per_s"]
-        for each in (f"{name}, held", name):
-            goals.append(Goal(f"{each}, jobs/s", rows[each]["jobs_per_s"], bound, f"{times} x slurm, C API", True))
+        for label in (f"{name}, held", name):
+            goals.append(Goal(f"{label}, jobs/s", rows[label]["jobs_per_s"], bound, f"{times} x slurm, C API", True))
     goals.append(Goal("array of 100,000, ms", rows["array of 100,000"]["accepted_ms"], 50, "the target"))
     goals.append(Goal("array of 1,000,000, ms", rows["array of 1,000,000"]["accepted_ms"], 1000, "accepted at all"))
     return goals

@@ -168,12 +168,12 @@ def measure_lxc(kinds: list[str], jobs: int, containers: int, rounds: int, *, co
     """
     results: dict[str, list[Row]] = defaultdict(list)
     for number in range(rounds):
-        for name, run, fields in (LXC_KINDS[each] for each in kinds if each != "reuse"):
+        for name, run, fields in (LXC_KINDS[kind] for kind in kinds if kind != "reuse"):
             results[name].append(
                 ours(partial(run, Client(), fields=fields), containers, 1, warm_up=number == 0, counts=counts)
             )
         results["raw lxc-execute"].append(raw_lxc(1, count=min(containers, RAW_COUNT)))
-    rows = {name: combined(each) for name, each in results.items()}
+    rows = {name: combined(round_results) for name, round_results in results.items()}
     if "reuse" in kinds:
         name, run, fields = LXC_KINDS["reuse"]
         rows[name] = ours(partial(run, Client(), fields=fields), jobs, rounds, counts=counts)
@@ -181,8 +181,8 @@ def measure_lxc(kinds: list[str], jobs: int, containers: int, rounds: int, *, co
 
 
 def combined(rounds: list[Row]) -> Row:
-    medians = {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
-    return medians | summary([each["jobs_per_s"] for each in rounds], int(medians["tasks"]))
+    medians = {key: statistics.median(result[key] for result in rounds) for key in rounds[0]}
+    return medians | summary([result["jobs_per_s"] for result in rounds], int(medians["tasks"]))
 
 
 def summary(rates: list[float], count: int) -> Row:
@@ -286,7 +286,7 @@ def run_separately(client: Client, jobs: int, fields: dict[str, object]) -> floa
     unfinished = [client.submit(body) for _ in range(jobs)]
     while unfinished:  # A request for each job would add a tenth to the agents' work.
         client.wait(unfinished[-1])
-        unfinished = [each["id"] for each in client.call("GET", "/v1/jobs?name=bench&state=pending,running")]
+        unfinished = [job["id"] for job in client.call("GET", "/v1/jobs?name=bench&state=pending,running")]
     rate = jobs / (time.monotonic() - begin)
     assert not (failed := client.call("GET", "/v1/jobs?name=bench&state=failed,cancelled,lost")), failed
     return rate
@@ -340,7 +340,7 @@ async def _raw_round(
 ) -> tuple[float, float, float]:
     """Return one round's rate, its own CPU time and the machine's, excluding preparation and cleanup."""
     addresses = (f"10.213.{1 + index // 250}.{1 + index % 250}/16" for index in range(count))
-    containers = [spec(f"r.{number}.{index}", image, True, address=each) for index, each in enumerate(addresses)]
+    containers = [spec(f"r.{number}.{index}", image, True, address=address) for index, address in enumerate(addresses)]
     for container in containers:
         await runtime.prepare(container)
     begin, before, host_s = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN), host_cpu_s()
@@ -394,11 +394,12 @@ def report(rows: dict[str, Row], jobs: int, in_json: bool) -> None:
     print(f"short tasks on eight nodes; load before {os.getloadavg()[2]:.1f}")
     print(f"{'':63}{'CPU ms per task':>27}")
     print(
-        f"{'':27}", *(f"{each:>8}" for each in ("tasks", "tasks/s", "slowest", "fastest", "agents", "total", "machine"))
+        f"{'':27}",
+        *(f"{heading:>8}" for heading in ("tasks", "tasks/s", "slowest", "fastest", "agents", "total", "machine")),
     )
     for system, row in rows.items():
-        rates = (f"{row[each]:8.1f}" for each in ("jobs_per_s", "slowest", "fastest"))
-        cpu_ms = (f"{row[each]:8.2f}" if each in row else " " * 8 for each in CPU_COLUMNS)
+        rates = (f"{row[column]:8.1f}" for column in ("jobs_per_s", "slowest", "fastest"))
+        cpu_ms = (f"{row[column]:8.2f}" if column in row else " " * 8 for column in CPU_COLUMNS)
         print(f"{system:27}", f"{row['tasks']:8.0f}", *rates, *cpu_ms)
         if EVENTS.keys() <= row.keys():
             print("    per task:", ", ".join(f"{row[name]:.3f} {name}" for name in EVENTS))

@@ -89,7 +89,7 @@ def start(checkout: Path | None) -> Cost:
 def cpu_ms_of(pid: int) -> float:
     """Return the CPU time of all threads of a process, in milliseconds."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
-    return sum(int(each.read_text().split()[0]) for each in threads) / 1e6
+    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e6
 
 
 def memory_mb_of(pid: int) -> tuple[float, float]:
@@ -115,8 +115,8 @@ def main() -> None:
             if run:  # The first run warms the bytecode cache.
                 costs[name].append(cost)
     rows = {
-        name: {field: median(getattr(cost, field) for cost in each) for field in Cost._fields}
-        for name, each in costs.items()
+        name: {field: median(getattr(cost, field) for cost in samples) for field in Cost._fields}
+        for name, samples in costs.items()
     }
     if options.json:
         print(json.dumps(rows))

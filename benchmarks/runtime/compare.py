@@ -99,7 +99,7 @@ def measure(ways: dict[str, Run], rounds: int, many: int) -> Figures:
 
 
 def one_by_one(took: list[Timing]) -> dict[str, float]:
-    running, ended = [each.running_ms for each in took], [each.exit_ms for each in took]
+    running, ended = [timing.running_ms for timing in took], [timing.exit_ms for timing in took]
     return {
         "running_p50_ms": percentile(running, 0.5),
         "running_p95_ms": percentile(running, 0.95),

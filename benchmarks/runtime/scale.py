@@ -69,11 +69,11 @@ def main() -> None:
             remove_interface(BRIDGE)
         shutil.rmtree(top)
     if options.json:
-        print(json.dumps({name.replace(" ", "_"): round(each[0], 2) for name, each in figures.items()}))
+        print(json.dumps({name.replace(" ", "_"): round(figure[0], 2) for name, figure in figures.items()}))
         return
     print(f"{'':44}{'median':>9}{'quartiles':>18}   target")
     for name, (median, *quartiles) in figures.items():
-        row = f"{name:44}{median:9.2f}" + "".join(f"{each:9.2f}" for each in quartiles)
+        row = f"{name:44}{median:9.2f}" + "".join(f"{quartile:9.2f}" for quartile in quartiles)
         target = next((limit for end, limit in TARGETS.items() if name.endswith(end)), None)
         print(row if target is None else f"{row:71} < {target:g} {'met' if median < target else 'MISSED'}")
 

@@ -52,7 +52,7 @@ def main() -> None:
         with agents(make_stamp_image(top / "image"), options.network) as run:
             took = [run(number) for number in range(options.rounds + WARM_UP)][WARM_UP:]
             summary = {"jobs_per_s": jobs_per_s(options.jobs), **measure_idle(), "disk_sync_ms": disk_sync_ms(top)}
-    report([each.running_ms for each in took], summary, options.json)
+    report([timing.running_ms for timing in took], summary, options.json)
 
 
 @contextmanager
@@ -134,7 +134,9 @@ def measure_idle() -> dict[str, float]:
     running = state.load()
     assert running is not None
     configs = {node.config for node in running.nodes}
-    agents = [each for each in psutil.process_iter(["cmdline"]) if _runs_agent(each.info["cmdline"] or [], configs)]
+    agents = [
+        process for process in psutil.process_iter(["cmdline"]) if _runs_agent(process.info["cmdline"] or [], configs)
+    ]
     before = [sum(process.cpu_times()[:2]) for process in agents]
     time.sleep(REST_S)
     used_s = [sum(process.cpu_times()[:2]) - begun for process, begun in zip(agents, before, strict=True)]

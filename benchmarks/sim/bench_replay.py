@@ -161,9 +161,9 @@ def containers(directory: Path) -> Iterator[Row]:
         out.writelines(f"n{index},{64_000 if index % 3 else 96_000},262144\n" for index in range(10_000))
     with pods.open("w") as out:
         out.write("cpu_milli,memory_mib,creation_time,deletion_time\n")
-        for each in services(count, per_second=100, mean_stay_s=2500, seed=1):
-            gone_s = each.arrive_s + each.stay_s
-            out.write(f"{each.cpu_milli},{each.memory_mib},{each.arrive_s:.3f},{gone_s:.3f}\n")
+        for service in services(count, per_second=100, mean_stay_s=2500, seed=1):
+            gone_s = service.arrive_s + service.stay_s
+            out.write(f"{service.cpu_milli},{service.memory_mib},{service.arrive_s:.3f},{gone_s:.3f}\n")
     options = ("--nodes", nodes, "--pods", pods, "--arrivals", "trace", "--policy", "best-fit")
     yield measure("containers on 10,000 nodes", count, *options)
 
@@ -220,8 +220,8 @@ def nodes(directory: Path) -> Iterator[Row]:
         specs = [NodeSpec(f"n{index}", 64_000, 262_144) for index in range(count)]
         per_second = count / 100
         visits = [
-            Visit(each.arrive_s, each.arrive_s + each.stay_s, Demand(each.cpu_milli, each.memory_mib))
-            for each in services(10 * count + 20_000, per_second, mean_stay_s=1500, seed=1, day_swing=0)
+            Visit(service.arrive_s, service.arrive_s + service.stay_s, Demand(service.cpu_milli, service.memory_mib))
+            for service in services(10 * count + 20_000, per_second, mean_stay_s=1500, seed=1, day_swing=0)
         ]
         began = time.process_time()
         visit(specs, visits, "best-fit")

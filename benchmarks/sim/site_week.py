@@ -104,13 +104,15 @@ def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, c
     for number, job in enumerate(jobs, 1000):
         longest_s = LONGEST_S[job.partition]
         run_s = min(longest_s, math.ceil(job.run_s * stretch[job.partition]))
-        limit_s = min(longest_s, next((each for each in ROUND_ESTIMATES_S if each > 2 * run_s), longest_s))
+        limit_s = min(
+            longest_s, next((estimate_s for estimate_s in ROUND_ESTIMATES_S if estimate_s > 2 * run_s), longest_s)
+        )
         tres = f"cpu={job.cpus},{f'gres/gpu={job.gpus},' * bool(job.gpus)}mem={job.memory_mib}M,node={job.nodes}"
         owner, unix_s = f"u{job.user}|a{job.user % ACCOUNTS}", MONDAY_UNIX_S + job.submit_s
         lines.append(f"{number}|{owner}|{job.partition}|{unix_s}|{unix_s}|{run_s}|{limit_s // 60}|{job.cpus}|{tres}")
     associations = ["Cluster|Account|User|Share|GrpTRES|MaxJobs"]
-    associations += [f"week|a{each}||{1 + each % 3}|cpu=6000|" for each in range(ACCOUNTS)]
-    associations += [f"week|a{each % ACCOUNTS}|u{each}|1||200" for each in range(USERS)]
+    associations += [f"week|a{account}||{1 + account % 3}|cpu=6000|" for account in range(ACCOUNTS)]
+    associations += [f"week|a{user % ACCOUNTS}|u{user}|1||200" for user in range(USERS)]
     (directory / "slurm.conf").write_text(conf)
     (directory / "assoc").write_text("\n".join(associations) + "\n")
     (directory / "dump").write_text("\n".join(lines) + "\n")

@@ -34,12 +34,15 @@ def compare_hashes(hashes: Mapping[str, DataHash], voters: int) -> tuple[Verdict
 
     A member is blamed only if a quorum of all `voters` agrees on another hash, so its removal cannot cost the quorum.
     """
-    if len(hashes) < quorum(voters) or len({(each.compacted, each.version) for each in hashes.values()}) > 1:
+    if (
+        len(hashes) < quorum(voters)
+        or len({(data_hash.compacted, data_hash.version) for data_hash in hashes.values()}) > 1
+    ):
         return Verdict.UNKNOWN, ""
     common, count = Counter(hashes.values()).most_common(1)[0]
     if count < quorum(voters):
         return Verdict.NO_MAJORITY, ""
-    differing = sorted(member for member, each in hashes.items() if each != common)
+    differing = sorted(member for member, data_hash in hashes.items() if data_hash != common)
     if differing:
         return Verdict.MINORITY_DIFFERS, differing[0]
     return Verdict.CONSISTENT if len(hashes) == voters else Verdict.UNKNOWN, ""

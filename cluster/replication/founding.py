@@ -90,7 +90,9 @@ class Founding:
     def on_probes(self, now_s: float, probes: Mapping[str, MemberProbe], hosts: Mapping[str, HostView]) -> None:
         """Handle the founders' responses, which are keyed by host."""
         statuses = {name: hosts[name].status for name in self.founders if name in hosts}
-        faults = [f"{name} {describe_fault(each.fault)}" for name, each in statuses.items() if each and each.fault]
+        faults = [
+            f"{name} {describe_fault(status.fault)}" for name, status in statuses.items() if status and status.fault
+        ]
         advice = "see etcd/log in the data directory of each host"
         if all(name in probes and probes[name].serves for name in self.founders):
             self._advance(Progress.ALL_SERVE)
@@ -142,7 +144,9 @@ def choose_survivor(location: LedgerLocation, probes: Mapping[str, MemberProbe],
         raise Refusal("There is nothing to recover: etcd has not lost its quorum.")
     names = list(dict(location.members))
     statuses = {name: hosts[name].status for name in names if name in hosts and hosts[name].alive}
-    restarted = {name for name, each in statuses.items() if each and each.member_of == location.etcd and not each.fault}
+    restarted = {
+        name for name, status in statuses.items() if status and status.member_of == location.etcd and not status.fault
+    }
     survivors = sorted(restarted | probes.keys())
     if not survivors:
         raise Refusal(f"Cannot recover etcd: none of its members is reachable ({', '.join(names)}).")
@@ -172,21 +176,21 @@ def retirement_step(
 
     `running_nodes` are the other nodes that hold a ledger in this etcd. Raises Refusal if they would lose the quorum.
     """
-    if all(each.id != member_id for each in members):
+    if all(member.id != member_id for member in members):
         return Retirement.DONE
     voters = {
-        each.id: EtcdMember(each.id, each.name, silent_s=float(each.id not in probes))
-        for each in members
-        if not each.is_learner
+        member.id: EtcdMember(member.id, member.name, silent_s=float(member.id not in probes))
+        for member in members
+        if not member.is_learner
     }
     is_safe = member_id not in voters or can_remove(voters[member_id], list(voters.values()))
-    has_successor = any(each.is_learner and each.id in probes for each in members)
+    has_successor = any(member.is_learner and member.id in probes for member in members)
     if running_nodes and (has_successor or waited_s < HANDOVER_S):
         return Retirement.WAIT
     if is_safe:
         return Retirement.REMOVE_SELF
     if len(voters) > 1:
-        silent = ", ".join(each.host for each in voters.values() if each.silent_s and each.id != member_id)
+        silent = ", ".join(member.host for member in voters.values() if member.silent_s and member.id != member_id)
         raise Refusal(f"etcd would lose its quorum, because these members do not respond: {silent}. Repair them first.")
     if running_nodes:
         raise Refusal(

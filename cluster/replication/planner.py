@@ -128,7 +128,7 @@ def next_step(
     if lost is not None:
         return (
             Remove(lost)
-            if lost.is_learner or can_remove(lost, [each for each in members if not each.is_learner])
+            if lost.is_learner or can_remove(lost, [member for member in members if not member.is_learner])
             else None
         )
     silent_s = {member.host: member.silent_s for member in members}
@@ -142,14 +142,14 @@ def next_step(
     ]
     desired = choose_members(eligible, silent_s, requested)
     voters = [member for member in members if not member.is_learner]
-    outgoing = sorted((each for each in voters if each.host not in desired), key=lambda each: -each.silent_s)
+    outgoing = sorted((member for member in voters if member.host not in desired), key=lambda member: -member.silent_s)
     learner = next((member for member in members if member.is_learner), None)
     if learner is not None:
         return _learner_step(learner, desired, voters, outgoing)
     missing = [name for name in desired if name not in silent_s]
     if missing:
         return Add(missing[0])
-    surplus = [each for each in outgoing if each.retiring or len(desired) >= MEMBERS]
+    surplus = [member for member in outgoing if member.retiring or len(desired) >= MEMBERS]
     return Remove(surplus[0]) if surplus and can_remove(surplus[0], voters) else None
 
 
@@ -167,7 +167,7 @@ def _learner_step(
 
 def can_remove(member: EtcdMember, voters: Sequence[EtcdMember]) -> bool:
     """Return whether etcd has a quorum both before and after the removal of a voting member."""
-    remaining = [each for each in voters if each != member]
+    remaining = [voter for voter in voters if voter != member]
     return (
         failure_tolerance(len(voters), _count_healthy(voters)) >= 0
         and failure_tolerance(len(remaining), _count_healthy(remaining)) >= 0

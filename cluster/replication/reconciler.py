@@ -83,21 +83,21 @@ class Reconciler:
         match step:
             case Add(name) if holder := _member_at(view.hosts[name].peer_url, view, members):
                 # etcd requires unique URLs. The old member cannot return, because another host has its address.
-                return next_step((), [msgspec.structs.replace(each, lost=each is holder) for each in members], 0.0)
+                return next_step((), [msgspec.structs.replace(peer, lost=peer is holder) for peer in members], 0.0)
             case Promote(member):
                 self._learner_failed_s.pop(member.host, None)
             case Remove(member) if member.is_learner and member.silent_s:
                 self._learner_failed_s[member.host] = now_s
             case Remove(member) if member.id == view.leader.id:
-                others = [each for each in members if each is not member and not (each.is_learner or each.silent_s)]
-                managed = [each for each in others if each.host in view.hosts and view.hosts[each.host].alive]
+                others = [peer for peer in members if peer is not member and not (peer.is_learner or peer.silent_s)]
+                managed = [peer for peer in others if peer.host in view.hosts and view.hosts[peer.host].alive]
                 return TransferLeadership(managed[0]) if managed else step
         return step
 
     def _members(self, now_s: float, view: ClusterView) -> list[EtcdMember]:
         # A member that is cut off from its peers still responds to probes, but has no leader.
         following = {member_id for member_id, probe in view.probes.items() if probe.leader}
-        silent_s = self._silent.update(now_s, [each.id for each in view.members if each.id not in following])
+        silent_s = self._silent.update(now_s, [member.id for member in view.members if member.id not in following])
         members = []
         for listed in view.members:
             name, probe = host_of(listed, view.hosts), view.probes.get(listed.id)
@@ -143,7 +143,9 @@ def _has_data(host: HostView, member: ListedMember, location: LedgerLocation) ->
 
 
 def _member_at(peer_url: str, view: ClusterView, members: Sequence[EtcdMember]) -> EtcdMember | None:
-    return next((each for each, listed in zip(members, view.members, strict=True) if listed.peer_url == peer_url), None)
+    return next(
+        (member for member, listed in zip(members, view.members, strict=True) if listed.peer_url == peer_url), None
+    )
 
 
 def host_of(member: ListedMember, hosts: Mapping[str, HostView]) -> str:
@@ -160,7 +162,7 @@ def host_of(member: ListedMember, hosts: Mapping[str, HostView]) -> str:
 
 def updated_location(location: LedgerLocation, members: Sequence[ListedMember], unix_s: float) -> LedgerLocation:
     """Return a location that lists the voting members. It is `location` itself if they have not changed."""
-    voters = {each.name: each.client_url for each in members if each.client_url and not each.is_learner}
+    voters = {member.name: member.client_url for member in members if member.client_url and not member.is_learner}
     if not voters or tuple(sorted(voters.items())) == location.members:
         return location
     return location.successor(location.etcd, voters, location.asked, unix_s=unix_s)
@@ -170,11 +172,11 @@ def learners_to_start(
     location: LedgerLocation, members: Sequence[ListedMember], hosts: Mapping[str, HostView]
 ) -> dict[str, EtcdMembership]:
     """Return the memberships of the learners that have been added but have not started, by host."""
-    urls = {host_of(each, hosts) or each.id: each.peer_url for each in members}
+    urls = {host_of(member, hosts) or member.id: member.peer_url for member in members}
     return {
-        name: EtcdMembership(location.etcd, location.version, urls, each.id)
-        for each in members
-        if each.is_learner and not each.name and (name := host_of(each, hosts))
+        name: EtcdMembership(location.etcd, location.version, urls, member.id)
+        for member in members
+        if member.is_learner and not member.name and (name := host_of(member, hosts))
     }
 
 

@@ -178,8 +178,8 @@ class Supervisor:
         if view.members is None:
             return False
         if membership.member_id:
-            return all(each.id != membership.member_id for each in view.members)
-        return all(each.peer_url != view.peer_url and each.name != self._name for each in view.members)
+            return all(member.id != membership.member_id for member in view.members)
+        return all(member.peer_url != view.peer_url and member.name != self._name for member in view.members)
 
     def _should_lead(self, view: LocalView, probe: MemberProbe) -> bool:
         """Return whether no agent runs on the leader's host, and this host is the first that can replace it."""

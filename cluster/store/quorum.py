@@ -161,7 +161,7 @@ def promote(keys: Sequence[str], replica: Replica, merge: Merge, unix_s: float) 
             return Outcome.NO_QUORUM
         merge(filter(None, old := result.records))
         newest = (replica.get(key) or stored for key, stored in zip(keys, old, strict=True))
-        new = tuple(None if each is None or each.has_expired(unix_s) else each for each in newest)
+        new = tuple(None if record is None or record.has_expired(unix_s) else record for record in newest)
         if new == old or (result := (yield Swap(tuple(keys), old, new))).swapped:
             return Outcome.COMMITTED
     return Outcome.CONTENDED
@@ -169,8 +169,10 @@ def promote(keys: Sequence[str], replica: Replica, merge: Merge, unix_s: float) 
 
 def outdated_keys(stored: Mapping[str, Record], records: Iterable[Record], unix_s: float) -> list[str]:
     """Return the keys that need `promote`, given the records that are `stored` in etcd and those of the replica."""
-    ahead = [each.key for each in records if each.outranks(stored.get(each.key)) and not each.has_expired(unix_s)]
-    return list(dict.fromkeys((*ahead, *(key for key, each in stored.items() if each.has_expired(unix_s)))))
+    ahead = [
+        record.key for record in records if record.outranks(stored.get(record.key)) and not record.has_expired(unix_s)
+    ]
+    return list(dict.fromkeys((*ahead, *(key for key, record in stored.items() if record.has_expired(unix_s)))))
 
 
 def batches(keys: Iterable[str], replica: Replica) -> list[list[str]]:

@@ -44,8 +44,8 @@ def reply_to(replica: Replica, message: Sync) -> Sync | None:
     """Return the reply to a message whose records have been merged, or None if the exchange is complete."""
     if message.hashes:
         return _differing_buckets(replica, message.hashes)
-    theirs = {each.key: each for each in message.records}
-    newer = (each for each in replica.in_buckets(message.buckets) if each.outranks(theirs.get(each.key)))
+    theirs = {record.key: record for record in message.records}
+    newer = (record for record in replica.in_buckets(message.buckets) if record.outranks(theirs.get(record.key)))
     return next(split(newer), None)
 
 

@@ -100,10 +100,10 @@ class Replica:
         return list(self._kinds.get(kind, {}).values())
 
     def records(self) -> list[Record]:
-        return [each for records in self._kinds.values() for each in records.values()]
+        return [record for records in self._kinds.values() for record in records.values()]
 
     def in_buckets(self, buckets: Iterable[int]) -> list[Record]:
-        return [each for bucket in buckets for each in self._buckets[bucket].values()]
+        return [record for bucket in buckets for record in self._buckets[bucket].values()]
 
     @property
     def digest(self) -> bytes:
@@ -137,9 +137,9 @@ class Replica:
     def _replace(self, key: str, record: Record | None) -> None:
         bucket = bucket_of(key)
         tables = self._buckets[bucket], self._kinds.setdefault(key.partition("/")[0], {})
-        for each in filter(None, (self.get(key), record)):
+        for revision in filter(None, (self.get(key), record)):
             # XOR removes the old record's hash and adds the new one's, in any order of changes.
-            change = _hash(encode(each))
+            change = _hash(encode(revision))
             self._hashes[bucket] ^= change
             self._digest ^= change
         for table in tables:
@@ -150,6 +150,6 @@ class Replica:
 
 
 def _expired(records: Collection[Record], unix_s: float) -> list[str]:
-    expiring = sorted((each.expires_unix_s, each.key) for each in records if each.expires_unix_s)
+    expiring = sorted((record.expires_unix_s, record.key) for record in records if record.expires_unix_s)
     surplus = len(expiring) - EXPIRING_MAX
     return [key for position, (expires_s, key) in enumerate(expiring) if expires_s < unix_s or position < surplus]

@@ -157,8 +157,8 @@ class Dispatcher:
         """Cancel the waiting calls, and submit none in future. Return the IDs of the unfinished jobs."""
         with self._changed:
             self._is_stopped = True
-            self._changed.wait_for(lambda: all(each.job is not None for each in self._shipments))
-            jobs = {each.job.id for each in self._shipments if each.job is not None}
+            self._changed.wait_for(lambda: all(shipment.job is not None for shipment in self._shipments))
+            jobs = {shipment.job.id for shipment in self._shipments if shipment.job is not None}
         self._drop_waiting()
         return jobs
 
@@ -190,9 +190,9 @@ class Dispatcher:
         with self._changed:
             calls = [call]
             while calls:
-                if not (each := calls.pop()).is_urgent:
-                    each.is_urgent = True
-                    needs = set(each.needs)
+                if not (next_call := calls.pop()).is_urgent:
+                    next_call.is_urgent = True
+                    needs = set(next_call.needs)
                     calls += (other for other in self._backlog if other.future in needs) if needs else ()
             self._wake()
 
@@ -205,7 +205,7 @@ class Dispatcher:
                 return True
             if (shipment := call.shipment) is None:
                 return True
-            if any(each.shipment is shipment and each is not call for each in shipment.calls):
+            if any(other.shipment is shipment and other is not call for other in shipment.calls):
                 return False
             self._changed.wait_for(lambda: shipment.job is not None or call.shipment is None)
         if shipment.job is not None:
@@ -327,7 +327,11 @@ class Dispatcher:
 
     def _check_slow_calls(self) -> None:
         with self._changed:
-            due = [each for each in self._undecided if each.check_at is not None and each.check_at <= self.clock()]
+            due = [
+                shipment
+                for shipment in self._undecided
+                if shipment.check_at is not None and shipment.check_at <= self.clock()
+            ]
         for shipment in due:
             shipment.check_at = self.clock() + TICK_S
             try:
@@ -348,7 +352,7 @@ class Dispatcher:
             self._undecided.pop(shipment, None)
             self._shipments -= {shipment} if is_final else set()
             self._active -= Counter({key: int(is_final)})
-            measured = [each.seconds for each in outcomes if each is not None and each.seconds is not None]
+            measured = [outcome.seconds for outcome in outcomes if outcome is not None and outcome.seconds is not None]
             if measured or not is_final:
                 seconds = sum(measured) / len(measured) if is_final else budget.BUDGET_S
                 self._expected_s[key] = max(min(seconds, budget.BUDGET_S), DECAY * self._expected_s.get(key, 0.0))
@@ -382,8 +386,8 @@ def is_exiting_after_interrupt() -> bool:
 def _can_share(call: Call) -> bool:
     """Return whether all dependencies have succeeded, and their values travel with the call."""
     return not call.is_urgent and all(
-        each.done() and not each.cancelled() and each.exception() is None and not is_passed_by_job(each)
-        for each in call.needs
+        future.done() and not future.cancelled() and future.exception() is None and not is_passed_by_job(future)
+        for future in call.needs
     )
 
 

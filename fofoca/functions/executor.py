@@ -178,7 +178,7 @@ class Executor(concurrent.futures.Executor):
         needs, references = dict[Future[Any], int](), self._jobs.references()
         data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
         with self._lock:
-            is_busy = not all(each.done() for each in reversed(self._unfinished))
+            is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
         return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
 
@@ -214,7 +214,7 @@ class Executor(concurrent.futures.Executor):
                 continue
             pending.pop()
             repeat, original = current._repeat, current._needs
-            needs = [_latest(each) for each in original]
+            needs = [_latest(original_future) for original_future in original]
             # A call is certain to fail if one that it needs had to be repeated, even if it has not finished yet.
             if current not in settled and (_has_failed(current) or needs != original):
                 if repeat is None:
@@ -298,12 +298,12 @@ class Executor(concurrent.futures.Executor):
         shape = MapShape(os.urandom(8).hex() + BUFFERED * is_buffered, len(calls), size)
         needs, references = dict[Future[Any], int](), self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
-        function, *sections = (pickling.dumps(each, needs, Future, references) for each in (fn, *chunks))
+        function, *sections = (pickling.dumps(part, needs, Future, references) for part in (fn, *chunks))
         code = self._jobs.prepare(references, throttle=False)
         blobs = list(references.blobs)
         sizes = shape.batch_sizes()
         if self._warm is not None:
-            batches, origin = [Batch(self._track(Future()), each) for each in sizes], find_caller()
+            batches, origin = [Batch(self._track(Future()), batch_size) for batch_size in sizes], find_caller()
             for batch, section in zip(batches, sections, strict=True):
                 call = WarmCall(batch.future, batch, [function, section], [*needs], blobs, code, origin, keep_going)
                 self._warm.add(call, self.parallelism)
@@ -341,7 +341,9 @@ class Executor(concurrent.futures.Executor):
             )
         sources = {job: [task.index for task in job.tasks()]}
         if missing := sizes.keys() - set(sources[job]):
-            for other in sorted(self.client.jobs(name=status.name, owner=status.owner), key=lambda each: -each.id):
+            for other in sorted(
+                self.client.jobs(name=status.name, owner=status.owner), key=lambda candidate: -candidate.id
+            ):
                 if missing and other.id < job.id and MapShape.of(other.raw["asked"].get("command", ())) == shape:
                     earlier = self.client.job(other.id)
                     sources[earlier] = [task.index for task in earlier.tasks() if task.index in missing]
@@ -386,7 +388,7 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             self._is_shut_down = True
             own = [future for future, is_own in self._unfinished.items() if is_own]
-        jobs = self._dispatcher.stop() | {each._job.id for each in own if each._job and not each._is_warm}
+        jobs = self._dispatcher.stop() | {future._job.id for future in own if future._job and not future._is_warm}
         try:
             for future in reversed(own):
                 future.cancel() if future._is_warm else future._mark_cancelled()
@@ -524,7 +526,7 @@ def _resolve_blocking(needs: list[Future[Any]]) -> list[int | bytes]:
         future._hurry()
     for future in needs:
         future._stored.wait()
-    concurrent.futures.wait([each for each in needs if not has_own_job(each)])
+    concurrent.futures.wait([future for future in needs if not has_own_job(future)])
     while not can_resolve(needs):
-        concurrent.futures.wait([each for each in needs if not each.done()], return_when="FIRST_COMPLETED")
+        concurrent.futures.wait([future for future in needs if not future.done()], return_when="FIRST_COMPLETED")
     return resolve(needs)

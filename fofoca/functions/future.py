@@ -129,7 +129,7 @@ def has_own_job(future: Future[Any]) -> bool:
 
 def can_resolve(needs: list[Future[Any]]) -> bool:
     """Return whether a call with these futures as arguments can be submitted now."""
-    unfinished = [each for each in needs if not each.done()]
+    unfinished = [future for future in needs if not future.done()]
     return len(unfinished) <= DEPENDENCIES_MAX and all(map(has_own_job, unfinished))
 
 
@@ -140,7 +140,7 @@ def is_passed_by_job(future: Future[Any]) -> bool:
 
 def resolve(needs: list[Future[Any]]) -> list[int | bytes]:
     """Return the job ID or the pickled value of each future. Raises DependencyFailed. `can_resolve` must be true."""
-    finished = {each for each in needs if each.done()}
+    finished = {future for future in needs if future.done()}
     spare = DEPENDENCIES_MAX - (len(needs) - len(finished))
     resolved: list[int | bytes] = []
     for future in needs:

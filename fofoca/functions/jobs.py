@@ -151,7 +151,7 @@ class Jobs:
     def submit_calls(
         self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: Collection[str]
     ) -> Job:
-        needs = [each for _, needs in calls for each in needs]
+        needs = [dependency for _, needs in calls for dependency in needs]
         return self.submit(name, payload.calls_archive(calls, secret), needs, uploads, {})
 
     def submit(
@@ -165,9 +165,9 @@ class Jobs:
         artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
         files: dict[str, Any] = {"uploads": digests, "artifacts": artifacts}
         body = {"name": name, "argv": self.command(), **self._body, **fields}
-        if jobs := dict.fromkeys(each for each in needs if isinstance(each, int)):
-            files["inputs"] = [{"job": each, "directory": f"{layout.NEEDS}/{each}"} for each in jobs]
-            after = [{"kind": "afterok", "job": each} for each in jobs]
+        if jobs := dict.fromkeys(dependency for dependency in needs if isinstance(dependency, int)):
+            files["inputs"] = [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in jobs]
+            after = [{"kind": "afterok", "job": job_id} for job_id in jobs]
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
         return self.client.job(self.run(self.operations.submit_body(merged(body, {"files": files}))))
 
@@ -200,5 +200,5 @@ def _globals_in(initializer: Initializer) -> dict[str, object]:
         received += [*function.args, *function.keywords.values()]
         function = function.func
     received += [function.__self__ if isinstance(function, MethodType) else function]
-    mutable = {id(each) for each in received if not isinstance(each, int | float | str | bytes | tuple | None)}
-    return {name: each for name, each in list(vars(sys.modules["__main__"]).items()) if id(each) in mutable}
+    mutable = {id(value) for value in received if not isinstance(value, int | float | str | bytes | tuple | None)}
+    return {name: value for name, value in list(vars(sys.modules["__main__"]).items()) if id(value) in mutable}

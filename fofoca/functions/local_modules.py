@@ -252,5 +252,5 @@ def _own_locations(name: str) -> list[Path]:
 def _imports(source: bytes) -> Iterator[str]:
     """Yield the top-level names in absolute imports. A pattern is faster than the parser, but may find too many."""
     for first, listed in _IMPORT.findall(source):
-        for each in [first] if first else listed.split(b","):
-            yield from re.findall(r"^\s*(\w+)", each.decode())
+        for clause in [first] if first else listed.split(b","):
+            yield from re.findall(r"^\s*(\w+)", clause.decode())

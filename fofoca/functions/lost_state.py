@@ -23,7 +23,9 @@ def global_generators(function: FunctionType) -> Iterator[str]:
 
 @lru_cache(maxsize=1024)
 def _names(code: CodeType) -> frozenset[str]:
-    return frozenset(code.co_names).union(*(_names(each) for each in code.co_consts if isinstance(each, CodeType)))
+    return frozenset(code.co_names).union(
+        *(_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    )
 
 
 @lru_cache(maxsize=1024)

@@ -48,7 +48,7 @@ def _with_errors(outcomes: list[Outcome], size: int) -> list[Any]:
     """Return a value or an exception for each call. The exception that stopped a batch stands for its later calls."""
     first = outcomes[0]
     if len(outcomes) > 1:  # Each call has its own outcome.
-        values = [each.values[0] if each.error is None else each.error for each in outcomes]
+        values = [outcome.values[0] if outcome.error is None else outcome.error for outcome in outcomes]
     elif first.error is None:
         values = first.values
     else:  # If all calls have returned, their task has failed.

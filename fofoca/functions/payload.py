@@ -80,7 +80,7 @@ def interpreters(python: str, has_image: bool) -> list[str]:
 
 def command(python: str, has_image: bool, shape: MapShape | None = None) -> list[str]:
     """Return the command of a task. Without an image, the task sees the client's modules."""
-    paths = [] if has_image else [str(Path(each).absolute()) for each in sys.path if Path(each).is_dir()]
+    paths = [] if has_image else [str(Path(directory).absolute()) for directory in sys.path if Path(directory).is_dir()]
     script = f"{_TITLE} {shape or ''}\n{_LAUNCHER}"
     return ["sh", "-c", script, "sh", *interpreters(python, has_image), PYTHON_VERSION, *paths]
 

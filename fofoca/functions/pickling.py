@@ -177,9 +177,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._references.modules.update(imports_of(code))
         sent_sources.add(code.co_filename)
         function, arguments = self.dispatch_table[CodeType](code)
-        is_placeholder = (isinstance(each, str) and each == "<dynamic-code>" for each in arguments)
+        is_placeholder = (isinstance(argument, str) and argument == "<dynamic-code>" for argument in arguments)
         return function, tuple(
-            code.co_filename if flag else each for each, flag in zip(arguments, is_placeholder, strict=True)
+            code.co_filename if flag else argument for argument, flag in zip(arguments, is_placeholder, strict=True)
         )
 
 
@@ -208,4 +208,6 @@ def defining_module(value: object) -> list[str]:
 
 @lru_cache(maxsize=1024)
 def imports_of(code: CodeType) -> tuple[str, ...]:
-    return tuple(each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME")
+    return tuple(
+        instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "IMPORT_NAME"
+    )

@@ -127,7 +127,7 @@ class WarmPool:
 
     def _cancel(self, call: WarmCall) -> bool:
         with self._changed:
-            running = [each for each in self._workers if each.call is call]
+            running = [worker for worker in self._workers if worker.call is call]
             for worker in running:
                 worker.is_cancelled = True
             call.is_cancelled = True
@@ -139,7 +139,7 @@ class WarmPool:
 
     def _grow(self) -> None:
         self._changed.notify_all()
-        free = sum(each.call is None for each in self._workers)
+        free = sum(worker.call is None for worker in self._workers)
         waiting = len(self._backlog) if self._has_calls() else 0
         for _ in range(min(waiting - free, self._workers_max - len(self._workers))):
             self._workers.add(worker := _Worker())

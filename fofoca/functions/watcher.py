@@ -105,7 +105,7 @@ class Watcher:
     def _mark_stale(self, job_ids: list[int]) -> None:
         with self._lock:
             state = self._state
-            state.stale |= dict.fromkeys(each for each in job_ids if each in state.receivers)
+            state.stale |= dict.fromkeys(job_id for job_id in job_ids if job_id in state.receivers)
             while state.readers < min(READERS_MAX, len(state.stale) + len(state.reading)):
                 state.readers += 1
                 _start(self._read_stale)
@@ -114,7 +114,7 @@ class Watcher:
         state = self._state
         while True:
             with self._lock:
-                job_id = next((each for each in state.stale if each not in state.reading), None)
+                job_id = next((job_id for job_id in state.stale if job_id not in state.reading), None)
                 if job_id is None:
                     state.readers -= 1
                     return
@@ -129,7 +129,7 @@ class Watcher:
                         receivers.popitem()[1].fail(error)
             with self._lock:
                 state.reading.remove(job_id)
-                if remaining := [each for each in state.receivers.pop(job_id, ()) if each]:
+                if remaining := [receiver for receiver in state.receivers.pop(job_id, ()) if receiver]:
                     state.receivers[job_id] = remaining
 
     def _read(self, job_id: int, receivers: dict[int, Receiver]) -> None:
@@ -163,7 +163,7 @@ class Watcher:
         if is_complete and task.state == "failed" and task.exit_code == 0:
             # The calls returned, but the node failed the task, for example because an artifact is missing.
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
-            return [each._replace(error=each.error or failure) for each in outcomes]
+            return [outcome._replace(error=outcome.error or failure) for outcome in outcomes]
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
 
 

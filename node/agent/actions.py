@@ -126,7 +126,7 @@ class ActionHandlers:
 
 
 def _log_orphans(change: OrphansChanged) -> None:
-    task_list = abbreviate_list([str(each) for each in change.ids], ORPHANS_LISTED_MAX)
+    task_list = abbreviate_list([str(allocation_id) for allocation_id in change.ids], ORPHANS_LISTED_MAX)
     if change.grace_s is None:
         log.info(
             "orphaned tasks were recognized by their home node again",

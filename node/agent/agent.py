@@ -102,9 +102,9 @@ async def reconcile_allocations(
     host. Those allocations are dropped, and are neither started nor reported as finished.
     """
     known = read_table(rows, ALLOCATIONS, AllocationRecord)
-    on_host = {str(each.id): encode_allocation(AllocationRecord(each)) for each in containers}
+    on_host = {str(allocation.id): encode_allocation(AllocationRecord(allocation)) for allocation in containers}
     unrecorded = {key: value for key, value in on_host.items() if key not in known}
-    absent = [key for key, each in known.items() if replaced and each.result is None and key not in on_host]
+    absent = [key for key, record in known.items() if replaced and record.result is None and key not in on_host]
     if not unrecorded and not absent:
         return rows
     if unrecorded:
@@ -506,7 +506,7 @@ class Agent:
 
         @cache  # The manager polls, and the members rarely change.
         def members() -> tuple[dict[str, str], set[str]]:
-            states = {each.name: STATE_NAMES[each.state] for each in base.gossip.members()}
+            states = {member.name: STATE_NAMES[member.state] for member in base.gossip.members()}
             return states, set(filter(base.gossip.is_waiting, states))
 
         def states() -> dict[str, str]:

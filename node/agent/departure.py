@@ -27,7 +27,7 @@ log = logs.get("agent")
 async def announce_departure(config: AgentConfig) -> bool:
     """Notify one peer, which notifies the others. Return False if this node has peers, but none confirmed."""
     directory = DataDirectory(config.data_dir)
-    others = [each for each in HomeRegistry(directory.homes).names() if each != config.node_name]
+    others = [name for name in HomeRegistry(directory.homes).names() if name != config.node_name]
     if not others:
         return True
     try:

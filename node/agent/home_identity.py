@@ -68,7 +68,7 @@ def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
     if former in ("", config.node_name):
         return ""
     allocations = read_table(rows, ALLOCATIONS, AllocationRecord).values()
-    return former if any(each.result is None for each in allocations) or any_unfinished(rows) else ""
+    return former if any(allocation.result is None for allocation in allocations) or any_unfinished(rows) else ""
 
 
 async def check_name(config: AgentConfig, gossip: GossipService, other_name: str, newest: int, in_etcd: bool) -> str:

@@ -86,7 +86,7 @@ def settings_of(config: AgentConfig) -> NetworkSettings:
         routed=network.mode == "routed",
         internal_port=config.door.inside_port,
         blocked_ports=(config.api.port, config.gossip.port, *_member_ports(config), *_gateway_port(config)),
-        services=_service_pool(config, [each for _, range_ in networks.values() for each in range_ if each]),
+        services=_service_pool(config, [subnet for _, range_ in networks.values() for subnet in range_ if subnet]),
     )
 
 
@@ -103,7 +103,7 @@ def _service_pool(config: AgentConfig, containers: Iterable[IPv4Network | IPv6Ne
         raise NetworkError(
             f"network.service_pool: {pool!r} is too small. Use a /16 or a larger network, such as 10.96.0.0/12."
         )
-    if taken := next((each for each in containers if each.overlaps(network)), None):
+    if taken := next((subnet for subnet in containers if subnet.overlaps(network)), None):
         raise NetworkError(
             f"network.service_pool: {pool!r} overlaps the container address pool {taken}. Choose another network."
         )

@@ -32,8 +32,12 @@ def job_to_join(running: Iterable[Allocation], uid: int, is_origin: Callable[[st
 
     A job that also runs on the node where the connection began takes precedence, because some MPI launchers use SSH.
     """
-    own = [each for each in running if (user := each.spec.user) and (user.uid, user.name) == (uid, each.owner)]
-    return next(reversed([each for each in own if any(map(is_origin, each.gang_nodes))] or own), None)
+    own = [
+        allocation
+        for allocation in running
+        if (user := allocation.spec.user) and (user.uid, user.name) == (uid, allocation.owner)
+    ]
+    return next(reversed([allocation for allocation in own if any(map(is_origin, allocation.gang_nodes))] or own), None)
 
 
 class SshLogins:
@@ -71,8 +75,8 @@ class SshLogins:
                     rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))] if descriptors else []
                     await stream.socket.sendmsg([b"\0"], rights)
                 finally:
-                    for each in descriptors:
-                        os.close(each)
+                    for descriptor in descriptors:
+                        os.close(descriptor)
                 await stream.send_all(text.encode())
         except (ValueError, OSError, trio.TooSlowError, trio.BrokenResourceError) as error:
             log.warning("cannot respond to an SSH login", why=repr(error))

@@ -63,7 +63,7 @@ class WaitingGossip:
         if self.services is None:
             return []
         gossip = self.services.gossip
-        return sorted(each.name for each in gossip.members()[1:] if gossip.is_waiting(each.name))
+        return sorted(member.name for member in gossip.members()[1:] if gossip.is_waiting(member.name))
 
     async def run(self) -> None:
         """Take part in gossip whenever that is harmless, until cancelled. Raises OSError if the port is in use."""

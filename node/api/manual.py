@@ -104,7 +104,7 @@ def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
     """Yield a parameter table if there are many parameters. The handwritten text describes shorter lists."""
     if len(parameters) >= TABLE_PARAMETERS_MIN:
         yield from ("| parameter | values | meaning |", "|---|---|---|")
-        yield from (f"| `{each.name}` | {_values(each)} | {each.meaning} |" for each in parameters)
+        yield from (f"| `{parameter.name}` | {_values(parameter)} | {parameter.meaning} |" for parameter in parameters)
 
 
 def _values(parameter: Parameter) -> str:

@@ -108,7 +108,7 @@ class _SchemaCollector:
         A tuple means any of its types, and a list means an array of its element type.
         """
         if isinstance(kind, tuple):
-            return {"anyOf": [self.schema(each) for each in kind]}
+            return {"anyOf": [self.schema(alternative) for alternative in kind]}
         if isinstance(kind, list):
             return {"type": "array", "items": self.schema(kind[0])}
         self._kinds.append(kind)

@@ -92,7 +92,7 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
         batches = (row for rows in ledgers for key, row in rows.get(META, {}).items() if key.startswith(KEYS_PREFIX))
         merged[META] |= {f"{KEYS_PREFIX}{position}": row for position, row in enumerate(batches)}
     ids = [*map(int, merged[JOBS]), *(id_ for span in archived.values() for id_ in span)]
-    timelines = [_timeline(ledgers, ids, each, timeline_id) for each in numbers]
+    timelines = [_timeline(ledgers, ids, node_number, timeline_id) for node_number in numbers]
     merged[META]["epoch"] = b"%d" % max((get_meta_number(rows, "epoch") for rows in ledgers), default=0)
     if timelines:
         merged[META][TIMELINES] = msgspec.json.encode(timelines)
@@ -105,7 +105,7 @@ def _newest_entries(ledgers: Sequence[Content], table: str) -> dict[str, tuple[A
     """Return the newest entry and its row for each key of a replicated table."""
     kind = REPLICATED_TABLES[table]
     entries = [(entry, rows[table][key]) for rows in ledgers for key, entry in read_table(rows, table, kind).items()]
-    return {entry.name: (entry, row) for entry, row in sorted(entries, key=lambda each: version_key(each[0]))}
+    return {entry.name: (entry, row) for entry, row in sorted(entries, key=lambda pair: version_key(pair[0]))}
 
 
 def _archived(ledgers: Sequence[Content]) -> Spans:

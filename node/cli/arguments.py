@@ -125,10 +125,10 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
     """
     if isinstance(target := job_unless_service(agents, text, only_reads=False), str):
         return parse_task(target)
-    running = [each for each in target["instances"] if each["state"] == "running"]
+    running = [instance for instance in target["instances"] if instance["state"] == "running"]
     if not running:
         raise CommandError(f"Service {text} has no running instance. Run `fofoca service show {text}` to see why.")
-    instance = max(running, key=lambda each: (each["ready"], each["version"]))
+    instance = max(running, key=lambda instance: (instance["ready"], instance["version"]))
     return instance["job"], instance["index"]
 
 

@@ -59,7 +59,7 @@ class Noun(click.Group):
         replaced = {source for verbs in VERBS.values() for source in verbs.values()}
         own = (verb for verb in self.commands if f"{self._noun} {verb}" not in replaced)
         verbs = dict.fromkeys([*VERBS.get(self._noun, ()), *own])
-        return [*(each for each in STANDARD_VERBS if each in verbs), *sorted(verbs.keys() - set(STANDARD_VERBS))]
+        return [*(verb for verb in STANDARD_VERBS if verb in verbs), *sorted(verbs.keys() - set(STANDARD_VERBS))]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if " " in self._noun:  # A nested group has only the common aliases.
@@ -96,7 +96,7 @@ class Root(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, entries in SECTIONS.items():
-            cells = [f"{name:<11}{each.summary:<27}" for name, each in entries.items()]
+            cells = [f"{name:<11}{entry.summary:<27}" for name, entry in entries.items()]
             with formatter.section(title):
                 for left, right in zip_longest(cells[::2], cells[1::2], fillvalue=""):
                     formatter.write(f"  {left} {right}".rstrip() + "\n")
@@ -115,7 +115,7 @@ def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[s
 
 def _translate_options(command: click.Command, args: list[str]) -> list[str]:
     """Replace Docker's and kubectl's options for output, unless the command has such an option or runs a command."""
-    own = {name for each in command.params for name in each.opts}
+    own = {name for parameter in command.params for name in parameter.opts}
     if "--json" not in own or "command" in own or isinstance(command, click.Group):
         return args
     translated: list[str] = []
@@ -132,14 +132,14 @@ def _translate_options(command: click.Command, args: list[str]) -> list[str]:
 
 def _candidates(group: click.Group) -> list[str]:
     context, prefix = click.Context(group), f"{group.name} " if isinstance(group, Noun) else ""
-    aliases = [each.removeprefix(prefix) for each in ALIASES if each.startswith(prefix)]
-    return [each for each in dict.fromkeys([*group.list_commands(context), *aliases]) if " " not in each]
+    aliases = [alias.removeprefix(prefix) for alias in ALIASES if alias.startswith(prefix)]
+    return [name for name in dict.fromkeys([*group.list_commands(context), *aliases]) if " " not in name]
 
 
 def spellings(group: click.Group) -> list[str]:
     """Return all words that select a command of a group, including those that its help omits."""
     words = dict.fromkeys([*_candidates(group), *group.commands, *VERB_ALIASES])
-    return [each for each in words if group.get_command(click.Context(group), each)]
+    return [word for word in words if group.get_command(click.Context(group), word)]
 
 
 def walk(group: click.Group, *path: str) -> Iterator[tuple[str, click.Command]]:

@@ -70,7 +70,7 @@ def _fit(head: Sequence[str], natural: Sequence[int], width: int, reductions: Re
     widths = list(natural)
 
     def spare() -> int:
-        return width + len(output.GAP) - sum(each + len(output.GAP) for each in widths if each)
+        return width + len(output.GAP) - sum(column_width + len(output.GAP) for column_width in widths if column_width)
 
     reduced: list[int] = []
     for heading, smallest in reductions:
@@ -87,4 +87,4 @@ def _fit(head: Sequence[str], natural: Sequence[int], width: int, reductions: Re
 
 def _cells(text: str) -> int:
     """Return the number of character cells that a terminal needs for the text."""
-    return len(text) if text.isascii() else sum(1 + (east_asian_width(each) in "WF") for each in text)
+    return len(text) if text.isascii() else sum(1 + (east_asian_width(char) in "WF") for char in text)

@@ -101,36 +101,36 @@ class Project:
         """The caller's services in this project, by their short names."""
         services = connect.agents().list_services(owner=caller()).json()
         short_names = {
-            qualified_name(self.name, each): each for each in (self.outline.services if self.outline else ())
+            qualified_name(self.name, service): service for service in (self.outline.services if self.outline else ())
         }
         prefix = qualified_name(self.name, "")
         return {
-            short_names.get(each["name"]) or each["name"].removeprefix(prefix): each
-            for each in services
-            if each["project"] == self.name
+            short_names.get(service["name"]) or service["name"].removeprefix(prefix): service
+            for service in services
+            if service["project"] == self.name
         }
 
     def orphans(self) -> list[str]:
         """Return the deployed services that the file does not define."""
-        return [each for each in self.deployed if self.outline and each not in self.outline.services]
+        return [service for service in self.deployed if self.outline and service not in self.outline.services]
 
     def select(self, typed: Sequence[str]) -> list[str]:
         """Return the services that the user named, or else all services of the file or of the deployed project."""
         known = self.outline.services if self.outline else list(self.deployed)
-        for each in typed:
-            if normalize_name(each) in self.deployed:
+        for name in typed:
+            if normalize_name(name) in self.deployed:
                 continue
             if self.outline is None:
                 raise CommandError(
-                    f"Project {self.name} has no service {each!r}. Run `fofoca compose -p {self.name} ps` to list them."
+                    f"Project {self.name} has no service {name!r}. Run `fofoca compose -p {self.name} ps` to list them."
                 )
-            self.outline.require(each)
+            self.outline.require(name)
         return list(dict.fromkeys(map(normalize_name, typed))) or known
 
     def deployment(self, name: str, words: Iterable[str] = ()) -> Deployment:
         """Translate one service of the file. `words` are further options of `fofoca service deploy`."""
         assert isinstance(deploy, DeployCommand)
-        files = [f"--file={each}" for each in self.file.paths]
+        files = [f"--file={path}" for path in self.file.paths]
         arguments = [name, *files, f"--project={self.file.project}", *words]
         return replace(deploy.read(arguments, click.get_current_context()), job_name=qualified_name(self.name, name))
 
@@ -143,12 +143,12 @@ class Project:
         """
         images = {name: image for name in names if (image := self.file.built_image(name))}
         builds = {image: self.file.build(name) for name, image in images.items() if always or not _has_image(image)}
-        builders = {image: check_build(each) for image, each in builds.items()}
-        for each in builds.values():
+        builders = {image: check_build(build) for image, build in builds.items()}
+        for build in builds.values():
             if plan:
-                print(printable(f"image {each.name}: build"))
+                print(printable(f"image {build.name}: build"))
             else:
-                run_build(each._replace(use_cache=each.use_cache and cache))
+                run_build(build._replace(use_cache=build.use_cache and cache))
         return {name: builders[image] for name, image in images.items() if plan and image in builders}
 
     def full_name(self, name: str) -> str:
@@ -157,11 +157,11 @@ class Project:
     def control(self, action: ProjectAction, names: Iterable[str], **fields: Any) -> None:
         """Start, stop or remove the deployed services among `names`. `fields` are further fields of `Selection`."""
         depends_on = {
-            self.full_name(each): list(map(self.full_name, self.file.dependencies(each)))
-            for each in (self.outline.services if self.outline else ())
+            self.full_name(service): list(map(self.full_name, self.file.dependencies(service)))
+            for service in (self.outline.services if self.outline else ())
         }
         body = projects.Selection(
-            [self.full_name(each) for each in names if each in self.deployed], depends_on, **fields
+            [self.full_name(name) for name in names if name in self.deployed], depends_on, **fields
         )
         operate(API.control_project(self.name, action, msgspec.to_builtins(body)))
 

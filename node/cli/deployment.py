@@ -72,11 +72,13 @@ class Deployment:
     @property
     def written_volumes(self) -> set[str]:
         """The names of the user volumes that the service mounts writable."""
-        mounts = (each for each in self.body.get("files", {}).get("volumes", ()) if not each.get("read_only"))
+        mounts = (volume for volume in self.body.get("files", {}).get("volumes", ()) if not volume.get("read_only"))
         prefix = f"{self.project}_" if self.project else ""
         return {
-            each.get("folder", "").partition("/")[0] if each["name"] == PERSONAL_VOLUMES_ROOT else prefix + each["name"]
-            for each in mounts
+            mount.get("folder", "").partition("/")[0]
+            if mount["name"] == PERSONAL_VOLUMES_ROOT
+            else prefix + mount["name"]
+            for mount in mounts
         }
 
     @contextmanager
@@ -127,20 +129,23 @@ def deploy_project(
 ) -> None:
     """Deploy services as one operation, or only print the plan. `fields` are further fields of `ProjectBody`."""
     first, given = deployments[0], deployments[0].context.params
-    services = [msgspec.structs.replace(each.service, force_recreate=each.name in recreated) for each in deployments]
+    services = [
+        msgspec.structs.replace(deployment.service, force_recreate=deployment.name in recreated)
+        for deployment in deployments
+    ]
     body = ProjectBody(services, detach=given["detach"], shared_volumes=given["shared_volumes"], **fields)
     request = partial(API.deploy_project, first.project, msgspec.to_builtins(body), owner=first.owner)
     TERMINAL.changes_nothing = plan
     with _naming_the_service(deployments):
         # A refused deployment must not leave copies of directories behind.
-        if plan or any(each.has_folders for each in deployments):
+        if plan or any(deployment.has_folders for deployment in deployments):
             checked = msgspec.convert(evaluate(call(request(plan=1))), ProjectPlan)
             if plan:
                 _print_project_plan(body, checked)
             if checked.would_fail:
                 raise CommandError(f"{' '.join(checked.would_fail)} Nothing was changed.", TASK_FAILED)
-            for each in () if plan else deployments:
-                each.copy_folders(checked.volumes, validate=False)
+            for deployment in () if plan else deployments:
+                deployment.copy_folders(checked.volumes, validate=False)
         if not plan:
             operate(request())
     if not (plan or first.as_json or given["detach"]):
@@ -162,10 +167,12 @@ def _naming_the_service(deployments: Sequence[Deployment]) -> Iterator[None]:
 
 
 def _print_project_plan(body: ProjectBody, plan: ProjectPlan) -> None:
-    for each in body.services:
-        output.print_warnings(plan.services[each.name])
+    for service in body.services:
+        output.print_warnings(plan.services[service.name])
         print(
-            f"{each.name}:\n  run once as a job" if each.runs_once else plan_text(each.name, plan.services[each.name])
+            f"{service.name}:\n  run once as a job"
+            if service.runs_once
+            else plan_text(service.name, plan.services[service.name])
         )
     for name, node in plan.volumes.items():
         print(printable(f"volume {name}: create on {node}"))
@@ -184,10 +191,12 @@ def report_plan(plan: ServiceDocument, *, as_json: bool) -> None:
 def plan_text(name: str, plan: ServiceDocument) -> str:
     """Format a deployment plan, with the service's name followed by one line per instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
-    for each in plan["instances"]:
-        to = f" with version {plan['version']}" if each["action"] == "replace" else ""
-        where = f" on {each['node']}" if each["node"] else ""
-        lines.append(f"{each['action']} {each['job']}.{each['index']}{where}, version {each['version']}{to}")
+    for instance in plan["instances"]:
+        to = f" with version {plan['version']}" if instance["action"] == "replace" else ""
+        where = f" on {instance['node']}" if instance["node"] else ""
+        lines.append(
+            f"{instance['action']} {instance['job']}.{instance['index']}{where}, version {instance['version']}{to}"
+        )
     if plan["starts"]:
         lines.append(f"start {plan['starts']} of version {plan['version']}")
     if plan["doing"]:

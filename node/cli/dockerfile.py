@@ -112,7 +112,9 @@ def _join_lines(lines: Sequence[str], start: int, escape: str) -> tuple[str, int
 
 def context_paths(directory: Path, ignore_text: str) -> list[str]:
     """Return the files and empty directories of a build context that .dockerignore does not exclude."""
-    lines = [each for line in ignore_text.splitlines() if (each := line.strip()) and not each.startswith("#")]
+    lines = [
+        stripped for line in ignore_text.splitlines() if (stripped := line.strip()) and not stripped.startswith("#")
+    ]
     rules = [(line.startswith("!"), path_pattern(line.removeprefix("!").strip(), ".dockerignore")) for line in lines]
     has_exceptions = any(is_exception for is_exception, _ in rules)
 
@@ -120,7 +122,7 @@ def context_paths(directory: Path, ignore_text: str) -> list[str]:
         return next((is_exception for is_exception, pattern in reversed(rules) if pattern.fullmatch(name)), True)
 
     def walk(prefix: str) -> Iterator[str]:
-        for entry in sorted(os.scandir(directory / prefix), key=lambda each: each.name):
+        for entry in sorted(os.scandir(directory / prefix), key=lambda entry: entry.name):
             name, is_directory = prefix + entry.name, entry.is_dir(follow_symlinks=False)
             if is_directory and (is_included(name) or has_exceptions) and os.listdir(entry.path):
                 yield from walk(f"{name}/")
@@ -138,7 +140,7 @@ def path_pattern(text: str, origin: str) -> re.Pattern[str]:
     wildcards = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
     parts = _WILDCARD.findall(os.path.normpath(text).lstrip("/"))
     body = "".join(
-        wildcards.get(each) or (each if each[:-1].startswith("[") else re.escape(each[-1])) for each in parts
+        wildcards.get(part) or (part if part[:-1].startswith("[") else re.escape(part[-1])) for part in parts
     )
     try:
         return re.compile(f"({body})(?:/.*)?", re.DOTALL)

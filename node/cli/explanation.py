@@ -17,11 +17,11 @@ def conclusion_lines(response: ExplanationDocument | ForecastDocument) -> list[s
 
 def cause_lines(response: ExplanationDocument | ForecastDocument) -> list[str]:
     """Return one line for each cause in the summary, and for each reason that the summary omits."""
-    reasons = [reason_text(each) for each in response.get("reasons") or ()]
+    reasons = [reason_text(reason) for reason in response.get("reasons") or ()]
     # A reason can itself contain the semicolon that separates the causes.
-    part = "|".join([*(re.escape(each) for each in reasons if each), "(?!; )."])
+    part = "|".join([*(re.escape(reason) for reason in reasons if reason), "(?!; )."])
     causes = re.findall(f"((?:{part})+)(?:; )?", response["summary"], re.DOTALL)
-    return [printable(each) for each in (*causes, *(each for each in reasons if each not in response["summary"]))]
+    return [printable(line) for line in (*causes, *(reason for reason in reasons if reason not in response["summary"]))]
 
 
 def reason_text(reason: Any) -> str:

@@ -73,7 +73,7 @@ class Build(NamedTuple):
         path = self.dockerfile
         try:
             text = read_text(str(path)) if isinstance(path, Path) else path
-            path = next((each for each in ignore_files if each.is_file()), "")
+            path = next((file for file in ignore_files if file.is_file()), "")
             paths = context_paths(self.context, read_text(str(path)) if path else "")
             return for_buildah(text, paths), paths
         except OSError as error:
@@ -155,12 +155,12 @@ def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, s
     bases = base_images(dockerfile, build.arguments, machine)
     words = [
         quoted(build.name, ":"),
-        *(word for each in bases for word in (_local_name(each), quoted(each, ":@"))),
+        *(word for base in bases for word in (_local_name(base), quoted(base, ":@"))),
         "--",
     ]
     words += [f"--build-arg={name}={value}" for name, value in build.arguments.items()]
     # Buildah finds an image by its registry's digest only if it has pulled the image itself.
-    words += [f"--build-context={each}=container-image://{_local_name(each)}" for each in bases if "@" in each]
+    words += [f"--build-context={base}=container-image://{_local_name(base)}" for base in bases if "@" in base]
     words += [f"--target={build.target}"] * bool(build.target) + ["--layers"] * build.use_cache
     cache = [{"name": "own", "folder": BUILD_CACHE_VOLUME, "target": "/var/lib/containers"}] * build.use_cache
     return {

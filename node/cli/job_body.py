@@ -82,10 +82,10 @@ def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> 
     from node.cli.progress import transfer_progress
 
     if paths := body.get("files", {}).get("uploads"):
-        new = [each for each in dict.fromkeys(paths) if each not in uploaded]
+        new = [path for path in dict.fromkeys(paths) if path not in uploaded]
         with transfer_progress("uploading") as progress:
             uploaded.update(zip(new, upload(connect.agents(), new, progress, base), strict=True))
-        body["files"]["uploads"] = [uploaded[each] for each in paths]
+        body["files"]["uploads"] = [uploaded[path] for path in paths]
 
 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def errors_with_option_names() -> Iterator[None]:
         yield
     except ApiProblem as problem:
         params = click.get_current_context().command.params
-        known = {name.removeprefix("--") for each in params for name in each.opts}
+        known = {name.removeprefix("--") for parameter in params for name in parameter.opts}
         raise with_option_names(problem, known) from None
 
 
@@ -198,8 +198,10 @@ def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None
 
     An empty value usually comes from an unset shell variable and must not select the default.
     """
-    for each in context.command.params:
-        if options.get(each.name or "") == "" and each.name != "name":
+    for parameter in context.command.params:
+        if options.get(parameter.name or "") == "" and parameter.name != "name":
             raise InvalidValue(
-                each.opts[0].removeprefix("--"), "", "The value must not be empty. Check for an unset shell variable."
+                parameter.opts[0].removeprefix("--"),
+                "",
+                "The value must not be empty. Check for an unset shell variable.",
             )

@@ -60,7 +60,7 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
         output.print_table(HEAD, map(_job_row, response.json()))
     else:
         jobs = response.json() if filters.get("order") else active_first(response.json())
-        count = sum(each["state"] in ACTIVE_STATES for each in jobs) + FINISHED_SHOWN_MAX
+        count = sum(job["state"] in ACTIVE_STATES for job in jobs) + FINISHED_SHOWN_MAX
         shown = jobs[:count] if is_brief else jobs
         print_compact_jobs(shown, width)
         if is_brief and TRUNCATED_HEADER in response.headers:

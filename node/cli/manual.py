@@ -99,7 +99,7 @@ def markdown() -> str:
 def _job_options() -> Iterator[str]:
     """Yield one Markdown table of job options for each option group in the help."""
     context = click.Context(submit)
-    options = {each.name: each for each in submit.params if isinstance(each, click.Option)}
+    options = {option.name: option for option in submit.params if isinstance(option, click.Option)}
     for title, names in groups().items():
         rows = "\n".join(_option_row(options[name], context) for name in names)
         yield f"### {'Common options' if title == COMMON else title}\n\n| option | meaning |\n|---|---|\n{rows}\n"
@@ -117,12 +117,12 @@ def commands() -> Iterator[tuple[str, click.Command]]:
 
 
 def sections() -> dict[str, list[tuple[str, click.Command]]]:
-    return {title: [each for each in commands() if each[0].split()[0] in words] for title, words in SECTIONS.items()}
+    return {title: [entry for entry in commands() if entry[0].split()[0] in words] for title, words in SECTIONS.items()}
 
 
 def _other_spellings(path: str, command: click.Command) -> list[str]:
     candidates = [*(f"{noun} {verb}" for noun, verbs in VERBS.items() for verb in verbs), *ALIASES]
-    return [each for each in candidates if each != path and find(each) is command]
+    return [candidate for candidate in candidates if candidate != path and find(candidate) is command]
 
 
 def _format_command(path: str, command: click.Command) -> str:
@@ -130,17 +130,19 @@ def _format_command(path: str, command: click.Command) -> str:
     usage = " ".join(command.collect_usage_pieces(context))
     lines = [f"### `fofoca {path}`\n", f"    fofoca {path} {usage}\n", _text(command.help or ""), ""]
     if others := _other_spellings(path, command):
-        lines += [f"Also: {', '.join(f'`fofoca {each}`' for each in others)}.", ""]
-    shown = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+        lines += [f"Also: {', '.join(f'`fofoca {spelling}`' for spelling in others)}.", ""]
+    shown = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
     job_options = {name for names in groups().values() for name in names} if _takes_job(command) else set()
     if job_options:
-        job_option_list = ", ".join(f"`{each.opts[0]}`" for each in shown if each.name in job_options)
+        job_option_list = ", ".join(f"`{option.opts[0]}`" for option in shown if option.name in job_options)
         has_all_job_options = isinstance(command, JobCommand)
         lines += [
             f"Accepts the [job options](#options-of-a-job){'' if has_all_job_options else f': {job_option_list}'}.",
             "",
         ]
-    specific_options = [each for each in shown if each.name not in job_options and each.opts[0] not in GLOBAL_OPTIONS]
+    specific_options = [
+        option for option in shown if option.name not in job_options and option.opts[0] not in GLOBAL_OPTIONS
+    ]
     if specific_options:
         lines += [
             "| option | meaning |",

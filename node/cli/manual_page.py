@@ -28,7 +28,7 @@ def page() -> str:
             context = click.Context(command, info_name=f"fofoca {path}")
             usage = " ".join(command.collect_usage_pieces(context))
             parts.append(f".SS {_escape(f'fofoca {path} {usage}')}\n{_escape(command.help or '')}")
-            for record in filter(None, (each.get_help_record(context) for each in command.params)):
+            for record in filter(None, (parameter.get_help_record(context) for parameter in command.params)):
                 parts.append(f".TP\n.B {_escape(record[0])}\n{_escape(record[1]) or 'See above.'}")
     return "\n".join(parts) + "\n"
 

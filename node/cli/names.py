@@ -44,28 +44,28 @@ def nodes() -> Iterable[tuple[str, str]]:
 
 def images() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_images(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(f"{each['name']}:{each['tag']}", "") for each in listed or ()]
+    return [(f"{image['name']}:{image['tag']}", "") for image in listed or ()]
 
 
 def services() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_services(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(each["name"], each["state"]) for each in listed or ()]
+    return [(service["name"], service["state"]) for service in listed or ()]
 
 
 def schedules() -> Iterable[tuple[str, str]]:
     """Return (name, time expression) for each schedule."""
     listed = _fetch(lambda agents: agents.list_schedules(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(each["name"], each["every"]) for each in listed or ()]
+    return [(schedule["name"], schedule["every"]) for schedule in listed or ()]
 
 
 def settings() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_settings(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(f"{each['kind']}/{each['name']}", "") for each in listed or ()]
+    return [(f"{partition['kind']}/{partition['name']}", "") for partition in listed or ()]
 
 
 def tokens() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_tokens(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(each["id"], f"{each['name']}, {each['role']}") for each in listed or ()]
+    return [(token["id"], f"{token['name']}, {token['role']}") for token in listed or ()]
 
 
 def keys() -> Iterable[tuple[str, str]]:
@@ -76,7 +76,7 @@ def keys() -> Iterable[tuple[str, str]]:
 
 def sites() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_sites(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(each["key"], each["phase"]) for each in listed or ()]
+    return [(site["key"], site["phase"]) for site in listed or ()]
 
 
 def complete(candidates: Callable[[], Iterable[tuple[str, str]]], incomplete: str) -> list[CompletionItem]:

@@ -78,7 +78,7 @@ def _invoke(args: list[str]) -> int:
 def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
     path = error.ctx.command_path if error.ctx else "fofoca"
     command = typed_options.find_command(program, args)
-    options = {name for each in command.params for name in each.opts}
+    options = {name for parameter in command.params for name in parameter.opts}
     see_help = f"See `{path} --help`."
     if isinstance(error, click.NoSuchOption):
         problem, equivalent = f"Unknown option {error.option_name}", suggestions.for_option(error.option_name, options)

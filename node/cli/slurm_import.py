@@ -28,7 +28,9 @@ def site_settings(
 ) -> tuple[Settings, list[str]]:
     """Return a site's settings merged with the cluster's own, and what they lack. Raises CommandError."""
     site = read_site(conf, None, qos)
-    named = {(each.pop("kind"), each.pop("name")): each for each in site.settings if each["kind"] != "account"}
+    named = {
+        (setting.pop("kind"), setting.pop("name")): setting for setting in site.settings if setting["kind"] != "account"
+    }
     path = conf
     try:
         skipped = [*add_live_rules(site, named), *_retained_rules(site.rules, named, tree)]
@@ -37,7 +39,7 @@ def site_settings(
         settings: Settings = {key: _merged(key[0], tree.fields(*key), fields) for key, fields in named.items()}
         for (kind, name), fields in named.items():
             kept = [
-                each for each, value in settings[kind, name].items() if value and each not in (*fields, *OWN_FIELDS)
+                field for field, value in settings[kind, name].items() if value and field not in (*fields, *OWN_FIELDS)
             ]
             for switch in ("preemptible", "requeue"):
                 if settings[kind, name].get(switch) is False and switch not in fields:
@@ -48,14 +50,16 @@ def site_settings(
                 skipped.append(f"partition {name}: the absence of {', '.join(kept)} (an import removes nothing)")
         if dump is not None:
             path = dump
-            merged = ({"kind": key[0], "name": key[1], **each} for key, each in {**tree.settings, **settings}.items())
+            merged = (
+                {"kind": key[0], "name": key[1], **fields} for key, fields in {**tree.settings, **settings}.items()
+            )
             of_dump, notes = read_dump(read_text(dump), AccountTree(merged))
             settings, skipped = settings | of_dump, skipped + notes
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
     if site.rules.get("preempttype", "").lower() != "preempt/qos":
         lists = [name for (_, name), fields in settings.items() if fields.pop("preempts", None)]
-        skipped += [f"the Preempt list of QOS {each} (PreemptType is not preempt/qos)" for each in lists]
+        skipped += [f"the Preempt list of QOS {qos_name} (PreemptType is not preempt/qos)" for qos_name in lists]
     has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
     if settings["policy", "default"]["require_association"] and not has_members:
         skipped.append(Hazard("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)"))
@@ -63,7 +67,7 @@ def site_settings(
     skipped += close_references(settings, tree.settings)
     attach_to_root(settings, tree)
     if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
-        for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
+        for name in (partition for partition in tree.names("partition") if ("partition", partition) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
     skipped += _refused_services(settings, tree)
     return settings, skipped
@@ -127,7 +131,11 @@ def _ensure_default_partition(settings: Settings, tree: AccountTree) -> Iterator
     """Choose a default partition if there is none. A job without a partition could use the nodes of all of them."""
     imported = {name: fields for (kind, name), fields in settings.items() if kind == "partition"}
     earlier = [name for name in tree.names("partition") if tree.fields("partition", name).get("default")]
-    if imported and not any(each["default"] for each in imported.values()) and set(earlier) <= imported.keys():
+    if (
+        imported
+        and not any(partition["default"] for partition in imported.values())
+        and set(earlier) <= imported.keys()
+    ):
         name = next(iter(earlier or imported))
         imported[name]["default"] = True
         yield f"the lack of a default partition (jobs without a partition use {name}, instead of being rejected)"

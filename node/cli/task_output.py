@@ -63,7 +63,7 @@ def follow_with_retries(streams: Sequence[Stream]) -> None:
 
 def last_response_time(streams: Iterable[Stream]) -> float | None:
     """Return the monotonic time of the latest response for any of the streams, or None if there was none."""
-    return max((each.last_response_at for each in streams if each.last_response_at is not None), default=None)
+    return max((stream.last_response_at for stream in streams if stream.last_response_at is not None), default=None)
 
 
 @dataclass
@@ -136,9 +136,9 @@ class Stream:
         """
         agent_unreachable = isinstance(error, AgentUnreachable)
         last_response_at = last_response_time(
-            each for each in (self, *self.others) if agent_unreachable or each.job_id == self.job_id
+            stream for stream in (self, *self.others) if agent_unreachable or stream.job_id == self.job_id
         )
-        if last_response_at is None or any(each.given_up for each in self.others):
+        if last_response_at is None or any(stream.given_up for stream in self.others):
             return False
         return is_retryable(error, last_response_at) and time.monotonic() - last_response_at < RESUME_TIMEOUT_S
 

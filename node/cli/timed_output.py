@@ -82,7 +82,7 @@ class TimedStream(Stream):
 
     def _take_lines(self) -> list[Line]:
         lines, self._read = self._read, []
-        return sorted(lines, key=lambda each: each.time) if self.name == "both" else lines
+        return sorted(lines, key=lambda line: line.time) if self.name == "both" else lines
 
     def existing_lines(self) -> Iterator[Line]:
         """Yield the lines that exist now, and ignore lines that are written meanwhile."""
@@ -117,7 +117,7 @@ class Printer:
 
     def print(self, lines: Iterable[Line]) -> None:
         """Print the lines, with one write for consecutive lines of the same stream."""
-        for stream, group in groupby(lines, key=lambda each: each.stream):
+        for stream, group in groupby(lines, key=lambda line: line.stream):
             stream.write(b"".join(map(self._text, group)))
 
     def _text(self, line: Line) -> bytes:
@@ -127,12 +127,12 @@ class Printer:
 
 def print_existing(streams: Sequence[TimedStream], printer: Printer) -> None:
     """Print the existing output in timestamp order, limited to the last `lines_max` lines per task if that is set."""
-    by_task = [list(group) for _, group in groupby(streams, key=lambda each: (each.job_id, each.task))]
-    printer.print(heapq.merge(*map(_task_lines, by_task), key=lambda each: each.time))
+    by_task = [list(group) for _, group in groupby(streams, key=lambda stream: (stream.job_id, stream.task))]
+    printer.print(heapq.merge(*map(_task_lines, by_task), key=lambda line: line.time))
 
 
 def _task_lines(streams: Sequence[TimedStream]) -> Iterable[Line]:
-    lines = heapq.merge(*(each.existing_lines() for each in streams), key=lambda each: each.time)
+    lines = heapq.merge(*(stream.existing_lines() for stream in streams), key=lambda line: line.time)
     limit = streams[0].lines_max
     return lines if limit is None else deque(lines, maxlen=limit)
 
@@ -153,7 +153,7 @@ def follow(
             all_streams += (new := list(more or ()))
             active += new
         lines = [line for stream in active for line in stream.read_if_reachable()]
-        printer.print(sorted(lines, key=lambda each: each.time))
+        printer.print(sorted(lines, key=lambda line: line.time))
         active = [stream for stream in active if not stream.ended]
         if not lines:
             time.sleep(POLL_INTERVAL_S)

@@ -32,8 +32,8 @@ PROGRESS_S = 10.0
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Handle SIGTERM and SIGHUP like Ctrl-C, so that cleanup runs. A signal that `nohup` ignores stays ignored."""
-    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN]
-    previous = {each: signal.signal(each, signal.default_int_handler) for each in numbers}
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
+    previous = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
     try:
         yield
     finally:

@@ -50,10 +50,10 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
 def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
     context, values = click.get_current_context(), dict(given)
     options = {
-        name.removeprefix("--"): each
-        for each in context.command.params
-        if isinstance(each, click.Option) and each.name in given.keys() - {"strict", "export", "name"}
-        for name in each.opts
+        name.removeprefix("--"): option
+        for option in context.command.params
+        if isinstance(option, click.Option) and option.name in given.keys() - {"strict", "export", "name"}
+        for name in option.opts
         if name.startswith("--")
     }
     try:

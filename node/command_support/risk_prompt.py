@@ -79,7 +79,7 @@ class TerminalPrompt:
             for risk in risks_to_warn_about(risks, Consent(frozenset(self.accepted), self.can_ask()), refuse=refuse):
                 self.warn(risk.warning)
         except ConfirmationRequired as required:
-            self.confirm([each.danger for each in required.risks])
+            self.confirm([risk.danger for risk in required.risks])
         except RiskRefused as refused:
             raise Conflict(str(refused), code=refused.error_code) from None
 

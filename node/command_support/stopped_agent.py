@@ -18,6 +18,6 @@ def refuses_risks(objects_file: Path) -> bool:
     from scheduler.model.settings import Safety, SettingEntry
 
     records = read_records(objects_file) if objects_file.exists() else []
-    stored = (each.value for each in records if each.key == KEY and each.value)
-    values = (msgspec.msgpack.decode(each, type=SettingEntry).value for each in stored)
-    return any(isinstance(each, Safety) and each.refuse_risky for each in values)
+    stored = (record.value for record in records if record.key == KEY and record.value)
+    values = (msgspec.msgpack.decode(encoded, type=SettingEntry).value for encoded in stored)
+    return any(isinstance(partition, Safety) and partition.refuse_risky for partition in values)

@@ -41,7 +41,7 @@ class ClusterObjects:
             self._store.cache.subscribe(table, partial(self._on_records, table))
 
     def share(self, action: ShareObjects) -> None:
-        self._store.offer_soon((Record(*each) for each in action.objects), announce=action.announce)
+        self._store.offer_soon((Record(*stored) for stored in action.objects), announce=action.announce)
 
     async def _change(self, requests: Mapping[str, Callable[[], Event]], others: Sequence[Change]) -> list[object]:
         """Commit a user's changes and `others` in one transaction, and return the scheduler's answers.

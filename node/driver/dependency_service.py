@@ -103,13 +103,13 @@ class DependencyService:
 
     async def _on_query(self, _sender: str, query: Query) -> Labels:
         labels = self._labels(self._machine.workloads(), query.kind)
-        return {key: each[:LABELS_MAX] for key, each in labels.items() if key.startswith(query.prefixes)}
+        return {key: key_labels[:LABELS_MAX] for key, key_labels in labels.items() if key.startswith(query.prefixes)}
 
     async def _on_artifacts(self, _sender: str, inputs: list[str]) -> Labels:
         if self._archive is not None:
             ids = {int(name.rpartition("/")[2]) for name in inputs}
             await self._archive.recall(self._machine, ids, self._driver.post)
-        return {each: archives for each in inputs if (archives := self._machine.archives_of_input(each))}
+        return {name: archives for name in inputs if (archives := self._machine.archives_of_input(name))}
 
     async def _on_unknown_jobs(self, _sender: str, request: tuple[str, list[int]]) -> list[int]:
         owner, ids = request
@@ -144,9 +144,9 @@ class DependencyService:
                 await self._driver.request(ReencryptSecrets(batch))
                 self._unconfirmed = False
             outdated = (
-                each.label
-                for each in (self._machine.workloads(finished=True) if replacements else ())
-                if any(file.sealed in replacements for file in encrypted_files(each.spec))
+                workload.label
+                for workload in (self._machine.workloads(finished=True) if replacements else ())
+                if any(file.sealed in replacements for file in encrypted_files(workload.spec))
             )
             return list(dict.fromkeys(outdated))
 
@@ -155,7 +155,7 @@ class DependencyService:
         if self._ring is None or (len(self._ring.keys) == 1 and not self._ring.removed):
             return {}
         every = self._machine.workloads(finished=True)
-        files = {file.sealed: (each.owner, file) for each in every for file in encrypted_files(each.spec)}
+        files = {file.sealed: (workload.owner, file) for workload in every for file in encrypted_files(workload.spec)}
         replacements = {}
         for old, (owner, file) in files.items():
             if (new := self._secrets.reencrypt(owner, file)) is not None:

@@ -213,13 +213,13 @@ class SchedulerDriver:
         A repeated submission with the same key fails too, so that it does not return the IDs of withdrawn jobs.
         """
         created = frozenset(
-            int(each.key)
-            for each in submission.outcome.changes
-            if isinstance(each, Put) and each.table == JOBS and int(each.key) in submission.job_ids
+            int(change.key)
+            for change in submission.outcome.changes
+            if isinstance(change, Put) and change.table == JOBS and int(change.key) in submission.job_ids
         )
-        for each in self._submissions.values():
-            if each is submission or not created.isdisjoint(each.job_ids):
-                each.refusal = type(error)(str(error))
+        for pending in self._submissions.values():
+            if pending is submission or not created.isdisjoint(pending.job_ids):
+                pending.refusal = type(error)(str(error))
         if created:
             self._withdrawn |= created
             self.enqueue(self._handle(WithdrawJobs(tuple(sorted(created))))).withdrawn = created
@@ -301,7 +301,9 @@ class SchedulerDriver:
         changes: list[Change] = [change for pending in batch for change in pending.outcome.changes]
         if changes:
             started_s = trio.current_time()
-            starts = (each for pending in batch for each in pending.outcome.actions if isinstance(each, StartContainer))
+            starts = (
+                action for pending in batch for action in pending.outcome.actions if isinstance(action, StartContainer)
+            )
             for start in islice(starts, EXPECTED_MAX):
                 self._expect(start.allocation)
             assert self._ledger is not None, "a query-only scheduler must not produce changes"

@@ -63,8 +63,8 @@ class HomeRegistry:
 
     def merge(self, known: HomeList) -> None:
         self.complete = self.complete or known.complete
-        for each in known.homes:
-            self._note(each)
+        for home in known.homes:
+            self._note(home)
 
     def note(self, name: str, number: int, timeline: str, unix_s: float) -> None:
         self._note(RegisteredHome(name, number, timeline, int(unix_s)))
@@ -78,16 +78,20 @@ class HomeRegistry:
         if old is None or old.unix_s < home.unix_s:
             self._homes[key] = home
         if len(self._homes) > HOMES_MAX:
-            del self._homes[min(self._homes, key=lambda each: self._homes[each].unix_s)]
+            del self._homes[min(self._homes, key=lambda home_key: self._homes[home_key].unix_s)]
             self.complete = False
 
     def numbers(self, me: str) -> list[int]:
         """Return the node numbers that nodes other than `me` have or had, the least recently seen first."""
-        return [each.number for each in sorted(self._homes.values(), key=lambda each: each.unix_s) if each.name != me]
+        return [
+            home.number
+            for home in sorted(self._homes.values(), key=lambda registered: registered.unix_s)
+            if home.name != me
+        ]
 
     def names(self) -> list[str]:
         """Return the names of the home nodes, the most recently seen first."""
-        return [each.name for each in sorted(self._homes.values(), key=lambda each: -each.unix_s)]
+        return [home.name for home in sorted(self._homes.values(), key=lambda registered: -registered.unix_s)]
 
     def holder(self, number: int, except_timeline: str = "-") -> str:
         """Return a home node that has issued job IDs with the node number `number`, or "".
@@ -95,12 +99,12 @@ class HomeRegistry:
         The timeline (span of job IDs) with the ID `except_timeline` is ignored.
         """
         names = (
-            each.name for each in self._homes.values() if each.number == number and each.timeline != except_timeline
+            home.name for home in self._homes.values() if home.number == number and home.timeline != except_timeline
         )
         return next(names, "")
 
     def timelines(self, name: str) -> frozenset[str]:
-        return frozenset(each.timeline for each in self._homes.values() if each.name == name and each.timeline)
+        return frozenset(home.timeline for home in self._homes.values() if home.name == name and home.timeline)
 
     def listing(self) -> HomeList:
         return HomeList(self.complete, tuple(self._homes.values()))

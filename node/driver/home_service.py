@@ -138,7 +138,7 @@ class HomeService:
                 needed = _dependency_ids(job.spec for job in jobs)
                 await self.recall(needed)
                 await self._check_submission_limits(jobs)
-                if any(each.spec.files.personal_volumes for each in jobs):
+                if any(job.spec.files.personal_volumes for job in jobs):
                     await self._provide_job_volumes(event)
                 await self.recall(needed)  # More jobs may have been archived meanwhile.
             case SetSchedule() if event.schedule.spec.files.personal_volumes:
@@ -223,7 +223,7 @@ class HomeService:
         """Create the new volumes of several services, and return the node of each. A dry run only chooses the nodes."""
         if self._volumes is None:
             return {}
-        resolved = [await self.resolve_spec(owner, each) for each in specs if each.files.volumes]
+        resolved = [await self.resolve_spec(owner, spec) for spec in specs if spec.files.volumes]
         planned = await plan_together(self._volumes, self.machine, owner, resolved)
         if not dry_run:
             await self._volumes.create(owner, planned)
@@ -247,7 +247,7 @@ class HomeService:
         ids = await self._commit(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         if self.on_submitted is not None:
-            await self.on_submitted([each.spec for each in jobs])
+            await self.on_submitted([job.spec for job in jobs])
         return ids
 
     async def resubmit(self, owner: str, steps: Sequence[Step], key: str) -> list[int]:
@@ -307,7 +307,7 @@ class HomeService:
         """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""
         require_version(event.spec, self.machine.version)  # The image may have added volumes.
         view = cast("ServiceView", await self._commit(event))
-        if event.plan and (view.starts or any(each.action == "replace" for each in view.instances)):
+        if event.plan and (view.starts or any(instance.action == "replace" for instance in view.instances)):
             spec = instance_spec(view.service, view.service.version)
             return with_verdict(view, await self._forecast_resolved(event.owner, spec))
         return view
@@ -331,12 +331,12 @@ class HomeService:
         if not limits_submissions(settings) or not jobs:
             return
         checked = self.machine.check_submissions(jobs) if len(jobs) > 1 else [self.machine.check_submission(jobs[0])]
-        specs = (each for each in checked if isinstance(each, JobSpec))
+        specs = (spec for spec in checked if isinstance(spec, JobSpec))
         await self._check_unfinished(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
 
     async def check_service_limits(self, *changes: tuple[str, JobSpec, int | None]) -> None:
         """Raise OwnerOverloaded unless all changes fit together. Each is a service's key, spec and replicas."""
-        await self._check_unfinished(self.machine.service_growth(*each) for each in changes)
+        await self._check_unfinished(self.machine.service_growth(*change) for change in changes)
 
     async def check_site_limits(self, owner: str, spec: JobSpec) -> None:
         """Raise OwnerOverloaded unless the container of a site fits within the limits on unfinished jobs."""
@@ -407,7 +407,7 @@ class HomeService:
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
         """
         warnings, spec = [], implied.without_image_volumes(spec)
-        stored = [each.target for each in implied.image_volumes(former)] if former is not None else []
+        stored = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
         try:
             paths = await self._images.volumes(spec.image_digest)
         except (ImageError, OSError) as error:

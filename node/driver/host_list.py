@@ -211,7 +211,7 @@ class HostList:
             changed = self._changed
             for name in self._removed:  # Gossip can report a host as failed after its removal.
                 self._gossip.remove(name, has_stopped=True)
-            seen = {node.name: each for node in machine.nodes() if (each := sighting(node.name))}
+            seen = {node.name: last_seen for node in machine.nodes() if (last_seen := sighting(node.name))}
             try:
                 for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), seen):
                     await self._correct(name, sighting, emit, announce=len(seen) <= ANNOUNCE_HOSTS_MAX)

@@ -86,7 +86,7 @@ class HostRemoval:
         if rows and self._archive is not None:
             post = partial(machine.handle, trio.current_time())
             await self._archive.recall(machine, {request.job for request in requests}, post)
-        return [machine.watched_job_status(each, trio.current_time()) for each in requests]
+        return [machine.watched_job_status(request, trio.current_time()) for request in requests]
 
     def _has_work(self) -> bool:
         """Return whether this home has sites, unfinished jobs, or cancelled tasks that have not exited.

@@ -94,7 +94,7 @@ class Members:
         return [member.name for member in self._others() if member.name in settled]
 
     def names(self) -> Sequence[str]:
-        return [each.name for each in self._gossip.members() if each.name != self._me]
+        return [member.name for member in self._gossip.members() if member.name != self._me]
 
     def ever_seen(self) -> set[str]:
         """Return all nodes that gossip reports or that have ever been a home node, by their current names."""
@@ -118,7 +118,8 @@ class Members:
         }
         timeline_ids = self.homes.timelines(name) if name not in timelines_by_node else ()
         return next(
-            (now for now, known in timelines_by_node.items() if any(each.id in timeline_ids for each in known)), name
+            (now for now, known in timelines_by_node.items() if any(timeline.id in timeline_ids for timeline in known)),
+            name,
         )
 
     # --- This node's number
@@ -137,9 +138,9 @@ class Members:
         self.publish(0, boot_epoch, settled=False)
         with trio.move_on_after(timeout_s):
             await self._discovered.wait()
-            while not all(each.name in self._announcements for each in self._others()):
+            while not all(member.name in self._announcements for member in self._others()):
                 await self._changed.wait()
-        others = [each.name for each in self._others()]
+        others = [member.name for member in self._others()]
         older = [name for name in others if name not in self._claimants]
         if others and not older:
             self.homes.complete = True
@@ -217,7 +218,7 @@ class Members:
 
     def _others(self) -> list[Member]:
         live = (Status.ALIVE, Status.SUSPECT)
-        return [each for each in self._gossip.members() if each.name != self._me and each.state in live]
+        return [member for member in self._gossip.members() if member.name != self._me and member.state in live]
 
     def _claims(self) -> dict[str, NumberClaim]:
         return {

@@ -83,7 +83,7 @@ class ServiceControl:
         InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed without changing anything. `check_risks` receives
         the risks that depend on the image, and raises an error to refuse them.
         """
-        publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
+        publish = tuple(replace(port, host_port=port.host_port or port.port) for port in spec.networking.publish)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         existing = self.spec_of(service_key(owner, like or name))
         spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=True)
@@ -118,7 +118,7 @@ class ServiceControl:
             raise InvalidValue("like", service.name, "Use the name of a system container.")
         root = root_volume_name(name)
         mounts = tuple(
-            replace(each, folder=root) if each.target == ROOT_TARGET else each for each in spec.files.volumes
+            replace(volume, folder=root) if volume.target == ROOT_TARGET else volume for volume in spec.files.volumes
         )
         networking = replace(spec.networking, hostname=name, mac="", publish=())
         return replace(
@@ -175,13 +175,15 @@ class ServiceControl:
             raise InvalidValue("networking.publish", publish[0].port, expected)
         # The agent itself listens on the services' ports on loopback. The scheduler checks which service owns those.
         busy = listening_ports(self._gateways) - self.machine.published_ports() if publish else frozenset()
-        for each in publish:
-            port, protocol = each.host_port or each.port, each.protocol.value
+        for published in publish:
+            port, protocol = published.host_port or published.port, published.protocol.value
             if port in self._closed or (protocol, port) in busy:
-                expected = f"A node already uses this port. Publish another one, such as {port + 8000}:{each.port}."
-                raise InvalidValue("networking.publish", f"{port}/{protocol}", expected + ingress_hint(spec, each))
+                expected = (
+                    f"A node already uses this port. Publish another one, such as {port + 8000}:{published.port}."
+                )
+                raise InvalidValue("networking.publish", f"{port}/{protocol}", expected + ingress_hint(spec, published))
             if self._ports is not None and port not in self._ports and not operator:
                 allowed_text = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
                 raise NotPermitted(
-                    f"Only operators may publish port {port} on every node. {allowed_text}{ingress_hint(spec, each)}"
+                    f"Only operators may publish port {port} on every node. {allowed_text}{ingress_hint(spec, published)}"
                 )

@@ -35,7 +35,7 @@ def without_copies_of(ledgers: Iterable[Content], records: Sequence[Record]) -> 
 
     A restored ledger has new timelines, so these copies would count in addition to it.
     """
-    included = {each.id for rows in ledgers for each in stored_timelines(rows)}
+    included = {timeline.id for rows in ledgers for timeline in stored_timelines(rows)}
     copies = {record.key for record, day in decodable(USAGE_DAYS, records) if not included.isdisjoint(day.timelines)}
     return [record for record in records if record.key not in copies]
 
@@ -65,7 +65,7 @@ class UsageCopies:
         """Send the latest totals to the other nodes before this agent stops."""
         await self._copy_changes()
         records = (self._store.cache.replica.get(f"{KIND}/{key}") for key in self._latest_keys)
-        if latest := [each for each in records if each is not None]:
+        if latest := [record for record in records if record is not None]:
             await self._store.offer(latest)
 
     async def copy_ledger(self, rows: Content) -> None:

@@ -124,10 +124,10 @@ class FileExchange:
         if not owner:
             owners = set[str]().union(*(await call_all([self._peers.name, *self._alive()], self._owners)).values())
         pairs = set[tuple[str, str]]()
-        for each in owners:
-            located = await self.locate(each, None)
+        for file_owner in owners:
+            located = await self.locate(file_owner, None)
             counted = (counted_holders(nodes, diskless) for nodes in located.values())
-            pairs.update((each, nodes[0]) for nodes in counted if len(nodes) == 1)
+            pairs.update((file_owner, nodes[0]) for nodes in counted if len(nodes) == 1)
         return sorted(pairs)
 
     async def _owners(self, node: str) -> list[str]:
@@ -140,9 +140,11 @@ class FileExchange:
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
         """Return the digests that no reachable node has, and postpone the expiry of the others."""
         recent_unix_s = time.time() + self.store.keep_s - self._maintenance_interval_s
-        stale = [each for each in dict.fromkeys(digests) if self.store.expires_unix_s(owner, each) < recent_unix_s]
+        stale = [
+            digest for digest in dict.fromkeys(digests) if self.store.expires_unix_s(owner, digest) < recent_unix_s
+        ]
         located = await self.locate(owner, stale, "renew") if stale else {}
-        return [each for each in stale if each not in located]
+        return [digest for digest in stale if digest not in located]
 
     async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
         """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
@@ -158,7 +160,7 @@ class FileExchange:
             size_bytes = copy.size_bytes if copy is not None else None
         if size_bytes is None:
             copies = await self._copies_of(owner, digest)
-            size_bytes, nodes = max(each.size_bytes for each in copies.values()), list(copies)
+            size_bytes, nodes = max(stored_copy.size_bytes for stored_copy in copies.values()), list(copies)
         return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
 
     async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:

@@ -89,18 +89,18 @@ class LayerCache:
     async def recover(self, uploads: Mapping[str, Collection[str]]) -> None:
         """Delete the previous agent's layers, except for those of the uploads of the given containers."""
         self._users |= uploads
-        self._inherited = set(self._root.glob("*")) - {each.path for each in self._layers.values()}
+        self._inherited = set(self._root.glob("*")) - {layer.path for layer in self._layers.values()}
         await self._trim()
 
     async def _trim(self) -> None:
         if not (self._layers or self._inherited):
             return
         used = {digest for digests in self._users.values() for digest in digests}
-        unused = {each for each in self._inherited if DIGEST_PREFIX + each.stem not in used}
+        unused = {path for path in self._inherited if DIGEST_PREFIX + path.stem not in used}
         self._inherited -= unused
-        excess_bytes = sum(each.size_bytes for each in self._layers.values()) - self._bytes_max
+        excess_bytes = sum(layer.size_bytes for layer in self._layers.values()) - self._bytes_max
         is_disk_low = not self._store.has_space()
-        for key in [each for each in self._layers if each.digest not in used]:
+        for key in [layer for layer in self._layers if layer.digest not in used]:
             if excess_bytes > 0 or is_disk_low or self._store.size(key.owner, key.digest) is None:
                 layer = self._layers.pop(key)
                 excess_bytes -= layer.size_bytes

@@ -46,7 +46,7 @@ class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
 
     def with_health(self, check: Health | None) -> ImageConfig:
         """Return the configuration with this health check, and without a variable that would be read back as one."""
-        return replace(self, env=tuple(each for each in self.env if each[0] != HEALTHCHECK), health=check)
+        return replace(self, env=tuple(variable for variable in self.env if variable[0] != HEALTHCHECK), health=check)
 
     def __bool__(self) -> bool:
         return self != EMPTY

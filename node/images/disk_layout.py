@@ -97,7 +97,7 @@ def build(
         (directory / "entries.msgpack").write_bytes(msgspec.msgpack.encode(content.entries))
         (directory / "image.json").write_bytes(_encode_metadata(metadata))
         saved_bytes = 0
-        if share_with and all(each.name != hex_of(metadata.digest) for each in share_with):
+        if share_with and all(path.name != hex_of(metadata.digest) for path in share_with):
             saved_bytes = shared_files.link_identical_files(directory, share_with, check_cancelled)
         _sync_file_system(directory)
     return BuiltImage(metadata, content, saved_bytes)
@@ -223,7 +223,7 @@ def clear_incoming(incoming: Path) -> None:
 def clear_old_pulls(pulls: Path, keep_count: int, current: Path) -> None:
     """Remove the leftovers of interrupted pulls, except for `current` and the newest `keep_count` others."""
     directories = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
-    for path in [each for each in directories if each != current][keep_count:]:
+    for path in [path for path in directories if path != current][keep_count:]:
         shutil.rmtree(path, ignore_errors=True)
 
 

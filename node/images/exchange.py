@@ -187,7 +187,7 @@ class ImageExchange:
     def _not_allowed_message(self, name: ImageName) -> str:
         host = origin_of(name.name).host
         hint = f"To allow it, an operator can run `fofoca registry allow {host}`.{lab_hints.sealed_hint()}"
-        shared = (each.name for each in self._names.entries() if each.digest and not each.name.startswith(REGISTRY))
+        shared = (image.name for image in self._names.entries() if image.digest and not image.name.startswith(REGISTRY))
         # A common tag such as `latest` would make unrelated names look similar.
         similar = (other for other in shared if did_you_mean(name.name, [other.rpartition(":")[0]]))
         suggestion = did_you_mean(str(name), similar)
@@ -203,8 +203,8 @@ class ImageExchange:
     async def volumes(self, digests: str) -> list[str]:
         """Return the `VOLUME` paths of a stack's images. Raises ImageError or OSError if a registry is unreachable."""
         paths: list[str] = []
-        for each in split_stack(digests) if digests else ():
-            paths += await self.pulls.volumes(each) if "@" in each and self.pulls else self._names.volumes(each)
+        for digest in split_stack(digests) if digests else ():
+            paths += await self.pulls.volumes(digest) if "@" in digest and self.pulls else self._names.volumes(digest)
         return sorted(set(paths))
 
     # --- API operations
@@ -289,7 +289,9 @@ class ImageExchange:
         """Return the size of each image that a user owns, by its full name."""
         prefix = namespace(owner)
         return {
-            each.name: each.size_bytes for each in self._names.entries() if each.digest and each.name.startswith(prefix)
+            image.name: image.size_bytes
+            for image in self._names.entries()
+            if image.digest and image.name.startswith(prefix)
         }
 
     def outdated_names(self, keep_last: int) -> Sequence[str]:
@@ -311,7 +313,7 @@ class ImageExchange:
         digest = self._names.digest(reference)
         if digest and len(self._names.by_digest()[digest]) == 1:
             dependents = (await self.garbage_collector.dependents(digest)).merged()
-            if containers := [each for each in dependents if each.startswith(f"{CONTAINER} ")]:
+            if containers := [dependent for dependent in dependents if dependent.startswith(f"{CONTAINER} ")]:
                 raise Conflict(
                     f"Cannot remove image {reference}: a system container is based on it. Delete "
                     f"{abbreviate_list(containers, 5)} first."
@@ -410,7 +412,7 @@ class ImageExchange:
         return f"fetching image {name}{f' from {source}' if source else ''}{f': {percent} %' if progress[1] else ''}"
 
     def has(self, images: Sequence[str]) -> bool:
-        return all(self._find_local(each) for each in images)
+        return all(self._find_local(image) for image in images)
 
     def _find_local(self, image: str) -> Image | None:
         return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
@@ -466,12 +468,12 @@ class ImageExchange:
     def imported_here(self) -> set[str]:
         """Return the digests of the named images on this node that did not come from a registry."""
         digests = (entry.digest for entry in self._names.entries() if entry.digest and not entry.registry_digest)
-        return {each for each in digests if self.store.resolve(each) is not None}
+        return {digest for digest in digests if self.store.resolve(digest) is not None}
 
     def can_pull(self, digest: str) -> bool:
         """Return whether the content is known to be available from an allowed registry."""
         names = [entry.name for entry in self._names.entries() if entry.digest == digest and entry.registry_digest]
-        return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(each).name) for each in names)
+        return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(name).name) for name in names)
 
     # --- peer communication
 

@@ -61,7 +61,7 @@ class ImageGarbageCollector:
     async def dependents(self, digest: str) -> Findings:
         """Return the workloads that need an image. They refer to its digest, even if its name has been reassigned."""
         pulled = self._store.metadata(digest).pulled if self._store.resolve(digest) is not None else ()
-        return await self._dependents.of(DataKind.IMAGE, digest, *(each.partition(" ")[0] for each in pulled))
+        return await self._dependents.of(DataKind.IMAGE, digest, *(origin.partition(" ")[0] for origin in pulled))
 
     async def is_needed(self, digest: str) -> bool:
         """Return whether a workload needs an image, or might because a home node does not respond."""
@@ -101,7 +101,9 @@ class ImageGarbageCollector:
             return len(await self._holders(digest)) >= other_copies
         # The intent is recorded first. Otherwise the last two nodes could each rely on the other's copy.
         now_s = trio.current_time()
-        self._removing_until_s = {each: until_s for each, until_s in self._removing_until_s.items() if until_s > now_s}
+        self._removing_until_s = {
+            image: until_s for image, until_s in self._removing_until_s.items() if until_s > now_s
+        }
         self._removing_until_s[digest] = now_s + REMOVAL_S
         if not (has_enough := len(await self._holders(digest)) >= other_copies):
             self._removing_until_s.pop(digest, None)

@@ -37,7 +37,7 @@ def _validated(entry: NamedImage) -> NamedImage | None:
         name = str(parse_image_name(entry.name))
     except ImageError:
         return None
-    digests = all(not each or is_digest(each) for each in (entry.digest, entry.registry_digest))
+    digests = all(not digest or is_digest(digest) for digest in (entry.digest, entry.registry_digest))
     known = digests and signal_name(entry.stop_signal) == entry.stop_signal
     tagged = ":" in entry.name.rpartition("/")[2]
     is_valid = tagged and known and 0 <= entry.version <= VERSION_MAX
@@ -77,7 +77,7 @@ class ImageNames(Table[NamedImage]):
 
     def volumes(self, digest: str) -> tuple[str, ...]:
         """Return the `VOLUME` paths for a digest."""
-        return next((each.volumes for each in self._values.values() if each.digest == digest and each.volumes), ())
+        return next((image.volumes for image in self._values.values() if image.digest == digest and image.volumes), ())
 
     def by_digest(self) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}
@@ -97,7 +97,7 @@ class ImageNames(Table[NamedImage]):
         """Raise ImageError if adding `name` would exceed `NAMES_MAX`."""
         if (
             self.find(name) is None
-            and sum(not each.registry_digest for each in self.entries() if each.digest) >= NAMES_MAX
+            and sum(not image.registry_digest for image in self.entries() if image.digest) >= NAMES_MAX
         ):
             raise ImageError(
                 f"Cannot add image {name}: the cluster has reached its limit of {NAMES_MAX} image names. "

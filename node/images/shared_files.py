@@ -40,7 +40,7 @@ def files_of(images: Iterable[Path]) -> Iterator[tuple[RootfsEntry, bytes]]:
         except (OSError, msgspec.DecodeError):  # The image is damaged or has just been removed.
             continue
         root = os.fsencode(image / "rootfs")
-        yield from ((each, root + b"/" + each.path) for each in entries if each.size_bytes)
+        yield from ((entry, root + b"/" + entry.path) for entry in entries if entry.size_bytes)
 
 
 def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: Callable[[], None]) -> int:
@@ -54,7 +54,7 @@ def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: C
         if entry.kind is EntryKind.HARD_LINK:
             aliases[entry.target].append(entry.path)
     # Earlier releases stored file capabilities in another form.
-    attempts_left = {each: CANDIDATES_MAX for each in entries if each.size_bytes and not each.capability}
+    attempts_left = {entry: CANDIDATES_MAX for entry in entries if entry.size_bytes and not entry.capability}
     held, saved_bytes = os.fsencode(image / "candidate"), 0
     for entry, candidate in files_of(stored):
         if not attempts_left.get(entry):
@@ -80,7 +80,10 @@ def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: C
 def _are_identical(stored: bytes, new: bytes) -> bool:
     """Compare two files byte by byte, so that a new import never inherits damage from a stored image."""
     statuses = (os.lstat(stored), os.lstat(new))
-    if len({(each.st_mode, each.st_uid, each.st_gid, each.st_size, each.st_mtime_ns) for each in statuses}) > 1:
+    if (
+        len({(status.st_mode, status.st_uid, status.st_gid, status.st_size, status.st_mtime_ns) for status in statuses})
+        > 1
+    ):
         return False
     try:
         with open(stored, "rb") as first, open(new, "rb") as second:
@@ -115,7 +118,7 @@ def measure_saved_bytes(images: Sequence[Path]) -> int:
 def measure_retained_bytes(image: Path) -> int:
     """Return the size of the files that other images would still contain if this image were deleted."""
     try:
-        links = [each.target for each in read_entries(image) if each.kind is EntryKind.HARD_LINK]
+        links = [entry.target for entry in read_entries(image) if entry.kind is EntryKind.HARD_LINK]
     except (OSError, msgspec.DecodeError):
         return 0
     own_links = Counter(links)

@@ -118,9 +118,9 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
     """
     name, _, group = wanted.partition(":")
     entries = _table(roots, "/etc/passwd")
-    entry = next((each for each in entries if name == each[0]), None)
+    entry = next((row for row in entries if name == row[0]), None)
     if entry is None and _NUMBER.fullmatch(name):
-        entry = next((each for each in entries if each[2:3] == [name]), [name, "", name, "0", "", "/"])
+        entry = next((row for row in entries if row[2:3] == [name]), [name, "", name, "0", "", "/"])
     if entry is None or len(entry) < 6:
         raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
     subject = f"User {wanted!r}"
@@ -130,15 +130,15 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
 
 
 def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:
-    listed = {each[2] for each in _table(roots, "/etc/group") if len(each) > 3 and name in each[3].split(",")}
-    groups = {int(each) for each in listed if _NUMBER.fullmatch(each)} - {gid}
-    return tuple(sorted(each for each in groups if each <= CONTAINER_ID_MAX))[:GROUPS_MAX]
+    listed = {entry[2] for entry in _table(roots, "/etc/group") if len(entry) > 3 and name in entry[3].split(",")}
+    groups = {int(group_id) for group_id in listed if _NUMBER.fullmatch(group_id)} - {gid}
+    return tuple(sorted(group_id for group_id in groups if group_id <= CONTAINER_ID_MAX))[:GROUPS_MAX]
 
 
 def _group(roots: tuple[Path, ...], name: str) -> str:
     if _NUMBER.fullmatch(name):
         return name
-    entry = next((each for each in _table(roots, "/etc/group") if each[0] == name and len(each) > 2), None)
+    entry = next((entry for entry in _table(roots, "/etc/group") if entry[0] == name and len(entry) > 2), None)
     if entry is None:
         raise ImageError(f"Group {name!r} not found in the image's /etc/group.")
     return entry[2]

@@ -180,7 +180,9 @@ class ImageStore:
     async def forget_name(self, name: str) -> None:
         async with self._index_lock:
             if (removed := parse_image_name(name)) in self._names:
-                await self._set_names({each: digest for each, digest in self._names.items() if each != removed})
+                await self._set_names(
+                    {image_name: digest for image_name, digest in self._names.items() if image_name != removed}
+                )
 
     def acquire(self, digest: str, user: str = "somebody") -> None:
         """Protect the image from removal until the matching `release`. `user` appears in messages."""

@@ -99,7 +99,7 @@ class ImageTransfers:
         if not parts:
             return await self._peers.call(holder, READ_METHOD, read, READ_TIMEOUT_S)
         delta = await self._peers.call(holder, DELTA_METHOD, (read, parts), READ_TIMEOUT_S)
-        return b"".join(contents[each] if isinstance(each, int) else each for each in delta)
+        return b"".join(contents[part] if isinstance(part, int) else part for part in delta)
 
     async def _on_files(self, sender: str, request: tuple[str, int]) -> list[tuple[RootfsEntry, int]]:
         digest, first = request
@@ -139,8 +139,8 @@ def _match_files(listed: Sequence[tuple[RootfsEntry, int]], stored: Sequence[Pat
 def _read_parts(read: _ReadRequest, local_files: Sequence[_LocalFile]) -> tuple[list[_Part], list[bytes]]:
     """Return the parts of a window that local files may provide, and their contents."""
     window_end = read.offset + read.bytes_max
-    first = bisect.bisect_right(local_files, read.offset, key=lambda each: each.end)
-    last = bisect.bisect_left(local_files, window_end, key=lambda each: each.start)
+    first = bisect.bisect_right(local_files, read.offset, key=lambda file: file.end)
+    last = bisect.bisect_left(local_files, window_end, key=lambda file: file.start)
     parts, contents = [], []
     for file in local_files[first:last]:
         start, end = max(file.start, read.offset), min(file.end, window_end)

@@ -88,7 +88,7 @@ def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
                 datagrams.bind(("127.0.0.1", gossip.getsockname()[1]))
                 member.bind(("127.0.0.1", 0))
                 next_member.bind(("127.0.0.1", member.getsockname()[1] + 1))
-                ports.append(tuple(each.getsockname()[1] for each in (api, gossip, gateway, member)))
+                ports.append(tuple(sock.getsockname()[1] for sock in (api, gossip, gateway, member)))
     return ports
 
 

@@ -183,18 +183,18 @@ class Tour:
 
     def _lose_host(self, lab: Lab, board: Board) -> None:
         name, victim = _find_remote_job(board)
-        moving = [each for each in board.names() if board.task(each)["node"] == victim]
+        moving = [job_name for job_name in board.names() if board.task(job_name)["node"] == victim]
         self._print_step(f"Simulate a power failure on {victim}: link, agent and containers stop at once")
         control.kill_host(victim)
         self._show(
             board,
-            lambda: all(_runs_elsewhere(board.task(each), victim) for each in moving),
+            lambda: all(_runs_elsewhere(board.task(job_name), victim) for job_name in moving),
             MOVE_TIMEOUT_S,
             f"the tasks of {victim} to run elsewhere",
         )
-        for each in moving:
-            task = board.task(each)
-            self._note(f"{each} restarted on {task['node']} as attempt {task['attempt']}")
+        for job_name in moving:
+            task = board.task(job_name)
+            self._note(f"{job_name} restarted on {task['node']} as attempt {task['attempt']}")
         self._wait_for_count(board, name, 0)
 
     def _verify_cleanup(self) -> None:

@@ -137,7 +137,7 @@ class Board:
 
     def _node_table(self) -> Table:
         table = _table(["node", "state", "cpu", "memory", "tasks"])
-        for node in sorted(self._nodes, key=lambda each: str(each["name"])):
+        for node in sorted(self._nodes, key=lambda node: str(node["name"])):
             state = node["state"]
             table.add_row(
                 node["name"],

@@ -39,7 +39,9 @@ def running() -> Lab:
 def node_of(lab: Lab, name: str) -> LabNode:
     node = lab.node(name)
     if node is None:
-        raise LabMisuse(f"The lab has no node {name!r}. Its nodes are {', '.join(each.name for each in lab.nodes)}.")
+        raise LabMisuse(
+            f"The lab has no node {name!r}. Its nodes are {', '.join(lab_node.name for lab_node in lab.nodes)}."
+        )
     return node
 
 

@@ -19,7 +19,7 @@ def read(unit: Path = UNIT) -> dict[int, tuple[int, int]]:
     settings = {**SYSTEMD_DEFAULTS, **dict(re.findall(r"^Limit([A-Z]+)=(\S+)$", unit.read_text(), re.MULTILINE))}
     limits = {}
     for name, setting in settings.items():
-        values = [resource.RLIM_INFINITY if each == "infinity" else int(each) for each in setting.split(":")]
+        values = [resource.RLIM_INFINITY if limit == "infinity" else int(limit) for limit in setting.split(":")]
         limits[getattr(resource, f"RLIMIT_{name}")] = (values[0], values[-1])
     return limits
 
@@ -31,5 +31,5 @@ def apply(unit: Path = UNIT) -> None:
             resource.setrlimit(number, limits)
         except ValueError:
             _, ceiling = resource.getrlimit(number)
-            soft, hard = (ceiling if each == resource.RLIM_INFINITY else min(each, ceiling) for each in limits)
+            soft, hard = (ceiling if limit == resource.RLIM_INFINITY else min(limit, ceiling) for limit in limits)
             resource.setrlimit(number, (soft, hard))

@@ -381,11 +381,11 @@ def rows_to_merge(record: Content, since: Content) -> list[Put]:
     """
     last = last_sequence(record)
     known = stored_timelines(record)
-    new = [each for each in stored_timelines(since) if each.first > last and each not in known]
-    jobs = {key for key in since.get(JOBS, {}) if any(each.covers(int(key)) for each in new)}
+    new = [timeline for timeline in stored_timelines(since) if timeline.first > last and timeline not in known]
+    jobs = {key for key in since.get(JOBS, {}) if any(timeline.covers(int(key)) for timeline in new)}
     if not jobs:
         return []
-    ended = [msgspec.structs.replace(each, last=each.last or last) for each in known]
+    ended = [msgspec.structs.replace(timeline, last=timeline.last or last) for timeline in known]
     return [
         *(Put(ENVIRONMENTS, key, row) for key, row in since.get(ENVIRONMENTS, {}).items()),
         *(Put(JOBS, key, since[JOBS][key]) for key in jobs),

@@ -44,8 +44,8 @@ class LedgerWitness:
 
     def _names(self) -> dict[int, Path]:
         """Return all witness files by their sequence numbers. A backup may have added an older one."""
-        files = {each.suffix[1:]: each for each in self._path.parent.glob(f"{self._path.name}.*")}
-        return {int(number): each for number, each in files.items() if number.isascii() and number.isdigit()}
+        files = {path.suffix[1:]: path for path in self._path.parent.glob(f"{self._path.name}.*")}
+        return {int(number): path for number, path in files.items() if number.isascii() and number.isdigit()}
 
     def _path_for(self, sequence: int) -> Path:
         return self._path.with_name(f"{self._path.name}.{sequence}")
@@ -109,7 +109,7 @@ class LedgerWitness:
 
         Raises LedgerReplaced if the witness file is gone, because the ledger that was just written may be gone too.
         """
-        ids = (split_job_id(int(each.key)) for each in changes if each.table == JOBS and isinstance(each, Put))
+        ids = (split_job_id(int(change.key)) for change in changes if change.table == JOBS and isinstance(change, Put))
         sequence = max((sequence for sequence, number in ids if number == self._number), default=0)
         if self._written is not None and sequence > self._written:
             try:

@@ -182,7 +182,7 @@ def _preserve_default_routes() -> None:
     learned = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
     for path in (SYSCTL_NET / "ipv6/conf").glob("*/accept_ra"):
         name = path.parent.name
-        inner = any((INTERFACES / name / each).exists() for each in ("bridge", "brport"))
+        inner = any((INTERFACES / name / entry).exists() for entry in ("bridge", "brport"))
         if name not in ("all", "default", "lo") and path.read_text().strip() == "1" and (not inner or name in learned):
             path.write_text("2")
 

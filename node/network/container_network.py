@@ -91,7 +91,10 @@ def open_network(settings: NetworkSettings, directory: Path) -> ContainerNetwork
     This call blocks. Raises NetworkError on failure, or if the host uses a bridge or pool for something else.
     """
     if not has_ipv6():
-        networks = {name: (bridge, each._replace(network6=None)) for name, (bridge, each) in settings.networks.items()}
+        networks = {
+            name: (bridge, address_range._replace(network6=None))
+            for name, (bridge, address_range) in settings.networks.items()
+        }
         settings = replace(settings, networks=networks)
     network = ContainerNetwork(settings, directory, Nftables())
     network.make_links()
@@ -127,7 +130,7 @@ class ContainerNetwork:
             name: AddressPool(range_, _addresses_in(name, held), _within(range_, quarantined))
             for name, (_, range_) in networks.items()
         }
-        keys = [port.key for each in held for port in each.ports]
+        keys = [port.key for attachment in held for port in attachment.ports]
         self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
         self._exited: set[str] = set()
         self._rule_loader = rule_loader
@@ -207,12 +210,12 @@ class ContainerNetwork:
             hurries, refuses = self._kernel_supports(SYN_TIMEOUTS), self._kernel_supports(rules.EARLY_REFUSAL)
             self._context = replace(self._context, has_syn_timeout=hurries, has_early_reject=refuses)
         wanted_names = set(wanted)
-        for each in [*self._records.attachments.values()]:
-            living = tuple(name for name in each.containers if name in wanted_names)
+        for attachment in [*self._records.attachments.values()]:
+            living = tuple(name for name in attachment.containers if name in wanted_names)
             if not living:
-                self._forget(each.name)
-            elif living != each.containers:
-                self._remove_members(each, set(each.containers) - wanted_names)
+                self._forget(attachment.name)
+            elif living != attachment.containers:
+                self._remove_members(attachment, set(attachment.containers) - wanted_names)
         self.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
@@ -235,7 +238,10 @@ class ContainerNetwork:
         The containers must neither publish ports nor share a network. The caller must detach them even if this method
         raises NetworkError or OSError.
         """
-        attachments = [self._attach(each, each.spec.networking, owner_mark, add_rules=False) for each in allocations]
+        attachments = [
+            self._attach(allocation, allocation.spec.networking, owner_mark, add_rules=False)
+            for allocation in allocations
+        ]
         self._add_rules(*attachments)
         self._notify_subscribers()
         self.before_start(allocations[0])
@@ -245,8 +251,8 @@ class ContainerNetwork:
     def detach_all(self, names: Iterable[str]) -> None:
         """Undo `attach_all` for these containers with one change of the rules. Unknown names are ignored."""
         attachments = list(filter(None, map(self._records.attachments.get, names)))
-        for each in attachments:
-            self._forget(each.name)
+        for attachment in attachments:
+            self._forget(attachment.name)
         if attachments:
             self._remove_rules(attachments[0].name, rules.remove_attachments(self.table, attachments))
             self._notify_subscribers()
@@ -279,13 +285,15 @@ class ContainerNetwork:
         attachment = self._records.attachments.get(name)
         if attachment is not None and name in attachment.containers:
             return attachment
-        return next((each for each in self._records.attachments.values() if name in each.members), None)
+        return next((candidate for candidate in self._records.attachments.values() if name in candidate.members), None)
 
     def _join_shared(self, allocation: Allocation) -> Attachment | None:
         """Add a container to the network of another task in its gang, if both request a shared network."""
         if allocation.spec.network != SHARED:
             return None
-        candidates = (each for each in self._records.attachments.values() if each.can_join(allocation.id))
+        candidates = (
+            attachment for attachment in self._records.attachments.values() if attachment.can_join(allocation.id)
+        )
         attachment = next(candidates, None)
         if attachment is not None:
             attachment = msgspec.structs.replace(attachment, members=(*attachment.members, str(allocation.id)))
@@ -364,7 +372,7 @@ class ContainerNetwork:
                 self._save_cluster(known)
 
     def _context_for(self, known: KnownCluster) -> rules.RuleContext:
-        local_pools = {str(each) for _, range_ in self._networks.values() for each in range_ if each is not None}
+        local_pools = {str(subnet) for _, range_ in self._networks.values() for subnet in range_ if subnet is not None}
         pools4, pools6 = _by_version(_merge_overlapping(known.pools | local_pools))
         hosts4, hosts6 = _by_version(known.hosts)
         return replace(self._context, pools4=pools4, pools6=pools6, hosts4=hosts4, hosts6=hosts6)
@@ -437,12 +445,12 @@ class ContainerNetwork:
             self._routes, self._addresses = after
         self._enable_hairpins()
         old_backends, new_backends = (
-            {at for each in known.values() for at in each.backends} for known in (before[1], addresses)
+            {at for route in known.values() for at in route.backends} for known in (before[1], addresses)
         )
         old_udp, new_udp = udp_backends(before[0]), udp_backends(routes)
         # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
         removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
-        removed = {each for each in removed if (each[0], 0) not in new_backends}
+        removed = {backend for backend in removed if (backend[0], 0) not in new_backends}
         self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
         try:
             delete_udp_flows(removed)
@@ -478,7 +486,7 @@ class ContainerNetwork:
             log.warning("cannot reset UDP flows; existing clients may not reach a published port", why=str(error))
 
     def _enable_hairpins(self) -> None:
-        for address in {each for route in self._addresses.values() for each in route.instances}:
+        for address in {address for route in self._addresses.values() for address in route.instances}:
             attachment = self._records.find_by_address(address)
             if attachment is not None:
                 enable_hairpin(attachment.interfaces[0].host_end)
@@ -501,12 +509,17 @@ class ContainerNetwork:
 
     @property
     def gateways(self) -> list[str]:
-        return [gateway for each in self._context.ranges for gateway in (each.gateway, each.gateway6) if gateway]
+        return [
+            gateway
+            for address_range in self._context.ranges
+            for gateway in (address_range.gateway, address_range.gateway6)
+            if gateway
+        ]
 
     @property
     def local_pools(self) -> list[str]:
         """The subnets of this node's default network, which other nodes may route to."""
-        return [str(each) for each in self._networks[DEFAULT_NETWORK][1] if each is not None]
+        return [str(subnet) for subnet in self._networks[DEFAULT_NETWORK][1] if subnet is not None]
 
     def set_dns_port(self, port: int) -> None:
         """Redirect the containers' DNS queries to this port on the gateway addresses.
@@ -570,10 +583,10 @@ class ContainerNetwork:
                 self._interface(name, network, index, requested.mac if index == 0 else "", _link_owner(allocation))
                 for index, network in enumerate((DEFAULT_NETWORK, *requested.networks))
             )
-            busy = listening_ports() if any(each.host_port for each in requested.publish) else frozenset[PortKey]()
-            for each in (*requested.publish, *self._service_ports(allocation)):
-                port = self._ports.allocate(each.protocol.value, each.host_port, busy, self._routes)
-                ports += (PublishedPort(each.protocol.value, port, each.port),)
+            busy = listening_ports() if any(port.host_port for port in requested.publish) else frozenset[PortKey]()
+            for published in (*requested.publish, *self._service_ports(allocation)):
+                port = self._ports.allocate(published.protocol.value, published.host_port, busy, self._routes)
+                ports += (PublishedPort(published.protocol.value, port, published.port),)
             attachment = Attachment(
                 name,
                 allocation.owner,
@@ -629,7 +642,7 @@ class ContainerNetwork:
         member = allocation.spec.service
         if member is None or self._settings.routed:
             return ()
-        return tuple(dict.fromkeys(replace_fields(each, host_port=0) for each in member.publish if not each.loopback))
+        return tuple(dict.fromkeys(replace_fields(port, host_port=0) for port in member.publish if not port.loopback))
 
     def _class(self, requested: Networking) -> str:
         if requested.traffic_class and requested.traffic_class not in self._settings.classes:
@@ -644,8 +657,10 @@ class ContainerNetwork:
         address = pool.allocate(name, time.time())
         # The next container with this address gets the same MAC address, so its neighbours' caches stay valid.
         mac = mac or mac_address(f"{address}/{network}")
-        others = (each for each in self._records.attachments.values() if each.name not in self._exited)
-        used = [each.mac for other in others for each in other.interfaces]
+        others = (
+            attachment for attachment in self._records.attachments.values() if attachment.name not in self._exited
+        )
+        used = [interface.mac for other in others for interface in other.interfaces]
         if mac in used:
             raise NetworkError(f"The MAC address {mac} is already in use on this node.")
         return Interface(network, end, address, pool.range.address6(address), mac)
@@ -662,7 +677,7 @@ class ContainerNetwork:
 
     def _spec(self, allocation: Allocation, attachment: Attachment) -> NetworkSpec:
         requested = allocation.spec.networking
-        first, *others = (self._interface_spec(each, requested) for each in attachment.interfaces)
+        first, *others = (self._interface_spec(interface, requested) for interface in attachment.interfaces)
         range_ = self._networks[DEFAULT_NETWORK][1]
         return replace(
             first,
@@ -691,9 +706,9 @@ class ContainerNetwork:
 def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:
     """Return the backends of the UDP ports that these containers publish."""
     return {
-        port.host_port: {(address, port.port) for address in each.addresses}
-        for each in attachments
-        for port in each.ports
+        port.host_port: {(address, port.port) for address in attachment.addresses}
+        for attachment in attachments
+        for port in attachment.ports
         if port.protocol == "udp"
     }
 
@@ -713,7 +728,12 @@ def _without(attachment: Attachment, removed: set[str]) -> Attachment:
 
 
 def _addresses_in(network: str, attachments: Iterable[Attachment]) -> dict[str, str]:
-    return {each.name: one.address for each in attachments for one in each.interfaces if one.network == network}
+    return {
+        attachment.name: one.address
+        for attachment in attachments
+        for one in attachment.interfaces
+        if one.network == network
+    }
 
 
 def _within(range_: AddressRange, quarantined: Mapping[str, float]) -> dict[str, float]:
@@ -726,9 +746,9 @@ def _merge_overlapping(pools: Iterable[str]) -> frozenset[str]:
 
     The kernel would otherwise reject the whole set, which would block all cluster updates.
     """
-    networks = [ip_network(each) for each in pools]
-    four = collapse_addresses(each for each in networks if isinstance(each, IPv4Network))
-    six = collapse_addresses(each for each in networks if isinstance(each, IPv6Network))
+    networks = [ip_network(pool) for pool in pools]
+    four = collapse_addresses(network for network in networks if isinstance(network, IPv4Network))
+    six = collapse_addresses(network for network in networks if isinstance(network, IPv6Network))
     return frozenset(map(str, (*four, *six)))
 
 

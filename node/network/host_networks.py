@@ -69,8 +69,10 @@ def find_bridge(name: str) -> HostBridge | None:
     directory = INTERFACES / name
     if not (directory / "bridge").exists():
         return None
-    known = [each for link in _ip_json("address", "show", "dev", name) for each in link.get("addr_info", ())]
-    addresses = frozenset(f"{each['local']}/{each['prefixlen']}" for each in known if each["scope"] != "link")
+    known = [address for link in _ip_json("address", "show", "dev", name) for address in link.get("addr_info", ())]
+    addresses = frozenset(
+        f"{address['local']}/{address['prefixlen']}" for address in known if address["scope"] != "link"
+    )
     return HostBridge(is_agent_bridge(name), addresses, frozenset(os.listdir(directory / "brif")))
 
 
@@ -100,7 +102,7 @@ def check_pool(setting: str, address: str, bridge: str, routes: Iterable[HostRou
     `address` is the bridge's address in CIDR notation.
     """
     pool = ip_interface(address).network
-    for route in conflicting_routes(pool, (each for each in routes if each.device != bridge)):
+    for route in conflicting_routes(pool, (route for route in routes if route.device != bridge)):
         if not _release_from_old_bridge(route.device, address):
             raise NetworkError(
                 f"{setting}: The container pool {pool} overlaps {route.network}, which this host reaches through "
@@ -127,8 +129,8 @@ def _release_from_old_bridge(former: str, address: str) -> bool:
 def host_routes(*, every_table: bool = False) -> list[HostRoute]:
     """Return the non-default routes in the host's main table, or in all tables. Raises NetworkError on failure."""
     where = ("table", "all") if every_table else ()
-    lines = [each for version in ("-4", "-6") for each in _ip_json(version, "route", "show", *where)]
-    return [_route(each) for each in lines if each["dst"] != "default" and each.get("type", "unicast") == "unicast"]
+    lines = [route for version in ("-4", "-6") for route in _ip_json(version, "route", "show", *where)]
+    return [_route(route) for route in lines if route["dst"] != "default" and route.get("type", "unicast") == "unicast"]
 
 
 def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostRoute]:
@@ -136,11 +138,13 @@ def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostR
 
     A route through a router to a larger network is not a conflict, because a VPN may route all of 10.0.0.0/8.
     """
-    others = (each for each in routes if each.protocol != str(AGENTS_PROTOCOL) and each.network.version == pool.version)
+    others = (
+        route for route in routes if route.protocol != str(AGENTS_PROTOCOL) and route.network.version == pool.version
+    )
     return [
-        each
-        for each in others
-        if each.network.overlaps(pool) and (each.connected or each.network.prefixlen >= pool.prefixlen)
+        route
+        for route in others
+        if route.network.overlaps(pool) and (route.connected or route.network.prefixlen >= pool.prefixlen)
     ]
 
 

@@ -33,7 +33,7 @@ def unreachable_port_hint(port: int, proc_net: Path) -> str:
             listened[number] = listened.get(number, True) and LOOPBACK.fullmatch(address) is not None
     if port in listened:
         return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0" if listened[port] else ""
-    others = [str(each) for each, is_loopback_only in sorted(listened.items()) if not is_loopback_only][
+    others = [str(other_port) for other_port, is_loopback_only in sorted(listened.items()) if not is_loopback_only][
         :PORTS_NAMED_MAX
     ]
     return f"nothing listens on that port, but a program listens on port {', '.join(others)}" if others else ""
@@ -45,7 +45,7 @@ def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
     DNS sockets on `gateways` are excluded. The rules never redirect queries to them, so a service may publish the DNS
     port.
     """
-    ports, dns_sockets = set(), {(_proc_format(each), DNS_PORT) for each in gateways}
+    ports, dns_sockets = set(), {(_proc_format(gateway), DNS_PORT) for gateway in gateways}
     for table in ("tcp", "tcp6", "udp", "udp6"):
         protocol, state = table[:3], LISTENING if table.startswith("tcp") else UNCONNECTED
         ports |= {(protocol, number) for _, number in set(_listening(PROC_NET / table, state)) - dns_sockets}

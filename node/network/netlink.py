@@ -55,7 +55,7 @@ def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
 def count_routes(protocol: int) -> int:
     """Count the IPv4 and IPv6 routes with this protocol in the main table. Raises OSError on failure."""
     requests = (struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0) for version in (4, 6))
-    return sum(1 for each in requests for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, each))
+    return sum(1 for request in requests for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, request))
 
 
 def _family(version: int) -> int:

@@ -87,15 +87,19 @@ class Attachment(msgspec.Struct, frozen=True):
     @property
     def addresses(self) -> tuple[str, ...]:
         """All addresses, in interface order."""
-        return tuple(each for one in self.interfaces for each in (one.address, one.address6) if each)
+        return tuple(address for one in self.interfaces for address in (one.address, one.address6) if address)
 
     def can_join(self, id_: AllocationId) -> bool:
         """Return whether a container may join this attachment.
 
         It must belong to the same gang and not be a later attempt.
         """
-        known = [AllocationId.parse(each) for each in (*self.members, *self.left)]
-        return bool(self.members) and known[0].job == id_.job and id_.index not in [each.index for each in known]
+        known = [AllocationId.parse(member) for member in (*self.members, *self.left)]
+        return (
+            bool(self.members)
+            and known[0].job == id_.job
+            and id_.index not in [allocation_id.index for allocation_id in known]
+        )
 
 
 class AttachmentRecords:
@@ -108,7 +112,7 @@ class AttachmentRecords:
         directory.mkdir(parents=True, exist_ok=True)
         self.attachments = dict(self._read())
         self._names_by_address = {
-            address: each.name for each in self.attachments.values() for address in each.addresses
+            address: attachment.name for attachment in self.attachments.values() for address in attachment.addresses
         }
 
     def put(self, attachment: Attachment) -> None:

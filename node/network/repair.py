@@ -44,7 +44,9 @@ def _missing(network: ContainerNetwork) -> str:
             if not has_address(bridge, ip_interface(address).ip):
                 return f"{address} on {bridge}"
     return ", ".join(
-        disabled_forwarding_sysctls(any(":" in each for addresses in network.links.values() for each in addresses))
+        disabled_forwarding_sysctls(
+            any(":" in address for addresses in network.links.values() for address in addresses)
+        )
     )
 
 

@@ -44,14 +44,14 @@ def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str
 
     The agent's route would replace the host's, so a node with a misconfigured pool could cut off other hosts.
     """
-    others = [each for each in existing if each.protocol != str(PROTOCOL)]
-    taken = {str(each.network) for each in others}
-    near = [each.network for each in others if each.connected]
+    others = [route for route in existing if route.protocol != str(PROTOCOL)]
+    taken = {str(route.network) for route in others}
+    near = [route.network for route in others if route.connected]
     result = {}
     for pool, node in routes.items():
         network = ipaddress.ip_network(pool)
-        around = (each for each in near if each.version == network.version and each.prefixlen <= network.prefixlen)
-        if pool not in taken and not any(each.overlaps(network) for each in around):
+        around = (other for other in near if other.version == network.version and other.prefixlen <= network.prefixlen)
+        if pool not in taken and not any(other.overlaps(network) for other in around):
             result[pool] = node
     return result
 
@@ -60,7 +60,7 @@ def sync_routes(wanted: Routes) -> dict[str, str]:
     """Install as many of the `wanted` routes as possible, and return them. Raises NetworkError on failure."""
     existing = host_routes()
     possible = without_conflicts(usable(wanted), existing)
-    apply(changes({str(each.network): each.via for each in existing if each.protocol == str(PROTOCOL)}, possible))
+    apply(changes({str(route.network): route.via for route in existing if route.protocol == str(PROTOCOL)}, possible))
     return possible
 
 

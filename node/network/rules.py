@@ -378,12 +378,17 @@ def _inet(context: RuleContext) -> str:
     ranges = context.ranges
     fixed: tuple[tuple[str, str, str, list[str]], ...] = (
         ("bridges", "ifname", "", [f'"{name}"' for name in context.bridges]),
-        ("own4", "ipv4_addr", "flags interval;", [str(each.network) for each in ranges]),
-        ("own6", "ipv6_addr", "flags interval;", [str(each.network6) for each in ranges if each.network6]),
+        ("own4", "ipv4_addr", "flags interval;", [str(address_range.network) for address_range in ranges]),
+        (
+            "own6",
+            "ipv6_addr",
+            "flags interval;",
+            [str(address_range.network6) for address_range in ranges if address_range.network6],
+        ),
         ("ingress4", "ipv4_addr", "", []),
         ("ingress6", "ipv6_addr", "", []),
-        ("gateways4", "ipv4_addr", "", [each.gateway for each in ranges]),
-        ("gateways6", "ipv6_addr", "", [each.gateway6 for each in ranges if each.network6]),
+        ("gateways4", "ipv4_addr", "", [address_range.gateway for address_range in ranges]),
+        ("gateways6", "ipv6_addr", "", [address_range.gateway6 for address_range in ranges if address_range.network6]),
     )
     sets = "".join(
         f"\n  set {name} {{ type {kind}; {flags} {_members(values)} }}" for name, kind, flags, values in fixed
@@ -426,10 +431,10 @@ def _inet(context: RuleContext) -> str:
 
 def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
     """Yield rules that redirect DNS queries to the resolver's fallback port."""
-    gateways = (each for range_ in context.ranges for each in (range_.gateway, range_.gateway6) if each)
-    for each in gateways if context.dns_port != DNS_PORT else ():
-        family, at = ("ip6", f"[{each}]") if ":" in each else ("ip", each)
-        selector = f"iifname @bridges {family} daddr {each} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
+    gateways = (gateway for range_ in context.ranges for gateway in (range_.gateway, range_.gateway6) if gateway)
+    for gateway in gateways if context.dns_port != DNS_PORT else ():
+        family, at = ("ip6", f"[{gateway}]") if ":" in gateway else ("ip", gateway)
+        selector = f"iifname @bridges {family} daddr {gateway} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
         yield f"{selector} dnat {family} to {at}:{context.dns_port}"
 
 

@@ -75,28 +75,28 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_containers(owner: str | None) -> Program[list[Container]]:
     """Return a user's containers, or by default all that the caller may see."""
-    volumes = {(each["owner"], each["name"]): each for each in (yield from call(API.list_volumes(owner=owner)))}
+    volumes = {(volume["owner"], volume["name"]): volume for volume in (yield from call(API.list_volumes(owner=owner)))}
     containers = []
-    for each in (yield from call(API.list_services(owner=owner))):
-        if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
+    for service in (yield from call(API.list_services(owner=owner))):
+        if (name := root_volume_name(service["name"])) not in service.get("volumes", ()):
             continue
-        root = volumes.get((each["owner"], name))
+        root = volumes.get((service["owner"], name))
         is_root_unavailable = root is not None and is_unavailable(root)
-        prefix = snapshot_volume_name(each["name"], "")
-        snapshots = [key[len(prefix) :] for user, key in volumes if user == each["owner"] and key.startswith(prefix)]
+        prefix = snapshot_volume_name(service["name"], "")
+        snapshots = [key[len(prefix) :] for user, key in volumes if user == service["owner"] and key.startswith(prefix)]
         containers.append(
             Container(
-                name=each["name"],
-                owner=each["owner"],
-                address=each["address"],
-                image=each["image"],
-                volumes=each["volumes"],
-                state="down" if _state(each) == "starting" and is_root_unavailable else _state(each),
-                started=bool(each["replicas"]),
+                name=service["name"],
+                owner=service["owner"],
+                address=service["address"],
+                image=service["image"],
+                volumes=service["volumes"],
+                state="down" if _state(service) == "starting" and is_root_unavailable else _state(service),
+                started=bool(service["replicas"]),
                 snapshots=snapshots,
                 unavailable=is_root_unavailable,
                 unavailable_snapshots=[
-                    one for one in snapshots if is_unavailable(volumes[each["owner"], prefix + one])
+                    one for one in snapshots if is_unavailable(volumes[service["owner"], prefix + one])
                 ],
                 node=root["node"] if root else "",
                 size_bytes=root.get("size_bytes") if root else None,
@@ -106,7 +106,9 @@ def list_containers(owner: str | None) -> Program[list[Container]]:
 
 
 def find(name: str, owner: str | None) -> Program[Container]:
-    containers = {each.name: each for each in (yield from list_containers((yield from user_name(owner))))}
+    containers = {
+        container.name: container for container in (yield from list_containers((yield from user_name(owner))))
+    }
     if name not in containers:
         hint = f"{did_you_mean(name, containers)} Run `fofoca container ls`."
         raise problem(f"You have no container {name!r}.{hint}", "unknown-container", 404)
@@ -161,7 +163,7 @@ class SetRunning(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         memo["earlier_jobs"] = [
-            each["job"] for each in (yield from call(API.get_service(self.name, owner=self.owner)))["instances"]
+            instance["job"] for instance in (yield from call(API.get_service(self.name, owner=self.owner)))["instances"]
         ]
         # Shared volumes are checked when a user starts the container. A container that was running must start again.
         status = yield from call(
@@ -210,9 +212,9 @@ class AwaitContainer(Step, frozen=True):
             if self.running and (reason := (yield from _exit_reason(status, memo["earlier_jobs"]))):
                 yield API.scale_service(name, {"replicas": 0}, owner=self.owner)
                 raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
-            activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
+            activity = next((instance["reason"] for instance in status["instances"]), "") if self.running else ""
             now_s = yield Pause(0)
-            placed_s = now_s if any(each["node"] for each in status["instances"]) else placed_s
+            placed_s = now_s if any(instance["node"] for instance in status["instances"]) else placed_s
             if self.needs_room and now_s - placed_s > PLACEMENT_S:
                 reason = activity or status["doing"]
                 raise problem(f"The container {name} cannot start on its new node: {reason}.", FAILED)
@@ -243,7 +245,7 @@ def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Progra
     """Return how a new instance of a container exited, or "" if none has."""
     if not status["version"]:
         return str(status["failed_reason"])
-    for job_id in (each["job"] for each in status["instances"] if each["job"] not in earlier_jobs):
+    for job_id in (instance["job"] for instance in status["instances"] if instance["job"] not in earlier_jobs):
         for attempt in (yield from call(API.get_job(job_id)))["tasks"][0]["previous"]:
             if attempt["result"] and attempt["result"].get("exit_code") is not None:
                 return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
@@ -304,8 +306,8 @@ def plan_creation(name: str, owner: str | None, definition: Definition, *, clean
 
 def _check_new(step: CreateContainer) -> Program[None]:
     if any(
-        each["name"] == step.name
-        for each in (yield from call(API.list_services(owner=(yield from user_name(step.owner)))))
+        service["name"] == step.name
+        for service in (yield from call(API.list_services(owner=(yield from user_name(step.owner)))))
     ):
         raise problem(f"Cannot create {step.name}: you already have a container or service of that name.")
     yield from step.send(plan=1)
@@ -333,7 +335,7 @@ def plan_restart(name: str, owner: str | None) -> Program[Plan]:
 def plan_snapshot(name: str, owner: str | None, snapshot: str | None) -> Program[Plan]:
     container = yield from find(name, owner)
     if snapshot is None:
-        numbers = [int(each[4:]) for each in container.snapshots if re.fullmatch(r"snap[0-9]+", each)]
+        numbers = [int(existing[4:]) for existing in container.snapshots if re.fullmatch(r"snap[0-9]+", existing)]
         snapshot = f"snap{max(numbers, default=-1) + 1}"
     if SNAPSHOT_NAME.fullmatch(snapshot) is None:
         expected = "Use 1 to 63 letters, digits, underscores or hyphens."
@@ -364,12 +366,14 @@ def plan_restore(name: str, owner: str | None, snapshot: str) -> Program[Plan]:
 def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
     """Plan to move a container's volumes as a whole or not at all. Its snapshots follow once it runs."""
     container, target = (yield from find(name, owner)), (yield from require_node(node))
-    nodes = {key: each["node"] for key, each in (yield from volumes_of(owner)).items() if each["node"] != node}
+    nodes = {key: volume["node"] for key, volume in (yield from volumes_of(owner)).items() if volume["node"] != node}
     if unavailable := container.unavailable_snapshots:
         yield warning(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}.")
-    snapshots = (snapshot_volume_name(name, each) for each in container.snapshots if each not in unavailable)
-    later = [MoveVolume(each, node, owner=owner) for each in snapshots if each in nodes]
-    if not (mounted := [each for each in container.volumes if each in nodes]):
+    snapshots = (
+        snapshot_volume_name(name, snapshot) for snapshot in container.snapshots if snapshot not in unavailable
+    )
+    later = [MoveVolume(volume, node, owner=owner) for volume in snapshots if volume in nodes]
+    if not (mounted := [volume for volume in container.volumes if volume in nodes]):
         if not later:
             yield result(f"{name}: already on {node}")
         return Plan(later, [name])
@@ -381,14 +385,14 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
             "there. Run `fofoca node ls` to see why. To move it anyway, stop it first."
         )
     stored = yield from volumes_of(owner)
-    if busy := [each for each in mounted if len(stored[each]["used_by"]) > (container.state != "stopped")]:
+    if busy := [volume for volume in mounted if len(stored[volume]["used_by"]) > (container.state != "stopped")]:
         raise problem(f"Cannot move {name}: other tasks use its volume {busy[0]}. Stop them first.")
-    moves: list[Step] = [MoveVolume(each, node, owner=owner) for each in mounted]
-    undo: list[Step] = [MoveVolume(each, nodes[each], owner=owner) for each in mounted]
+    moves: list[Step] = [MoveVolume(volume, node, owner=owner) for volume in mounted]
+    undo: list[Step] = [MoveVolume(volume, nodes[volume], owner=owner) for volume in mounted]
     if container.started:
         moves += SetRunning(name, True, owner=owner), AwaitContainer(name, True, True, needs_room=True, owner=owner)
         undo = [*_stop(name, owner), *undo]
-    undo = [replace(each, when=When.FAILURE) for each in undo]
+    undo = [replace(step, when=When.FAILURE) for step in undo]
     return (yield from _while_stopped(container, "move", [*moves, *undo], later))
 
 
@@ -399,7 +403,7 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
     yield from _check_new(create)
     if root in (yield from volumes_of(owner)):
         raise problem(f"Cannot create {new_name}: the volume {root} exists. Delete it, or choose another name.")
-    if shared := [each for each in container.volumes if each != root_volume_name(name)]:
+    if shared := [volume for volume in container.volumes if volume != root_volume_name(name)]:
         yield warning(f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared)}.")
     later = [create, DeleteVolume(root, quiet=True, owner=owner, when=When.FAILURE)]
     if snapshot in container.unavailable_snapshots:
@@ -413,24 +417,26 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
 def plan_removal(name: str, owner: str | None, snapshot: str | None, *, force: bool, lost: bool) -> Program[Plan]:
     """Plan to delete a container with its snapshots, or only one snapshot."""
     container, root = (yield from find(name, owner)), root_volume_name(name)
-    unavailable = {snapshot_volume_name(name, each) for each in container.unavailable_snapshots}
+    unavailable = {snapshot_volume_name(name, snapshot_name) for snapshot_name in container.unavailable_snapshots}
     unavailable |= {root} if container.unavailable else set()
     if snapshot is not None:
         volumes = [_snapshot_volume(container, snapshot)]
     elif container.started and not force:
         raise problem(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
     else:
-        volumes = [root] * bool(container.node) + [snapshot_volume_name(name, each) for each in container.snapshots]
-    for each in volumes:
+        volumes = [root] * bool(container.node) + [
+            snapshot_volume_name(name, snapshot_name) for snapshot_name in container.snapshots
+        ]
+    for volume in volumes:
         try:
-            if not (lost and each in unavailable):
-                yield from check_deletion(each, owner, [name] * (snapshot is None), force=force)
+            if not (lost and volume in unavailable):
+                yield from check_deletion(volume, owner, [name] * (snapshot is None), force=force)
         except ApiProblem as error:
-            if each not in unavailable or error.code == "confirmation-required":
+            if volume not in unavailable or error.code == "confirmation-required":
                 raise
-            detail = f"Cannot delete the {describe_volume(each)}: {UNAVAILABLE}. If that is permanent, add --lost."
+            detail = f"Cannot delete the {describe_volume(volume)}: {UNAVAILABLE}. If that is permanent, add --lost."
             raise reworded(error, detail) from None
-    deletions = [DeleteVolume(each, lost and each in unavailable, quiet=True, owner=owner) for each in volumes]
+    deletions = [DeleteVolume(volume, lost and volume in unavailable, quiet=True, owner=owner) for volume in volumes]
     if snapshot is not None:
         return Plan(deletions, [name])
     return Plan([*_stop(name, owner), *deletions, RemoveService(name, quiet=True, owner=owner)], [name])

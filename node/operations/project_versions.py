@@ -32,7 +32,9 @@ class Member(msgspec.Struct, frozen=True):
         """Return the number of the service's version with this definition, or 0 if it is no longer stored."""
         later = service.versions if service is not None and service.born == self.born else ()
         numbers = [
-            each.number for each in later if each.number >= self.version and self._matches(each.number, each.spec)
+            version.number
+            for version in later
+            if version.number >= self.version and self._matches(version.number, version.spec)
         ]
         return min(numbers, default=0)
 
@@ -80,7 +82,7 @@ class Project(msgspec.Struct, frozen=True):
 
 def _fingerprint(spec: JobSpec) -> bytes:
     files = spec.files  # A key rotation changes the encrypted contents.
-    paths = [each.path for each in files.secrets] + [each.path for each in files.configs]
+    paths = [secret.path for secret in files.secrets] + [config.path for config in files.configs]
     stable = replace(spec, files=replace(files, secrets=(), configs=()))
     return hashlib.blake2b(msgspec.msgpack.encode((stable, paths)), digest_size=16).digest()
 
@@ -132,7 +134,7 @@ def plan_rollback(
     if project is not None and not number:
         target = _default_target(project, services)
     if target is None:
-        stored = ", ".join(str(each.number) for each in versions) or "none"
+        stored = ", ".join(str(version.number) for version in versions) or "none"
         missing = f"version {number}" if number else "other version"
         raise problem(f"Cannot roll back project {name}: it has no {missing}. The stored versions are: {stored}.")
     numbers = {key: member.stored_version(services.get(key)) for key, member in target.members.items()}

@@ -58,7 +58,7 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def ports(self) -> dict[tuple[int, str], Definition]:
         """The published ports, by the port on the nodes and the protocol."""
         published = self.definition.get("networking", {}).get("publish", ())
-        return {(each.get("host_port") or each["port"], each.get("protocol", "tcp")): each for each in published}
+        return {(port.get("host_port") or port["port"], port.get("protocol", "tcp")): port for port in published}
 
     def as_job(self) -> Definition:
         """Return the body of a job that runs the service's command once."""
@@ -147,18 +147,20 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
     _check_distinct_ports(body.services)
     plans: dict[str, ServiceDocument] = {}
     replaced, bodies = set(body.remove), []
-    for each in body.services:
+    for service in body.services:
         try:
-            plan = plans[each.name] = yield from _check_service(each, owner, replaced, body.shared_volumes)
+            plan = plans[service.name] = yield from _check_service(service, owner, replaced, body.shared_volumes)
         except ApiProblem as error:
-            raise reworded(error, str(error), service=each.name) from None
-        if each.force_recreate and any(one["action"] == "keep" for one in plan["instances"]):
+            raise reworded(error, str(error), service=service.name) from None
+        if service.force_recreate and any(one["action"] == "keep" for one in plan["instances"]):
             plan["instances"] = [
                 {**one, "action": one["action"].replace("keep", "replace")} for one in plan["instances"]
             ]
             plan["version"] = max(plan["failed_version"] or 0, *plan["versions"]) + 1
         replaced.add(plan["name"])
-        bodies.append(each.as_job() | ({} if each.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}))
+        bodies.append(
+            service.as_job() | ({} if service.runs_once else {"name": plan["name"], "replicas": plan["replicas"]})
+        )
     failures = [
         f"Deployment of version {plan['version']} of {name} would fail: {plan['would_fail'].rstrip('.')}."
         for name, plan in plans.items()
@@ -188,7 +190,7 @@ def _check_service(
             raise
     others = yield from call(API.list_services(owner=owner))
     freed = {port for other in others if other["name"] in replaced for port in _ports_of(other)}
-    networking = body["networking"] | {"publish": [each for key, each in service.ports.items() if key not in freed]}
+    networking = body["networking"] | {"publish": [port for key, port in service.ports.items() if key not in freed]}
     return (yield from call(API.deploy_service(service.name, body | {"networking": networking}, **query)))
 
 
@@ -198,11 +200,11 @@ def _ports_of(service: ServiceDocument) -> set[tuple[int, str]]:
 
 def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
     publishers: dict[tuple[int, str], str] = {}
-    for each in services:
-        for port, protocol in () if each.runs_once else each.ports:
-            if (first := publishers.setdefault((port, protocol), each.name)) != each.name:
+    for service in services:
+        for port, protocol in () if service.runs_once else service.ports:
+            if (first := publishers.setdefault((port, protocol), service.name)) != service.name:
                 raise problem(
-                    f"The services {first} and {each.name} both publish port {port}/{protocol}. Change one of them. "
+                    f"The services {first} and {service.name} both publish port {port}/{protocol}. Change one of them. "
                     "Nothing was changed."
                 )
 
@@ -217,21 +219,21 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
     steps = _scale(dict.fromkeys(removed, 0), owner)
     steps += [RemoveService(name, owner=owner) for name in removed if name not in deferred]
     if checked.volumes:
-        steps.append(PlaceVolumes([each.as_job() for each in body.services], owner=owner))
-    for each in body.services:
-        if each.runs_once:
+        steps.append(PlaceVolumes([service.as_job() for service in body.services], owner=owner))
+    for service in body.services:
+        if service.runs_once:
             job_key = f"{key}-{len(steps)}" if key else None
-            steps += [RunOnce(each.name, each.as_job(), job_key, owner=owner), AwaitJob(each.name)]
+            steps += [RunOnce(service.name, service.as_job(), job_key, owner=owner), AwaitJob(service.name)]
             continue
-        steps.append(Deploy(each.name, each.definition, body.shared_volumes, each.force_recreate, owner=owner))
-        if each.awaited == "service_healthy" or (each.awaited and not body.detach):
-            steps.append(AwaitServices((each.name,), only_started=each.awaited == "service_started", owner=owner))
-    names = {each.name: checked.services[each.name]["name"] for each in body.services if not each.runs_once}
+        steps.append(Deploy(service.name, service.definition, body.shared_volumes, service.force_recreate, owner=owner))
+        if service.awaited == "service_healthy" or (service.awaited and not body.detach):
+            steps.append(AwaitServices((service.name,), only_started=service.awaited == "service_started", owner=owner))
+    names = {service.name: checked.services[service.name]["name"] for service in body.services if not service.runs_once}
     steps.append(AwaitServices(tuple(names), detach=body.detach, owner=owner))
     depends_on = {
-        names[each.name]: [names.get(other) or qualified_name(project, other) for other in each.depends_on]
-        for each in body.services
-        if not each.runs_once
+        names[service.name]: [names.get(other) or qualified_name(project, other) for other in service.depends_on]
+        for service in body.services
+        if not service.runs_once
     }
     changed = (*removed, *names.values())
     if body.rollback_on_failure:
@@ -249,7 +251,7 @@ def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]
 def plan_start(project: str, owner: str | None, body: Selection) -> Program[Plan]:
     selected, steps = (yield from _select(project, owner, body.services)), []
     for stage in stages_of(selected, body.depends_on or {}):
-        counts = {each: (body.replicas or {}).get(each, 1) for each in stage if not selected[each]["replicas"]}
+        counts = {name: (body.replicas or {}).get(name, 1) for name in stage if not selected[name]["replicas"]}
         steps += _scale(counts, owner, shared=body.shared_volumes)
     return Plan(steps, list(selected))
 
@@ -258,7 +260,7 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
     selected = yield from _select(project, owner, body.services)
     steps = _removal(stages_of(selected, body.depends_on or {}), owner)
     listed = (yield from volumes_of(owner)) if body.volumes else {}
-    for name in (each for each in body.volumes if each in listed):
+    for name in (volume for volume in body.volumes if volume in listed):
         is_given_up = body.lost and any(map(listed[name].get, ("missing", "lost", "unreachable")))
         if not is_given_up:
             yield from check_deletion(name, owner, list(selected), force=body.force)
@@ -268,10 +270,10 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
 
 def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, ServiceDocument]]:
     listed = yield from call(API.list_services(owner=(yield from user_name(owner))))
-    services = {each["name"]: each for each in listed if each["project"] == project}
-    for name in (each for each in names or () if each not in services):
+    services = {service["name"]: service for service in listed if service["project"] == project}
+    for name in (name for name in names or () if name not in services):
         raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)
-    return services if names is None else {each: services[each] for each in names}
+    return services if names is None else {name: services[name] for name in names}
 
 
 def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str]]:
@@ -283,8 +285,8 @@ def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str
         return [list(names)]
     while stage := sorter.get_ready():
         sorter.done(*stage)
-        stages.append([each for each in stage if each in names])
-    return [each for each in stages if each]
+        stages.append([name for name in stage if name in names])
+    return [stage_names for stage_names in stages if stage_names]
 
 
 def _scale(replicas: Mapping[str, int], owner: str | None, *, shared: bool = False) -> list[Step]:

@@ -119,36 +119,36 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
         steps = yield from _steps_for_host(body, owner)
     for name in dict.fromkeys(body.volumes):
         steps.append((yield from _step(name, (yield from user_name(owner)), body)))
-    restored = {(each.owner, each.name) for each in steps}
+    restored = {(step.owner, step.name) for step in steps}
     left = {
-        (each["owner"], each["name"])
-        for each in (yield from call(API.list_volumes(owner=owner)))
-        if is_unavailable(each)
+        (volume["owner"], volume["name"])
+        for volume in (yield from call(API.list_volumes(owner=owner)))
+        if is_unavailable(volume)
     }
     services = [
-        each
-        for each in (yield from call(API.list_services(owner=owner)))
-        if each["replicas"] and any((each["owner"], name) in restored for name in each.get("volumes", ()))
+        service
+        for service in (yield from call(API.list_services(owner=owner)))
+        if service["replicas"] and any((service["owner"], name) in restored for name in service.get("volumes", ()))
     ]
     # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
-    stop = [Scale(each["name"], 0, owner=each["owner"]) for each in services]
-    has_many_owners = len({each["owner"] for each in services}) > 1
+    stop = [Scale(service["name"], 0, owner=service["owner"]) for service in services]
+    has_many_owners = len({service["owner"] for service in services}) > 1
     start: list[Step] = []
     awaited: dict[str, list[str]] = {}
-    for each in services:
-        key = f"{each['owner']}/{each['name']}" if has_many_owners else each["name"]
-        start.append(Scale(each["name"], each["replicas"], True, key, owner=each["owner"], when=When.ALWAYS))
-        if lacking := [name for name in each["volumes"] if (each["owner"], name) in left - restored]:
+    for service in services:
+        key = f"{service['owner']}/{service['name']}" if has_many_owners else service["name"]
+        start.append(Scale(service["name"], service["replicas"], True, key, owner=service["owner"], when=When.ALWAYS))
+        if lacking := [name for name in service["volumes"] if (service["owner"], name) in left - restored]:
             yield warning(
                 f"{key} cannot start without the {describe_volume(lacking[0])}, which is not restored. To start it "
-                f"with an empty one, run `fofoca volume rm --lost --owner {each['owner']} {lacking[0]}`."
+                f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {lacking[0]}`."
             )
         else:
-            awaited.setdefault(each["owner"], []).append(key)
+            awaited.setdefault(service["owner"], []).append(key)
     waits = [AwaitServices(tuple(keys), owner=user) for user, keys in awaited.items()]
     is_rollback = bool(body.at_unix_s or body.backup)
-    backups = [BackUpVolume(each.name, owner=each.owner, when=When.ALWAYS) for each in steps if is_rollback]
-    return Plan([*stop, *steps, *start, *waits, *backups], [each["name"] for each in services])
+    backups = [BackUpVolume(step.name, owner=step.owner, when=When.ALWAYS) for step in steps if is_rollback]
+    return Plan([*stop, *steps, *start, *waits, *backups], [service["name"] for service in services])
 
 
 def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
@@ -160,20 +160,20 @@ def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
     host, steps, skipped, without_backups = body.lost_host, [], [], []
-    volumes = [each for each in (yield from call(API.list_volumes(owner=owner))) if each["node"] == host]
-    if not (lost := [each for each in volumes if is_unavailable(each)]):
+    volumes = [volume for volume in (yield from call(API.list_volumes(owner=owner))) if volume["node"] == host]
+    if not (lost := [volume for volume in volumes if is_unavailable(volume)]):
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
-    for each in lost:
+    for volume in lost:
         try:
-            steps.append((yield from _step(each["name"], each["owner"], body)))
+            steps.append((yield from _step(volume["name"], volume["owner"], body)))
         except ApiProblem as error:
             if error.status not in (404, 409):
                 raise
             if error.status == 404:
-                without_backups.append(f"{each['owner']}/{each['name']}")
+                without_backups.append(f"{volume['owner']}/{volume['name']}")
             else:
-                skipped.append(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
+                skipped.append(f"{volume['owner']}'s {describe_volume(volume['name'])} is not restored. {error}")
     if without_backups:
         skipped.append(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
     if not steps:
@@ -190,7 +190,7 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
         if len(backups) != 1:
             advice = f"Run `fofoca volume backup ls {name}`."
             raise problem(f"Cannot restore the volume {name}: it has no backup {body.backup}. {advice}")
-    if not (eligible := [each for each in backups if body.at_unix_s is None or each["unix_s"] <= body.at_unix_s]):
+    if not (eligible := [backup for backup in backups if body.at_unix_s is None or backup["unix_s"] <= body.at_unix_s]):
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup, if_unavailable = eligible[-1], body.if_unavailable or bool(body.lost_host)

@@ -168,14 +168,16 @@ class Operations:
         await self._changed.wait()
 
     def all(self) -> list[Operation]:
-        return sorted((each for _, each in self._table.items()), key=lambda each: each.created_unix_s)
+        return sorted(
+            (operation for _, operation in self._table.items()), key=lambda operation: operation.created_unix_s
+        )
 
     def view(self, id_: str) -> tuple[Operation, str]:
         """Return an operation with all its output so far, and its current activity. Raises NotFound."""
         if (operation := self._table.get(id_)) is None:
             raise NotFound(f"Operation {id_} has expired.", code="unknown-operation")
         output, last = self._outputs.get(id_) or Output(), operation.lines[-1].number if operation.lines else 0
-        return operation.with_lines(each for each in output.lines if each.number > last), output.activity
+        return operation.with_lines(line for line in output.lines if line.number > last), output.activity
 
     async def find(self, id_: str) -> Operation | None:
         """Return an operation, even if its record has not reached this node yet."""
@@ -184,11 +186,13 @@ class Operations:
         return self._table.get(id_)
 
     def _require_free(self, targets: Collection[str], exclusive_before: Collection[str]) -> None:
-        for each in self.all():
-            if (each.is_exclusive or each.id in exclusive_before) and not set(targets).isdisjoint(each.targets):
+        for operation in self.all():
+            if (operation.is_exclusive or operation.id in exclusive_before) and not set(targets).isdisjoint(
+                operation.targets
+            ):
                 raise Conflict(
-                    f"The {each.kind} of {each.subject} is in progress. Wait for it with `fofoca operation logs -f "
-                    f"{each.id}`, or stop it with `fofoca operation cancel {each.id}`.",
+                    f"The {operation.kind} of {operation.subject} is in progress. Wait for it with `fofoca operation logs -f "
+                    f"{operation.id}`, or stop it with `fofoca operation cancel {operation.id}`.",
                     code="operation-in-progress",
                 )
 
@@ -200,7 +204,10 @@ class Operations:
         `busy` lists the operations that were exclusive before the plan was made. The plan may have seen a workload that
         one of them had stopped.
         """
-        targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
+        targets = (
+            *(f"service/{owner}/{service}" for service in plan.services),
+            *(f"node/{node}" for node in plan.nodes),
+        )
         if plan.project:
             targets += (project_target(owner, plan.project),)
         id_ = secrets.token_hex(5)
@@ -209,7 +216,7 @@ class Operations:
         operation = Operation(
             id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
             created_unix_s=unix_s,
-            rules=tuple(each.rule for each in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
+            rules=tuple(step.rule for step in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
         ).with_lines(output.lines)  # fmt: skip
         if plan.steps:
             operation = await self._payloads.write(operation, payload)
@@ -264,13 +271,13 @@ class Operations:
         async with trio.open_nursery() as nursery:
             while True:
                 changed, operations = self._changed, self.all()
-                unfinished = [each for each in operations if not each.is_finished]
-                for each in unfinished:
-                    if each.id in self._outputs or not is_mine(each):
+                unfinished = [operation for operation in operations if not operation.is_finished]
+                for candidate in unfinished:
+                    if candidate.id in self._outputs or not is_mine(candidate):
                         continue
-                    if each.claims or not predecessors(each, unfinished):
-                        self._outputs[each.id] = Output(on_change=self._notify)
-                        nursery.start_soon(self._run_one, each.id, send, is_mine)
+                    if candidate.claims or not predecessors(candidate, unfinished):
+                        self._outputs[candidate.id] = Output(on_change=self._notify)
+                        nursery.start_soon(self._run_one, candidate.id, send, is_mine)
                 if operations and leader() == self._node:
                     self._payloads.prune(self._table, time.time())
                     for operation in expired(operations, time.time()):

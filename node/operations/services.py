@@ -48,7 +48,7 @@ class Deploy(Step, frozen=True):
         )
         status = yield from call(API.deploy_service(self.name, self.body, **query))
         yield from warnings_of(status)
-        if planned is not None and any(each["action"] == "keep" for each in planned["instances"]):
+        if planned is not None and any(instance["action"] == "keep" for instance in planned["instances"]):
             status = yield from call(API.restart_service(status["name"], owner=self.owner))
         remember(memo, self.name, status)
 
@@ -125,7 +125,7 @@ class AwaitServices(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         errors = []  # One unhealthy service must not hide the others.
-        for key in (each for each in self.names if each in memo):
+        for key in (name for name in self.names if name in memo):
             try:
                 yield from self._await(memo, key)
             except ApiProblem as error:
@@ -133,7 +133,7 @@ class AwaitServices(Step, frozen=True):
                     raise
                 errors.append(str(error))
         if errors:
-            raise problem(" ".join(f"{each.rstrip('.')}." for each in errors), FAILED)
+            raise problem(" ".join(f"{error.rstrip('.')}." for error in errors), FAILED)
 
     def _await(self, memo: Memo, key: str) -> Program[None]:
         name, version = memo[key]
@@ -236,8 +236,12 @@ def require_deployed(status: ServiceDocument, version: int) -> None:
 
 def _unhealthy_reason(status: ServiceDocument) -> str:
     """Return why an instance of the current version failed a report-only health check, or ""."""
-    unhealthy = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
-    return next((printable(each["reason"]) or "its health checks failed" for each in unhealthy), "")
+    unhealthy = (
+        instance
+        for instance in status["instances"]
+        if instance.get("unhealthy") and instance["version"] == status["version"]
+    )
+    return next((printable(instance["reason"]) or "its health checks failed" for instance in unhealthy), "")
 
 
 def _is_settled(status: ServiceDocument, version: int) -> bool:

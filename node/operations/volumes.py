@@ -46,7 +46,9 @@ TRANSFER = "transfer"
 
 def volumes_of(owner: str | None) -> Program[dict[str, VolumeDocument]]:
     """Return a user's volumes by name."""
-    return {each["name"]: each for each in (yield from call(API.list_volumes(owner=(yield from user_name(owner)))))}
+    return {
+        volume["name"]: volume for volume in (yield from call(API.list_volumes(owner=(yield from user_name(owner)))))
+    }
 
 
 def await_release(name: str, owner: str | None) -> Program[VolumeDocument | None]:
@@ -67,7 +69,7 @@ def await_release(name: str, owner: str | None) -> Program[VolumeDocument | None
 
 def describe_tasks(volume: VolumeDocument, tasks: Sequence[str]) -> str:
     names = volume.get("job_names", {})
-    described = [f"{names[each]} (task {each})" if names.get(each) else f"task {each}" for each in tasks]
+    described = [f"{names[task]} (task {task})" if names.get(task) else f"task {task}" for task in tasks]
     return abbreviate_list(described, 5) if described else ""
 
 
@@ -77,7 +79,7 @@ def is_unavailable(volume: VolumeDocument) -> bool:
 
 def require_node(name: str) -> Program[NodeDocument]:
     """Return a node. Raises ApiProblem if the cluster has none of that name."""
-    nodes: dict[str, NodeDocument] = {each["name"]: each for each in (yield from call(API.list_nodes()))}
+    nodes: dict[str, NodeDocument] = {document["name"]: document for document in (yield from call(API.list_nodes()))}
     if name not in nodes:
         hint = f"{did_you_mean(name, nodes)} Run `fofoca node ls` to list the nodes."
         raise problem(f"There is no node {name!r}.{hint}", "not-found", 404)
@@ -241,18 +243,20 @@ class Evacuate(Step, frozen=True):
     def perform(self, memo: Memo) -> Program[None]:
         failed: list[str] = []
         awaited: set[str] = set()
-        while remaining := [each for each in (yield from stored_on(self.nodes)) if describe(each) not in failed]:
-            for each in remaining:
-                if each["used_by"] and describe(each) not in awaited:
-                    awaited.add(describe(each))
-                    yield progress(f"Waiting for {abbreviate_list(each['used_by'], 5)} to stop using {describe(each)}.")
-                elif not each["used_by"]:
+        while remaining := [volume for volume in (yield from stored_on(self.nodes)) if describe(volume) not in failed]:
+            for volume in remaining:
+                if volume["used_by"] and describe(volume) not in awaited:
+                    awaited.add(describe(volume))
+                    yield progress(
+                        f"Waiting for {abbreviate_list(volume['used_by'], 5)} to stop using {describe(volume)}."
+                    )
+                elif not volume["used_by"]:
                     try:
-                        yield from patiently(partial(self._move, each, memo))
+                        yield from patiently(partial(self._move, volume, memo))
                     except ApiProblem as error:
-                        failed.append(describe(each))
-                        yield progress(f"{describe(each)}: {error}")
-            if any(each["used_by"] for each in remaining):
+                        failed.append(describe(volume))
+                        yield progress(f"{describe(volume)}: {error}")
+            if any(volume["used_by"] for volume in remaining):
                 yield Pause(DRAIN_POLL_S)
         if failed:
             memo["continues"] = True  # The operator may still need the nodes empty.
@@ -283,9 +287,9 @@ class AwaitRepositories(Step, frozen=True):
             stored = yield from repositories_on(self.nodes)
             if not any(map(_is_still_moving, stored)):
                 break
-        for each in stored:
-            reason = each["error"] if each["is_moving"] else "no other node can take them. Add a host"
-            yield warning(f"The backups of {describe(each)} stay on {each['repository']}: {reason.rstrip('.')}.")
+        for policy in stored:
+            reason = policy["error"] if policy["is_moving"] else "no other node can take them. Add a host"
+            yield warning(f"The backups of {describe(policy)} stay on {policy['repository']}: {reason.rstrip('.')}.")
 
 
 def _is_still_moving(backups: BackupPolicyDocument) -> bool:
@@ -319,7 +323,7 @@ class Regroup(Step, frozen=True):
 
 
 def stored_on(nodes: Sequence[str]) -> Program[list[VolumeDocument]]:
-    return [each for each in (yield from call(API.list_volumes())) if each["node"] in nodes]
+    return [volume for volume in (yield from call(API.list_volumes())) if volume["node"] in nodes]
 
 
 def describe(volume: VolumeDocument | BackupPolicyDocument) -> str:
@@ -330,7 +334,7 @@ def warn_about_volumes(nodes: Sequence[str]) -> Program[None]:
     """Report the volumes and containers that a plain drain leaves on the nodes."""
     volumes = yield from stored_on(nodes)
     for node in nodes:
-        if names := [describe(each) for each in volumes if each["node"] == node]:
+        if names := [describe(volume) for volume in volumes if volume["node"] == node]:
             yield progress(
                 f"{node}: These stay on the node, and tasks that use them cannot run elsewhere: "
                 f"{abbreviate_list(names, NAMED_MAX)}. To move them, run `fofoca node drain {node} --move-volumes`."

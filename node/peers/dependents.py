@@ -50,11 +50,11 @@ class Findings(NamedTuple):
 
     def merged(self) -> list[str]:
         """Return all values, regardless of their keys."""
-        return list(dict.fromkeys(each for values in self.values.values() for each in values))
+        return list(dict.fromkeys(value for values in self.values.values() for value in values))
 
     def labels_of(self, identifier: str) -> list[str]:
         """Return the workloads that need one piece of data, and a label for each node whose workloads are unknown."""
-        unknown = (f"possibly those of the unreachable node {each}" for each in self.silent)
+        unknown = (f"possibly those of the unreachable node {node}" for node in self.silent)
         return [*self.values.get(identifier, ()), *unknown]
 
 

@@ -141,7 +141,7 @@ class KeyRotation:
         async with self._command_lock:
             await self.table()
             scratch = self._copy_ring()
-            if key_id in [each for each, _ in scratch.list()]:
+            if key_id in [known_id for known_id, _ in scratch.list()]:
                 try:
                     scratch.remove(key_id)
                 except InvalidKey as error:

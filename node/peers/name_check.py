@@ -53,21 +53,21 @@ class NameCheck:
     async def query(self, name: str, contacts: Iterable[Address]) -> NameInfo:
         """Query the contacts about `name`, then check whether such a node responds at any address that they report."""
         inquiry = self._inquiry
-        targets = [each for each in dict.fromkeys(contacts) if each != self._local_address][:CONTACTS_MAX]
+        targets = [contact for contact in dict.fromkeys(contacts) if contact != self._local_address][:CONTACTS_MAX]
         responses = await _query_all(
             targets,
             lambda: inquiry.record_request(name),
             lambda question, reply: inquiry.read_record(question, reply, name),
         )
         records = sorted(
-            (each for each in responses.values() if each is not None), key=lambda each: each.alive.boot_epoch
+            (record for record in responses.values() if record is not None), key=lambda record: record.alive.boot_epoch
         )
         latest_entries = records[-1].entries if records else ()
         return NameInfo(
             response_count=len(responses),
             boot_epoch=records[-1].alive.boot_epoch if records else 0,
-            alive_at=await self.find(name, {(each.alive.host, each.alive.port) for each in records}),
-            state={entry.key: entry.value for each in records for entry in each.entries if entry.value is not None},
+            alive_at=await self.find(name, {(record.alive.host, record.alive.port) for record in records}),
+            state={entry.key: entry.value for record in records for entry in record.entries if entry.value is not None},
             latest_keys=frozenset(entry.key for entry in latest_entries if entry.value),
         )
 

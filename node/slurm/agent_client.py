@@ -237,7 +237,7 @@ class AgentClient(DocumentApi):
             if job["asked"].get("array") and any(text.endswith(",...") for text in job.get("untried", {}).values()):
                 warn(f"job {job['id']} has too many ranges of elements that have not run: only the first are listed")
         failed: set[str] = set()  # each of them has already cost all retries
-        for job in (each for each in listed if len(each["listed"]) >= TASKS_PER_PAGE):
+        for job in (job for job in listed if len(job["listed"]) >= TASKS_PER_PAGE):
             try:
                 if job["home"] not in failed:
                     job["listed"] += self._further_tasks(job, FINAL if query["tasks"] == "all" else ())

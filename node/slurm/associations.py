@@ -20,8 +20,10 @@ class AccountTree:
 
     def __init__(self, settings: Iterable[Mapping[str, Any]]) -> None:
         self._fields = {
-            (each["kind"], each["name"]): {key: value for key, value in each.items() if key not in ("kind", "name")}
-            for each in settings
+            (setting["kind"], setting["name"]): {
+                key: value for key, value in setting.items() if key not in ("kind", "name")
+            }
+            for setting in settings
         }
         self._coordinated: dict[str, list[str]] = {}
         users: dict[str, set[str]] = {}
@@ -45,7 +47,7 @@ class AccountTree:
         return dict(self._fields.get((kind, name), {}))
 
     def names(self, kind: str) -> Iterator[str]:
-        return (name for each, name in sorted(self._fields) if each == kind and name != "*")
+        return (name for setting_kind, name in sorted(self._fields) if setting_kind == kind and name != "*")
 
     @property
     def settings(self) -> Mapping[tuple[str, str], Mapping[str, Any]]:

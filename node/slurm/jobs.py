@@ -176,35 +176,35 @@ class JobRow:
         if "nodes" not in self.asked and len(self.nodes) <= 1:
             return max(1, -(-self.asked.get("cpu_milli", 0) // 1000))
         if sizes := self._resized_members():
-            return sum(max(1, -(-int(each.get("cpu_milli", 0)) // 1000)) for each in sizes)
+            return sum(max(1, -(-int(size.get("cpu_milli", 0)) // 1000)) for size in sizes)
         per_node = self.asked.get("tasks_per_node") or 1
-        cores: int = sum(max(1, -(-each.get("cpu_milli", 0) // 1000)) * count for each, count in self._requests())
+        cores: int = sum(max(1, -(-request.get("cpu_milli", 0) // 1000)) * count for request, count in self._requests())
         return cores * int(per_node)
 
     def _resized_members(self) -> Sequence[AskedDocument | GangComponentDocument]:
         """Return the size of each member if the row is a whole gang of which one was resized or updated."""
         listed = self.job.get("listed") or ()
         is_gang = self.index is None and len(listed) > 1 and not self.asked.get("components")
-        if not is_gang or len(self.nodes) < len({each["node"] for each in listed}):
+        if not is_gang or len(self.nodes) < len({task["node"] for task in listed}):
             return []
-        own = [(self._result_of(each) or {}).get("asked") or each.get("resize") for each in listed]
-        return [cast("AskedDocument", each) or self.job["asked"] for each in own] if any(own) else []
+        own = [(self._result_of(task) or {}).get("asked") or task.get("resize") for task in listed]
+        return [cast("AskedDocument", terms) or self.job["asked"] for terms in own] if any(own) else []
 
     def _requests(self) -> list[tuple[AskedDocument | GangComponentDocument, int]]:
         """Return each different request among the row's nodes, with the number of nodes that have it."""
         if not (components := self.asked.get("components")):
             return [(self.asked, self.node_count)]
-        members = [each for each in components for _ in range(each.get("nodes", 1))]
+        members = [component for component in components for _ in range(component.get("nodes", 1))]
         ranks = {task["node"]: task["index"] for task in self.job.get("listed") or ()}
         ranked = [members[ranks[node]] for node in self.nodes if node in ranks]
-        return [(each, 1) for each in ranked or members]
+        return [(component, 1) for component in ranked or members]
 
     def total_memory_bytes(self, *, requested: bool = False) -> int:
         """Return the allocated or requested memory across all nodes."""
         if not self.asked.get("whole_node") and (sizes := self._resized_members()):
-            return sum(int(each.get("memory_bytes", 0)) for each in sizes)
+            return sum(int(size.get("memory_bytes", 0)) for size in sizes)
         if self.asked.get("components") and not self.asked.get("whole_node"):
-            return sum(int(each["memory_bytes"]) * count for each, count in self._requests())
+            return sum(int(request["memory_bytes"]) * count for request, count in self._requests())
         return (
             self.memory_bytes * self.requested_cpus // self.cpus if requested else self.memory_bytes
         ) * self.node_count
@@ -212,9 +212,9 @@ class JobRow:
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
         totals, gpus = Counter[str](), Counter[str]()
-        for each, count in self._requests():
+        for request, count in self._requests():
             members = count * (self.asked.get("tasks_per_node") or 1)
-            totals.update({name: amount * members for name, amount in each.get("extra", {}).items()})
+            totals.update({name: amount * members for name, amount in request.get("extra", {}).items()})
         if not requested and self.is_exclusive and self.asked.get("directory"):
             for node in self.nodes:
                 gpus.update(self.job.get("node_gpus", {}).get(node, {}))
@@ -310,8 +310,13 @@ class JobRow:
     @property
     def features(self) -> str:
         """The job's node constraints other than node names, such as `a&(b|c)`."""
-        constraints = [each for each in dict.fromkeys(self._own_constraints()) if not each.startswith(_BY_NAME)]
-        return "&".join(f"({each})" if "|" in each and len(constraints) > 1 else each for each in constraints)
+        constraints = [
+            constraint for constraint in dict.fromkeys(self._own_constraints()) if not constraint.startswith(_BY_NAME)
+        ]
+        return "&".join(
+            f"({constraint})" if "|" in constraint and len(constraints) > 1 else constraint
+            for constraint in constraints
+        )
 
     def _own_constraints(self) -> list[str]:
         """Return the job's constraints without those of its partition and reservation."""
@@ -321,9 +326,9 @@ class JobRow:
     def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
-        for each in self._own_constraints():
-            if each.startswith(forms) and "|" not in each:
-                return compress_hosts(each.split("(" if "(" in each else "=")[1].rstrip(")").split(", "))
+        for constraint in self._own_constraints():
+            if constraint.startswith(forms) and "|" not in constraint:
+                return compress_hosts(constraint.split("(" if "(" in constraint else "=")[1].rstrip(")").split(", "))
         return ""
 
     @property
@@ -391,12 +396,12 @@ class JobRow:
         end_unix_s = self.end_unix_s or (0.0 if self.state == "NODE_FAIL" else time.time())
         if not self.start_unix_s or end_unix_s <= self.start_unix_s:
             return self
-        start, end = (min(max(each, since_unix_s), until_unix_s) for each in (self.start_unix_s, end_unix_s))
+        start, end = (min(max(unix_s, since_unix_s), until_unix_s) for unix_s in (self.start_unix_s, end_unix_s))
         whole_s = max(1, int(end_unix_s) - int(self.start_unix_s))
         # Shares of the total are rounded at both ends, so that adjacent intervals add up to it.
-        first, last = (min(1.0, max(0.0, (int(each) - int(self.start_unix_s)) / whole_s)) for each in (start, end))
+        first, last = (min(1.0, max(0.0, (int(unix_s) - int(self.start_unix_s)) / whole_s)) for unix_s in (start, end))
         totals = int(self.run_s()), self.cpu_time_s, int(self.suspended_s())
-        run_s, cpu_s, suspended_s = (round(each * last) - round(each * first) for each in totals)
+        run_s, cpu_s, suspended_s = (round(total * last) - round(total * first) for total in totals)
         end = end if self.end_unix_s or end < end_unix_s else 0.0
         return self.replace(start_unix_s=start, end_unix_s=end, part=(run_s, cpu_s, suspended_s))
 
@@ -419,15 +424,15 @@ class JobRow:
             return self.part[1]
         if not self.end_unix_s:
             tasks = [self.task] if self.index is not None else self.job.get("listed") or ()
-            resizes = () if self.is_exclusive else (each["resize"] for each in tasks if "resize" in each)
-            offset_s = sum(float(each["offset_core_s"]) for each in resizes)
+            resizes = () if self.is_exclusive else (task["resize"] for task in tasks if "resize" in task)
+            offset_s = sum(float(resize["offset_core_s"]) for resize in resizes)
             return max(0, round(int(self.run_s()) * self.cpus + offset_s))
         members, run_s = self.members, int(self.run_s())
-        if not self.is_exclusive and any("mean_request" in each for _, each in members):
+        if not self.is_exclusive and any("mean_request" in result for _, result in members):
             return round(self.core_s)
-        weights = [each or 1 for each in self._member_cpus_milli()]
+        weights = [cpu_milli or 1 for cpu_milli in self._member_cpus_milli()]
         exact_s = self.end_unix_s - self.start_unix_s - self.suspended_s()
-        unused = (min(run_s, int(max(0.0, exact_s - held_s(each)))) for _, each in members)
+        unused = (min(run_s, int(max(0.0, exact_s - held_s(result)))) for _, result in members)
         unused_s = sum(map(mul, weights, unused)) / sum(weights) if len(members) > 1 else 0
         return round((run_s - unused_s) * self.cpus)
 
@@ -436,24 +441,28 @@ class JobRow:
         """The index and result of each of the row's tasks. A result that has not arrived is taken to be the row's."""
         if self.index is not None or len(listed := self.job.get("listed") or ()) < 2:
             return [(self.index or 0, self.result)]
-        return [(each["index"], self._result_of(each) or self.result) for each in listed]
+        return [(task["index"], self._result_of(task) or self.result) for task in listed]
 
     def _result_of(self, task: TaskDocument) -> PartialResultDocument | None:
         """Return a member's result in this row's attempt."""
         attempts = (*task.get("previous", ()), task) if self.result else (task,)
-        return next((each.get("result") for each in attempts if each.get("attempt") == self.attempt), None)
+        return next((attempt.get("result") for attempt in attempts if attempt.get("attempt") == self.attempt), None)
 
     def _member_cpus_milli(self) -> list[int]:
         """Return the millicores that each of `members` requested. The components of a heterogeneous job differ."""
-        nodes = [each for each in self.asked.get("components") or () for _ in range(each.get("nodes", 1))]
+        nodes = [
+            component for component in self.asked.get("components") or () for _ in range(component.get("nodes", 1))
+        ]
         sizes = self._resized_members() or [nodes[index] if nodes else self.asked for index, _ in self.members]
-        return [int(each.get("cpu_milli", 0)) for each in sizes]
+        return [int(size.get("cpu_milli", 0)) for size in sizes]
 
     @property
     def core_s(self) -> float:
         """The requested cores of each finished task, times the time for which it held them."""
         pairs = zip(self.members, self._member_cpus_milli(), strict=True)
-        return float(sum(each.get("mean_request", [milli])[0] * held_s(each) for (_, each), milli in pairs) / 1000)
+        return float(
+            sum(result.get("mean_request", [milli])[0] * held_s(result) for (_, result), milli in pairs) / 1000
+        )
 
 
 def _result_or_empty(attempt: TaskDocument | PreviousAttemptDocument) -> PartialResultDocument:
@@ -541,19 +550,21 @@ def _array_indices(array: str) -> Sequence[int]:
 def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
     """Yield a row for each stored earlier attempt of a job or array element, oldest first."""
     members = [line.task] if line.index is not None else line.job.get("listed") or []
-    for position, each in enumerate(line.task.get("previous", ())):
-        if each.get("unconfirmed"):
+    for position, attempt in enumerate(line.task.get("previous", ())):
+        if attempt.get("unconfirmed"):
             continue
-        result = _result_or_empty(each)
-        same = [other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"]]
-        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (each, *same))
+        result = _result_or_empty(attempt)
+        same = [
+            other for task in members for other in task.get("previous", ()) if other["attempt"] == attempt["attempt"]
+        ]
+        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *same))
         yield line.replace(
-            state="PREEMPTED" if _was_preempted(each) else "NODE_FAIL" if is_lost else "REQUEUED",
+            state="PREEMPTED" if _was_preempted(attempt) else "NODE_FAIL" if is_lost else "REQUEUED",
             nodes=tuple(dict.fromkeys(other["node"] for other in same)),
             start_unix_s=result.get("started_unix_s", 0.0),
             end_unix_s=result.get("ended_unix_s", 0.0),
             result=result,
-            attempt=each["attempt"],
+            attempt=attempt["attempt"],
             task={**line.task, "previous": line.task["previous"][:position]},
         )
 
@@ -589,11 +600,14 @@ def _of_all_members(
     result: PartialResultDocument, members: list[PartialResultDocument | None]
 ) -> PartialResultDocument:
     """Return a job's result with the CPU time of all its tasks, their highest memory peak, and any OOM kill."""
-    known = [each for each in members if each]
+    known = [member for member in members if member]
     if not result or len(known) < 2:
         return result
-    peak_bytes = max(each.get("memory_peak_bytes", 0) for each in known)
-    cpu_ns, oom_killed = sum(each.get("cpu_ns", 0) for each in known), any(each.get("oom_killed") for each in known)
+    peak_bytes = max(member.get("memory_peak_bytes", 0) for member in known)
+    cpu_ns, oom_killed = (
+        sum(member.get("cpu_ns", 0) for member in known),
+        any(member.get("oom_killed") for member in known),
+    )
     return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
 
 

@@ -111,8 +111,8 @@ NO_QOS_LEFT = "An empty list would allow the inherited QOS. To prevent submissio
 
 def find_word(kind: str, name: str) -> Word:
     """Look up a word for a kind of setting. It may be abbreviated. Raises InvalidValue if it cannot be set."""
-    known: dict[str, Word | str] = {each.lower(): advice for each, advice in UNSUPPORTED.items()}
-    known |= {each.lower(): word for word in WORDS if kind in word.kinds for each in word.names.split()}
+    known: dict[str, Word | str] = {keyword.lower(): advice for keyword, advice in UNSUPPORTED.items()}
+    known |= {spelling.lower(): word for word in WORDS if kind in word.kinds for spelling in word.names.split()}
     matches = (
         {known[name.lower()]} if name.lower() in known else {known[e] for e in known if e.startswith(name.lower())}
     )
@@ -187,16 +187,16 @@ def _count(name: str, text: str) -> int:
 
 
 def _changed_list(old: list[str], operator: str, text: str) -> list[str]:
-    names = [] if text == "-1" else [each.strip() for each in text.split(",") if each.strip()]
-    if operator == "=" and not any(each[0] in "+-" for each in names):
+    names = [] if text == "-1" else [name.strip() for name in text.split(",") if name.strip()]
+    if operator == "=" and not any(name[0] in "+-" for name in names):
         return sorted(set(names))
-    removed = {each.lstrip("+-") for each in names if each[0] == "-" or operator == "-="}
-    return sorted({*old, *(each.lstrip("+-") for each in names)} - removed)
+    removed = {name.lstrip("+-") for name in names if name[0] == "-" or operator == "-="}
+    return sorted({*old, *(name.lstrip("+-") for name in names)} - removed)
 
 
 def _set_flags(fields: Fields, operator: str, text: str) -> None:
     flags = _changed_list(_flags(fields).lower().split(","), operator, text.lower())
-    if unknown := [each for each in flags if each and each not in _FLAGS]:
+    if unknown := [flag for flag in flags if flag and flag not in _FLAGS]:
         raise InvalidValue("Flags", unknown[0], "Only DenyOnLimit and NoDecay are supported.")
     for flag, (_, field, value) in _FLAGS.items():
         if flag in flags:
@@ -227,18 +227,18 @@ def limited_gres(kind: str, name: str, text: str) -> list[str]:
     """Return the custom resources that a valid `NAME=TEXT` limits. Resources that it clears with -1 are omitted."""
     if find_word("association" if kind == "user" else kind, name).syntax != "tres":
         return []
-    entries = (each.strip().partition("=") for each in text.split(","))
+    entries = (assignment.strip().partition("=") for assignment in text.split(","))
     return [resource_name(tres) for tres, _, value in entries if tres.lower().startswith("gres/") and value != "-1"]
 
 
 def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) -> None:
     """Change the listed resources of a limit. As in Slurm, the other resources keep their values."""
     amounts = dict(fields.get(field, {}))
-    for each in text.split(","):
-        tres, _, value = each.strip().partition("=")
+    for assignment in text.split(","):
+        tres, _, value = assignment.strip().partition("=")
         name = resource_name(tres, word)
         if name == "nodes" and "resources" not in field:
-            raise InvalidValue(word, each, "Nodes have no budget.")
+            raise InvalidValue(word, assignment, "Nodes have no budget.")
         amounts.pop(name, None)
         amount = None if value == "-1" else _memory(word, value) if name == "memory" else _count(word, value)
         is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
@@ -272,7 +272,7 @@ def format_word(word: Word, fields: Mapping[str, Any]) -> str:
     """Return a word's value as `sacctmgr show` prints it."""
     value = fields.get(word.field)
     if word.field == "resources_max":
-        native = {name: fields[each] / scale for name, (each, scale) in _NATIVE_TOTALS.items() if fields.get(each)}
+        native = {name: fields[field] / scale for name, (field, scale) in _NATIVE_TOTALS.items() if fields.get(field)}
         value = native | (value or {})
     if word.syntax == "flags":
         return _flags(fields)

@@ -28,7 +28,7 @@ def parse_time(text: str, field: str = "time") -> float | None:
     if trimmed.lower() in UNLIMITED:
         return None
     if match := _DAYS.fullmatch(trimmed):
-        days, hours, minutes, seconds = (int(each or 0) for each in match.groups())
+        days, hours, minutes, seconds = (int(group or 0) for group in match.groups())
         return float(((days * 24 + hours) * 60 + minutes) * 60 + seconds)
     match = _CLOCK.fullmatch(trimmed)
     if match is None:

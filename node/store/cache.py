@@ -43,7 +43,7 @@ class Cache:
         self._writing = trio.Lock()
         stored = read_records(path) if path is not None else []
         self.replica.merge(stored, time.time())
-        self._unsaved = {each.key for each in stored if self.replica.get(each.key) is None}
+        self._unsaved = {record.key for record in stored if self.replica.get(record.key) is None}
 
     def subscribe(self, kind: str, listener: Listener) -> None:
         """Call `listener` with the current records of a kind, and after each change."""
@@ -136,7 +136,7 @@ class Cache:
         for key in (*expired, *(record.key for record in records)):
             self.unusable.pop(key, None)
         if kinds:
-            self._unsaved.update(expired, (each.key for each in records))
+            self._unsaved.update(expired, (record.key for record in records))
             self.changed.set()
             self.changed = trio.Event()
         for kind, changes in kinds.items():

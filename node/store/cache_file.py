@@ -48,9 +48,9 @@ def write_records(path: Path, changes: Mapping[str, Record | None]) -> None:
     os.close(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     try:
         with _connect(path) as connection, connection:
-            rows = ((key, encode(each)) for key, each in changes.items() if each is not None)
+            rows = ((key, encode(record)) for key, record in changes.items() if record is not None)
             connection.executemany("INSERT OR REPLACE INTO objects VALUES (?, ?)", rows)
-            deleted = ((key,) for key, each in changes.items() if each is None)
+            deleted = ((key,) for key, record in changes.items() if record is None)
             connection.executemany("DELETE FROM objects WHERE key = ?", deleted)
     except sqlite3.Error as error:
         raise OSError(str(error)) from error

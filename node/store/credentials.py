@@ -25,7 +25,7 @@ class Credentials(EncryptedEntries):
         return None if entry is None else self._box.decrypt(entry.sealed, entry.key)
 
     def group(self, group: str) -> dict[str, bytes]:
-        return {each.name: value for each in self.of(group) if (value := self.get(group, each.name)) is not None}
+        return {secret.name: value for secret in self.of(group) if (value := self.get(group, secret.name)) is not None}
 
     async def put(self, group: str, name: str, value: bytes) -> None:
         """Store a value. Raises Conflict, or an error of `Store.commit`."""

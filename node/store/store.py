@@ -118,14 +118,14 @@ class Store:
 
     def offer_soon(self, records: Iterable[Record], *, announce: bool = True) -> None:
         """Apply records, and replicate the newer ones in the background."""
-        if keys := dict.fromkeys(each.key for each in self.cache.merge(records)):
+        if keys := dict.fromkeys(record.key for record in self.cache.merge(records)):
             self._unpromoted |= keys
             self._unsent |= keys if announce else {}
             self._offered.set()
 
     async def offer(self, records: Sequence[Record]) -> Receipt:
         """Apply records and replicate them. If they cannot be made durable now, that is retried in the background."""
-        keys = [each.key for each in records]
+        keys = [record.key for record in records]
         self.offer_soon(records, announce=False)
         failure = await self.cache.save()
         unconfirmed = await self._send(keys)
@@ -219,7 +219,7 @@ class Store:
         messages = list(split(records))
 
         async def send_to(node: str) -> bool:
-            return all([await self.exchange.send(node, each) for each in messages])
+            return all([await self.exchange.send(node, message) for message in messages])
 
         confirmed = await call_all(self._alive() if records else (), send_to)
         return sorted(node for node, has_them in confirmed.items() if not has_them)

@@ -59,8 +59,8 @@ class EncryptedEntries:
 
     def of(self, owner: str) -> list[StoredSecret]:
         """Return `owner`'s secrets, or all secrets if `owner` is empty."""
-        existing = (each for each in self._table.entries() if each.sealed and owner in ("", each.owner))
-        return sorted(existing, key=lambda each: each.key)
+        existing = (secret for secret in self._table.entries() if secret.sealed and owner in ("", secret.owner))
+        return sorted(existing, key=lambda secret: secret.key)
 
     def _find(self, owner: str, name: str) -> StoredSecret | None:
         entry = self._table.get(f"{owner}/{name}")
@@ -120,8 +120,13 @@ class StoredSecrets(EncryptedEntries):
         if (former := self._find(owner, entry.name)) is not None and not replace:
             raise Conflict(f"The secret {entry.name} already exists. To change its content, add --replace.")
         for scope, label, limit in ((owner, f"user {owner}", OWNER_BYTES_MAX), ("", "all users", CLUSTER_BYTES_MAX)):
-            if sum(len(each.sealed) + OVERHEAD_BYTES for each in (*self.of(scope), entry) if each != former) > limit:
+            if (
+                sum(len(secret.sealed) + OVERHEAD_BYTES for secret in (*self.of(scope), entry) if secret != former)
+                > limit
+            ):
                 raise Conflict(f"The secrets of {label} would exceed {limit >> 10} KiB. Run `fofoca secret rm`.")
 
     def _not_found(self, owner: str, name: str) -> str:
-        return f'User {owner} has no secret "{name[:63]}".{did_you_mean(name, (each.name for each in self.of(owner)))}'
+        return (
+            f'User {owner} has no secret "{name[:63]}".{did_you_mean(name, (secret.name for secret in self.of(owner)))}'
+        )

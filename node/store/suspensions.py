@@ -65,5 +65,5 @@ class Suspensions:
         return (await self._table.put(Suspension(user, suspended, by, time.time()))).unconfirmed
 
     def _refresh(self) -> None:
-        self._active = {each.user: each for each in self._table.entries() if each.suspended}
+        self._active = {suspension.user: suspension for suspension in self._table.entries() if suspension.suspended}
         self._listener(SuspensionsChanged(frozenset(self._active)))

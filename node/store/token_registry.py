@@ -70,7 +70,7 @@ class TokenRegistry:
         if path is not None and path.exists():
             try:
                 stored = _decode(path.read_bytes())
-                self._seen, self._revoked = {each.id: each for each in stored.seen}, dict(stored.revoked)
+                self._seen, self._revoked = {token.id: token for token in stored.seen}, dict(stored.revoked)
                 store.cache.merge(_records(stored.revoked))
             except (OSError, msgspec.MsgspecError) as error:
                 log.error(
@@ -88,7 +88,7 @@ class TokenRegistry:
         if claims.id in self._seen:
             return False
         if len(self._seen) >= SEEN_MAX:
-            del self._seen[min(self._seen, key=lambda each: self._seen[each].expires_unix_s)]
+            del self._seen[min(self._seen, key=lambda token_id: self._seen[token_id].expires_unix_s)]
         self._seen[claims.id] = SeenToken(
             claims.id, claims.name, claims.role, claims.issued_unix_s, claims.expires_unix_s
         )
@@ -141,7 +141,7 @@ class TokenRegistry:
             self._issued.pop(id_, None)
 
     def _on_records(self, records: Sequence[Record], expired: Sequence[str]) -> None:
-        if new := {each.name: each.version for each in records if each.name not in self._revoked}:
+        if new := {record.name: record.version for record in records if record.name not in self._revoked}:
             self._revoked |= new
             self.revision += 1
             self._changed.set()

@@ -222,11 +222,15 @@ class VersionMonitor:
         me, *others = self._gossip.members()
         reachable = [
             me,
-            *(each for each in others if each.state <= Status.SUSPECT and self._holder(each.name) == each.name),
+            *(
+                member
+                for member in others
+                if member.state <= Status.SUSPECT and self._holder(member.name) == member.name
+            ),
         ]
         return VersionView(
             me=me.name,
-            agents={each.name: releases.version_of(each) for each in (me, *reachable)},
+            agents={member.name: releases.version_of(member) for member in (me, *reachable)},
             hosts=self._hosts(),
             held=self._is_held(),
             recorded=self._recorded.get(CLUSTER) or UNDECIDED,

@@ -41,7 +41,7 @@ ID_MAX, NOBODY = 65_535, 65_534
 XATTR = "SCHILY.xattr."
 XATTR_PREFIXES = ("user.", "system.posix_acl_", "security.capability")
 """The extended attributes that a container can set."""
-CAPABILITIES = sum(1 << each for each in (0, 1, 3, 4, 31))
+CAPABILITIES = sum(1 << capability for capability in (0, 1, 3, 4, 31))
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP."""
 CAPABILITY_VERSION, PR_SET_PDEATHSIG, SIGKILL = 0x20080522, 1, 9
 DEFAULT_ACL = "system.posix_acl_default"
@@ -364,7 +364,7 @@ def _replace(member: ArchiveMember, path: str) -> None:
 
 
 def _restore_metadata(path: str, member: ArchiveMember) -> None:
-    ids, mode = [each if 0 <= each <= ID_MAX else NOBODY for each in (member.uid, member.gid)], member.mode
+    ids, mode = [owner_id if 0 <= owner_id <= ID_MAX else NOBODY for owner_id in (member.uid, member.gid)], member.mode
     if ids != [member.uid, member.gid]:
         warnings[f"owners and groups above {ID_MAX} are replaced by {NOBODY}"] += 1
         mode &= ~(stat.S_ISUID | stat.S_ISGID)

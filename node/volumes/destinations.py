@@ -28,10 +28,10 @@ def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tu
     """Return the volumes that belong on the same node as `name`, and the specs that mount any of them."""
     names = {name}
     while True:
-        using = [each for each in specs if not names.isdisjoint(each.files.personal_volumes)]
-        grown = names.union(*(each.files.personal_volumes for each in using))
+        using = [spec for spec in specs if not names.isdisjoint(spec.files.personal_volumes)]
+        grown = names.union(*(spec.files.personal_volumes for spec in using))
         containers = set(map(container_of, grown)) - {""}
-        grown |= {each for each in volumes if container_of(each) in containers}
+        grown |= {volume for volume in volumes if container_of(volume) in containers}
         if grown == names:
             return names, using
         names = grown
@@ -45,7 +45,7 @@ def awaited_demand(machine: Scheduler, node_of: Callable[[str, str], str], now: 
     demand: dict[str, Resources] = {}
     for view in machine.services("", now):
         spec = view.service.spec_of(view.service.version)
-        if spec is not None and spec.files.personal_volumes and not any(each.node for each in view.instances):
+        if spec is not None and spec.files.personal_volumes and not any(instance.node for instance in view.instances):
             node = node_of(view.service.owner, next(iter(spec.files.personal_volumes)))
             demand[node] = demand.get(node, NOTHING) + spec.request * max(1, view.service.replicas)
     return demand
@@ -64,10 +64,12 @@ def candidates(
     them. Raises Conflict if another related volume is on such a host.
     """
     services = (view.service for view in machine.services(owner, now))
-    names, specs = related([spec for each in services if (spec := each.spec_of(each.version))], stored, name)
-    hosts = {each.name: each.report for each in machine.nodes() if is_reachable_host(each)}
-    elsewhere = [each for each in names if stored.get(each) not in (None, stored.get(name))]
-    for other in sorted(elsewhere, key=lambda each: (_is_snapshot(each), stored[each], each)):
+    names, specs = related([spec for service in services if (spec := service.spec_of(service.version))], stored, name)
+    hosts = {node.name: node.report for node in machine.nodes() if is_reachable_host(node)}
+    elsewhere = [volume_name for volume_name in names if stored.get(volume_name) not in (None, stored.get(name))]
+    for other in sorted(
+        elsewhere, key=lambda volume_name: (_is_snapshot(volume_name), stored[volume_name], volume_name)
+    ):
         if stored[other] in hosts:
             return [stored[other]]
         if not _is_snapshot(other):
@@ -77,19 +79,19 @@ def candidates(
                 f"`fofoca volume rm --lost {other}` first."
             )
     reports = [report for node, report in hosts.items() if node in providers and node != stored.get(name)]
-    accepting = [each for each in reports if each is not None and each.accepting]
-    nodes = [each.node for each in sorted(accepting, key=lambda each: each.committed.memory_bytes)]
+    accepting = [report for report in reports if report is not None and report.accepting]
+    nodes = [report.node for report in sorted(accepting, key=lambda node_report: node_report.committed.memory_bytes)]
     for spec in specs:
         has_capacity = machine.nodes_for_stored_work(replace(spec, files=Files()))
-        nodes = sorted((each for each in nodes if each in has_capacity), key=lambda each: not has_capacity[each])
+        nodes = sorted((node for node in nodes if node in has_capacity), key=lambda node: not has_capacity[node])
     if not specs and "_" in name:
         # After `compose down`, only the names PROJECT_VOLUME show which volumes may be mounted together.
         prefix = name.partition("_")[0] + "_"
         siblings = Counter(node for other, node in stored.items() if other.startswith(prefix))
         nodes.sort(key=lambda node: -siblings[node])
     needed = sum((spec.request for spec in specs), NOTHING)
-    free = {each.node: each.permitted - each.committed for each in accepting}
-    return sorted(nodes, key=lambda each: not fits(needed + awaited.get(each, NOTHING), free[each]))
+    free = {report.node: report.permitted - report.committed for report in accepting}
+    return sorted(nodes, key=lambda node: not fits(needed + awaited.get(node, NOTHING), free[node]))
 
 
 def votes(machine: Scheduler, owner: str, name: str, stored: Mapping[str, str]) -> dict[str, int]:

@@ -55,7 +55,7 @@ def is_present(root: Path, entry: UserVolume) -> bool:
         return True
     try:
         with os.scandir(path) as files:
-            return any(each.name != "lost+found" for each in files)  # mkfs creates it on a blank disk
+            return any(file.name != "lost+found" for file in files)  # mkfs creates it on a blank disk
     except OSError:
         return False
 

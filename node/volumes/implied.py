@@ -20,7 +20,7 @@ from scheduler.services.projects import untagged
 
 def with_root_volume(spec: JobSpec) -> JobSpec:
     """Return the spec unchanged. Raises InvalidValue if it has a volume at `/` that the job cannot have."""
-    roots = [each for each in spec.files.volumes if each.target == ROOT_TARGET]
+    roots = [volume for volume in spec.files.volumes if volume.target == ROOT_TARGET]
     if not roots:
         return spec
     root = roots[0]
@@ -67,20 +67,20 @@ def loss_risk(spec: JobSpec, path: str, danger: str) -> Risk:
 
 def unmounted(spec: JobSpec, paths: Sequence[str]) -> list[str]:
     """Return the image's volume paths for which a spec has no mount. A root volume stores all of them."""
-    mounted = [each.target for each in spec.files.volumes] + [each.target for each in spec.files.tmpfs]
+    mounted = [volume.target for volume in spec.files.volumes] + [tmpfs.target for tmpfs in spec.files.tmpfs]
     mounted += [spec.files.scratch.target] if spec.files.scratch is not None else []
-    return [] if spec.files.root_volume else [each for each in paths if each not in mounted]
+    return [] if spec.files.root_volume else [path for path in paths if path not in mounted]
 
 
 def image_volumes(spec: JobSpec) -> list[Volume]:
     """Return the volumes that `with_image_volume` has added to a spec."""
-    return [each for each in spec.files.volumes if each == _image_volume(spec.name, each.target)]
+    return [volume for volume in spec.files.volumes if volume == _image_volume(spec.name, volume.target)]
 
 
 def without_image_volumes(spec: JobSpec) -> JobSpec:
     added = image_volumes(spec)
     return replace(
-        spec, files=replace(spec.files, volumes=tuple(each for each in spec.files.volumes if each not in added))
+        spec, files=replace(spec.files, volumes=tuple(volume for volume in spec.files.volumes if volume not in added))
     )
 
 

@@ -61,7 +61,7 @@ class InstanceVolumes:
 
     async def sweep(self, allocations: Callable[[], Iterable[Allocation]]) -> None:
         paths = await trio.to_thread.run_sync(lambda: list(self._volumes.directory.glob(f"*/{staging.INSTANCE}*")))
-        now, jobs = trio.current_time(), {str(each.id.job) for each in allocations()}
+        now, jobs = trio.current_time(), {str(allocation.id.job) for allocation in allocations()}
         for path in paths:
             if path.name.removeprefix(staging.INSTANCE).partition("-")[0] in jobs:
                 self._used_s[path] = now

@@ -33,21 +33,21 @@ async def plan_together(
     cannot be on one node.
     """
     planned: dict[str, str] = {}
-    wanted = {name for each in specs for name in each.files.personal_volumes if name not in each.files.external_volumes}
+    wanted = {name for spec in specs for name in spec.files.personal_volumes if name not in spec.files.external_volumes}
     await volumes.refresh_if_unknown(owner, sorted(wanted))
     if count := sum(not volumes.registry.node_of(owner, name) for name in wanted):
         volumes.registry.check_limits(owner, count)
     for names, group in _groups(specs):
         await volumes.refresh_if_unknown(owner, names)
         stored = {name: node for name in names if (node := volumes.registry.node_of(owner, name))}
-        services = abbreviate_list([each.name for each in group], NAMED_MAX)
+        services = abbreviate_list([spec.name for spec in group], NAMED_MAX)
         if len(set(stored.values())) > 1:
             where = abbreviate_list([f"{name} is on {node}" for name, node in stored.items()], NAMED_MAX)
             raise Conflict(
                 f"The services {services} share volumes, which must be on one node, but {where}. To move a volume, "
                 "run `fofoca volume move NAME NODE`."
             )
-        external = {name for each in group for name in each.files.external_volumes}
+        external = {name for spec in group for name in spec.files.external_volumes}
         new = [name for name in names if name not in stored and name not in external]
         if not new:
             continue
@@ -75,15 +75,15 @@ def _candidates(machine: Scheduler, owner: str, group: Sequence[JobSpec], servic
     The result is empty if one of the specs fits on no node, which the plan of that service reports.
     """
     now = trio.current_time()
-    feasible = [machine.feasible_nodes(owner, each, now) for each in group]
+    feasible = [machine.feasible_nodes(owner, spec, now) for spec in group]
     common = [node for node in feasible[0] if all(node in others for others in feasible)]
     if not common and all(feasible):
         raise Conflict(
             f"The services {services} share volumes, which must be on one node, but no node can run each of them. "
             "Change their placement constraints, or give them separate volumes."
         )
-    total = Resources(sum(each.request.cpu_milli for each in group), sum(each.request.memory_bytes for each in group))
-    reports = {each.name: each.report for each in machine.nodes() if each.report is not None}
+    total = Resources(sum(spec.request.cpu_milli for spec in group), sum(spec.request.memory_bytes for spec in group))
+    reports = {node.name: node.report for node in machine.nodes() if node.report is not None}
 
     def rank(node: str) -> tuple[bool, int]:
         fits_when_empty = machine.is_feasible_on(node, total, ())

@@ -46,7 +46,11 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
         user, accounts = settings.get(f"user/{owner}"), (settings.get(f"account/{name}") for name in self.accounts)
         by_default = isinstance(user, User) and user.account in self.accounts
         associated = any(f"association/{name}:{owner}" in settings for name in self.accounts)
-        return by_default or associated or any(isinstance(each, Account) and owner in each.users for each in accounts)
+        return (
+            by_default
+            or associated
+            or any(isinstance(partition, Account) and owner in partition.users for partition in accounts)
+        )
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -74,11 +78,13 @@ class VolumeQuotas(Table[QuotaEntry]):
 
     def settings(self) -> dict[str, VolumeQuota]:
         """Return the quotas that are set, by KIND/NAME."""
-        return {f"{KIND}/{name}": each.quota for name, each in sorted(self._values.items()) if each.quota is not None}
+        return {
+            f"{KIND}/{name}": entry.quota for name, entry in sorted(self._values.items()) if entry.quota is not None
+        }
 
     def for_node(self, labels: Mapping[str, str]) -> list[VolumeQuota]:
         """Return the quotas that apply to a node with these labels."""
-        return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
+        return [quota for quota in self.settings().values() if first_unmet(quota.constraints, labels) is None]
 
     def quota_change(self, name: str, value: Callable[[], VolumeQuota | None]) -> Change:
         """Return the change of a quota to the result of `value`. None removes it. Its commit can raise InvalidSpec."""
@@ -113,7 +119,7 @@ def quota_refusal(
     `usage` is the size of each user's volumes on that node.
     """
     reason = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
-    for quota in (each for each in quotas if each.applies_to(owner, settings)):
+    for quota in (quota for quota in quotas if quota.applies_to(owner, settings)):
         owner_bytes, limit = usage.get(owner, 0), quota.size_bytes_max
         total_bytes = sum(size for user, size in usage.items() if quota.applies_to(user, settings))
         if owner_bytes >= limit // PER_OWNER_DIVISOR:

@@ -95,8 +95,8 @@ class VolumeRegistry:
 
     def of(self, owner: str) -> list[UserVolume]:
         """Return `owner`'s volumes, or all volumes if `owner` is empty, sorted by owner and name."""
-        existing = (each for each in self.table.entries() if each.node and owner in ("", each.owner))
-        return sorted(existing, key=lambda each: (each.owner, each.name))
+        existing = (volume for volume in self.table.entries() if volume.node and owner in ("", volume.owner))
+        return sorted(existing, key=lambda volume: (volume.owner, volume.name))
 
     def node_of(self, owner: str, name: str) -> str:
         """Return the node that stores a volume, or "" if the volume does not exist."""
@@ -121,7 +121,7 @@ class VolumeRegistry:
 
     def check_limits(self, owner: str, count: int) -> None:
         """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
-        owners = [each.owner for each in self.table.entries() if each.node]
+        owners = [volume.owner for volume in self.table.entries() if volume.node]
         advice = "remove some with `fofoca volume rm`"
         if (own := owners.count(owner)) + count > VOLUMES_PER_OWNER_MAX:
             raise Busy(f"{owner} has {own} volumes, and the limit is {VOLUMES_PER_OWNER_MAX}; {advice}")

@@ -164,7 +164,7 @@ async def _run(command: list[str], communicate: Callable[[Process], Awaitable[No
         if communicate is not None:
             await communicate(process)
         await process.stdin.aclose()
-        lines = b"".join([each async for each in process.stderr]).decode(errors="replace").splitlines()
+        lines = b"".join([chunk async for chunk in process.stderr]).decode(errors="replace").splitlines()
         if code := await process.wait():
             raise Conflict(lines[-1] if lines else f"its worker process failed with status {code}")
         return lines

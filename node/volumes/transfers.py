@@ -143,9 +143,9 @@ class VolumeTransfers:
         if self._volumes.registry.get(source.owner, name) is None:
             self._volumes.check_quota(source.owner)
         with ExitStack() as locks:
-            for each in (source.name, name):
-                self._volumes.require_unused(source.owner, each)
-                locks.enter_context(self._volumes.locked(source.owner, each, "copied"))
+            for volume_name in (source.name, name):
+                self._volumes.require_unused(source.owner, volume_name)
+                locks.enter_context(self._volumes.locked(source.owner, volume_name, "copied"))
             return self._start(source.owner, name, locks, partial(self._fill, fill))
 
     def move(self, entry: UserVolume, target: str) -> Transfer:
@@ -222,7 +222,7 @@ class VolumeTransfers:
 
     def _start(self, owner: str, name: str, locks: ExitStack, work: Callable[[Transfer], Awaitable[None]]) -> Transfer:
         """Run `work` in the background, and release the locks when it has finished."""
-        owners = [each.status.owner for each in self._transfers.values() if not each.finished.is_set()]
+        owners = [transfer.status.owner for transfer in self._transfers.values() if not transfer.finished.is_set()]
         if self._nursery is None:
             raise Busy(f"The agent of {self._peers.name} is starting. Try again.")
         if len(owners) >= TRANSFERS_MAX or owners.count(owner) >= TRANSFERS_PER_OWNER_MAX:

@@ -114,10 +114,12 @@ class UserVolumes:
     def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
         """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue."""
         offered = set(chain.from_iterable(_offers(machine).values()))
-        if PERSONAL_VOLUMES_ROOT not in offered or all(each.name in offered for each in spec.files.volumes):
+        if PERSONAL_VOLUMES_ROOT not in offered or all(volume.name in offered for volume in spec.files.volumes):
             return spec
         project = spec.project
-        volumes = tuple(each if each.name in offered else _as_user_volume(each, project) for each in spec.files.volumes)
+        volumes = tuple(
+            volume if volume.name in offered else _as_user_volume(volume, project) for volume in spec.files.volumes
+        )
         return replace(spec, files=replace(spec.files, volumes=volumes))
 
     async def plan(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
@@ -196,7 +198,7 @@ class UserVolumes:
     async def apply_quota(self, owner: str) -> None:
         """Make the file system enforce a user's quota, if it can."""
         settings = self._settings()
-        quotas = [each.size_bytes_max for each in self._local_quotas() if each.applies_to(owner, settings)]
+        quotas = [quota.size_bytes_max for quota in self._local_quotas() if quota.applies_to(owner, settings)]
         if quotas and self._applied_limits.get(owner) != (limit := max(quotas) // PER_OWNER_DIVISOR):
             if not await trio.to_thread.run_sync(create_with_quota, self.directory / owner, limit):
                 log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
@@ -257,8 +259,8 @@ class UserVolumes:
 
     async def mark_entries_created(self, entries: Iterable[UserVolume | None], *, replaced: bool = False) -> None:
         """Record on all nodes which directories hold the local volumes among `entries`. See `directories.record`."""
-        here = [each for each in entries if each is not None and each.node == self._peers.name]
-        new = [each for each in here if not directories.is_recorded(self.directory, each)]
+        here = [volume for volume in entries if volume is not None and volume.node == self._peers.name]
+        new = [volume for volume in here if not directories.is_recorded(self.directory, volume)]
         if not new:
             return
         if marked := await trio.to_thread.run_sync(lambda: directories.record(self.directory, new, replaced=replaced)):
@@ -311,7 +313,7 @@ class UserVolumes:
     async def destination(self, owner: str, name: str, requested: str) -> str:
         """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
         assert self._machine is not None, "`follow` is called before requests are served"
-        stored, providers = {each.name: each.node for each in self.registry.of(owner)}, _providers(self._machine)
+        stored, providers = {volume.name: volume.node for volume in self.registry.of(owner)}, _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
         nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
@@ -354,8 +356,8 @@ class UserVolumes:
         """Return the reachable hosts that can store volumes."""
         if self._machine is None:
             return []
-        reachable = {each.name for each in self._machine.nodes() if is_reachable_host(each)}
-        return [each for each in _providers(self._machine) if each in reachable]
+        reachable = {node.name for node in self._machine.nodes() if is_reachable_host(node)}
+        return [node for node in _providers(self._machine) if node in reachable]
 
     async def register_here(self, owner: str, name: str) -> str:
         """Assign a volume to this node unless it exists, and return its node."""
@@ -448,11 +450,15 @@ class UserVolumes:
         if entry is not None and self.registry.is_superseded(owner, entry.former_name, entry.node):
             names.add(entry.former_name)
         allocations = self._machine.allocations() if self._machine is not None else []
-        return [each for each in allocations if each.owner == owner and names & {*each.spec.files.personal_volumes}]
+        return [
+            allocation
+            for allocation in allocations
+            if allocation.owner == owner and names & {*allocation.spec.files.personal_volumes}
+        ]
 
     def require_unused(self, owner: str, name: str) -> None:
         """Raise Conflict if a task mounts a local volume."""
-        if users := [f"{each.spec.name} (task {each.id})" for each in self.users(owner, name)]:
+        if users := [f"{allocation.spec.name} (task {allocation.id})" for allocation in self.users(owner, name)]:
             raise Conflict(f"The volume {name} is in use by {abbreviate_list(users, 5)}. Stop those tasks first.")
 
     @contextmanager
@@ -568,9 +574,9 @@ class UserVolumes:
 
         Mark the volumes that exist as created, which also covers volumes from earlier releases.
         """
-        here = [each for each in self.registry.table.entries() if each.node == self._peers.name]
+        here = [volume for volume in self.registry.table.entries() if volume.node == self._peers.name]
         changed = await trio.to_thread.run_sync(
-            lambda: [each for each in here if not directories.is_recorded(self.directory, each)]
+            lambda: [volume for volume in here if not directories.is_recorded(self.directory, volume)]
         )
         for entry in {*self._missing, *changed}:
             self._report_if_missing(entry)
@@ -610,7 +616,9 @@ def _locations(entries: Sequence[UserVolume]) -> VolumesMoved:
 def _offers(machine: Scheduler) -> dict[str, set[str]]:
     """Return the names of the volumes that each node offers."""
     reports = (node.report for node in machine.nodes())
-    return {each.node: set(dict(each.labels).get("volumes", "").split(",")) for each in reports if each is not None}
+    return {
+        report.node: set(dict(report.labels).get("volumes", "").split(",")) for report in reports if report is not None
+    }
 
 
 def _providers(machine: Scheduler) -> list[str]:

@@ -57,7 +57,7 @@ class ReplicatedMap(Generic[E]):
 
     def drop_expired(self, unix_s: float) -> list[str]:
         """Discard the expired entries and return their keys."""
-        keys = [key for key, each in self._entries.items() if 0 < self._expiry_unix_s(each) < unix_s]
+        keys = [key for key, entry in self._entries.items() if 0 < self._expiry_unix_s(entry) < unix_s]
         for key in keys:
             self.discard(key)
         return keys

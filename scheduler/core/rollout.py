@@ -90,14 +90,20 @@ class RolloutStep:
 
 def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> RolloutStep:
     """Return the step that moves the instances toward the goal."""
-    active = [each for each in instances if not each.leaving]
-    new = [each for each in active if each.version == goal.version and not each.must_replace]
-    old = [each for each in active if each.version != goal.version or each.must_replace]
-    leaving = [each for each in instances if each.leaving]
+    active = [instance for instance in instances if not instance.leaving]
+    new = [instance for instance in active if instance.version == goal.version and not instance.must_replace]
+    old = [instance for instance in active if instance.version != goal.version or instance.must_replace]
+    leaving = [instance for instance in instances if instance.leaving]
     if not goal.proven and (reason := _abort_reason(goal, new)):
         return RolloutStep(abort_reason=reason, activity=f"version {goal.version} failed: {reason}")
-    ready, starting = [each for each in new if each.ready], [each for each in new if not each.ready]
-    idle, serving = [each for each in old if not each.ready], [each for each in old if each.ready]
+    ready, starting = (
+        [instance for instance in new if instance.ready],
+        [instance for instance in new if not instance.ready],
+    )
+    idle, serving = (
+        [instance for instance in old if not instance.ready],
+        [instance for instance in old if instance.ready],
+    )
     stop = pick_surplus(new, len(new) - goal.replicas)
     surplus = [*idle, *pick_surplus(serving, len(serving) - max(0, goal.replicas - len(ready)))]
     missing = max(0, goal.replicas - len(new))
@@ -106,33 +112,37 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
         start = min(start, max(0, goal.replicas - len(new) - len(old) - len(leaving)))
     # Stop no more serving instances than are allowed to be missing.
     spare = len(ready) + len(serving) - (min(goal.replicas, goal.served) - goal.at_once)
-    stuck = any((each.waits_s or 0.0) >= CAPACITY_WAIT_S and not each.behind_others for each in starting)
+    stuck = any((instance.waits_s or 0.0) >= CAPACITY_WAIT_S and not instance.behind_others for instance in starting)
     blocked = (stuck and not leaving) or (goal.in_place and missing > start)
-    to_evict = [] if surplus or not blocked else pick_surplus([each for each in serving if each.frees_capacity], spare)
+    to_evict = (
+        []
+        if surplus or not blocked
+        else pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
+    )
     stop += surplus or to_evict
     done = not old and not start and not stop and len(ready) == goal.replicas
     activity = "" if done else _describe_step(goal, start, stop, starting, to_evict, leaving or old)
-    return RolloutStep(start, tuple(each.job for each in stop), "", done, activity)
+    return RolloutStep(start, tuple(instance.job for instance in stop), "", done, activity)
 
 
 def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
     """Return whether no two instances are on the same node, ignoring those that are unplaced or stopping."""
-    nodes = [each.node for each in instances if each.node and not each.leaving]
+    nodes = [instance.node for instance in instances if instance.node and not instance.leaving]
     return len(set(nodes)) == len(nodes)
 
 
 def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     """Return the reason to abort the rollout of a new version, or "" if there is none."""
-    if goal.failures + sum(each.failures for each in new) >= FAILURES_MAX:
-        reason = next((each.why for each in new if each.failures and each.why), "")
+    if goal.failures + sum(instance.failures for instance in new) >= FAILURES_MAX:
+        reason = next((instance.why for instance in new if instance.failures and instance.why), "")
         return reason or f"its instances exited {FAILURES_MAX} times before becoming ready"
-    lost = [each for each in new if each.failures and (each.waits_s or 0.0) >= CAPACITY_WAIT_S]
+    lost = [instance for instance in new if instance.failures and (instance.waits_s or 0.0) >= CAPACITY_WAIT_S]
     if goal.stuck_s and lost:
         return f"{lost[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
-        reason = next((f": {each.why}" for each in new if not each.ready and each.why), "")
+        reason = next((f": {instance.why}" for instance in new if not instance.ready and instance.why), "")
         return f"no further instance became ready for {STUCK_S / 60:g} minutes{reason}"
-    return next((each.why for each in new if each.unschedulable), "")
+    return next((instance.why for instance in new if instance.unschedulable), "")
 
 
 def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
@@ -141,11 +151,14 @@ def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[Rollo
     """
     if count <= 0:
         return []
-    per_node = Counter(each.node for each in instances if each.node)
+    per_node = Counter(instance.node for instance in instances if instance.node)
     chosen: list[RolloutInstance] = []
     remaining = list(instances)
     for _ in range(min(count, len(remaining))):
-        worst = max(remaining, key=lambda each: (not each.ready, not each.node, per_node[each.node], each.job))
+        worst = max(
+            remaining,
+            key=lambda instance: (not instance.ready, not instance.node, per_node[instance.node], instance.job),
+        )
         per_node[worst.node] -= 1
         remaining.remove(worst)
         chosen.append(worst)
@@ -175,7 +188,7 @@ def _describe_step(
     if not start and not stop and starting:
         first = starting[0]
         reason = f": {first.why}" if first.why else ""
-        where = f" on {first.node}" if first.node and len({each.node for each in starting}) == 1 else ""
+        where = f" on {first.node}" if first.node and len({instance.node for instance in starting}) == 1 else ""
         phrases.append(f"waiting for {_format_count(len(starting))} of version {goal.version}{where}{reason}")
     elif not phrases:
         phrases.append(
@@ -185,7 +198,7 @@ def _describe_step(
 
 
 def _format_instances(instances: Sequence[RolloutInstance]) -> str:
-    versions = ", ".join(str(each) for each in sorted({each.version for each in instances}))
+    versions = ", ".join(str(version) for version in sorted({instance.version for instance in instances}))
     return f"{_format_count(len(instances))} of version {versions}"
 
 

@@ -87,7 +87,7 @@ class VersionedMap(ReplicatedMap[E]):
         return oldest.name
 
     def _oldest_tombstone(self) -> E | None:
-        return min((each for each in self._entries.values() if each.value is None), key=version_key, default=None)
+        return min((entry for entry in self._entries.values() if entry.value is None), key=version_key, default=None)
 
     def accepts(self, entry: E) -> bool:
         """Return whether an entry from another node is valid. Subclasses can override this method."""

@@ -104,9 +104,13 @@ class Admission(NodePart):
         """Return the job's root volume if another task has the same one. Two overlay mounts would corrupt it."""
         if not (name := request.spec.files.root_volume):
             return ""
-        others = (each.allocation for each in self._allocations.values() if each.live)
+        others = (allocation.allocation for allocation in self._allocations.values() if allocation.live)
         return (
-            name if any((each.owner, each.spec.files.root_volume) == (request.owner, name) for each in others) else ""
+            name
+            if any(
+                (allocation.owner, allocation.spec.files.root_volume) == (request.owner, name) for allocation in others
+            )
+            else ""
         )
 
     def _labels(self, running_tags: bool) -> dict[str, str]:

@@ -69,7 +69,7 @@ class NodeCapacity:
     def free_without(self, keys: Collection[Hashable], frozen: Collection[Hashable] = ()) -> Resources:
         """Return the free capacity if the allocations in `keys` had exited and those in `frozen` were frozen."""
         released = [self._reserved[key].amount for key in keys]
-        if self._exclusive > sum(each.get(WHOLE_NODE) for each in released):
+        if self._exclusive > sum(amount.get(WHOLE_NODE) for amount in released):
             return Resources()
         lent = Resources(sum(self._reserved[key].amount.cpu_milli for key in frozen))
         committed = self._committed - self.overcommit.freed_by(sum(released, lent), self._committed)
@@ -123,7 +123,9 @@ class NodeCapacity:
 
     def releases(self) -> list[Release]:
         """Return the expected releases in chronological order, omitting allocations with no known end."""
-        return sorted((each for each in self._reserved.values() if each.at_s < inf), key=lambda each: each.at_s)
+        return sorted(
+            (release for release in self._reserved.values() if release.at_s < inf), key=lambda release: release.at_s
+        )
 
     def freed_by(self, amount: Resources) -> Resources:
         """Return the capacity that can be committed again once tasks with total request `amount` have exited."""

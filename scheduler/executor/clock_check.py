@@ -73,7 +73,7 @@ class ClockCheck:
         if was_set and self._peer_clocks:
             # The local clock jumped, so the offsets of the other nodes must be corrected.
             self._peer_clocks = {
-                name: each._replace(ahead_s=each.ahead_s - moved_s) for name, each in self._peer_clocks.items()
+                name: clock._replace(ahead_s=clock.ahead_s - moved_s) for name, clock in self._peer_clocks.items()
             }
         self._wall.sync(now, unix_s)
         offset_s = self._offset_from_majority()
@@ -91,7 +91,7 @@ class ClockCheck:
 
         `jump_s` is how far the local clock has jumped since it was last measured.
         """
-        if all(abs(each.ahead_s - jump_s) <= SKEW_MAX_S for each in self._peer_clocks.values()):
+        if all(abs(clock.ahead_s - jump_s) <= SKEW_MAX_S for clock in self._peer_clocks.values()):
             return 0
         clocks = sorted([_PeerClock(jump_s, self._number), *self._peer_clocks.values()])
         groups, first = [], 0
@@ -101,6 +101,6 @@ class ClockCheck:
             groups.append((last + 1 - first, first))
         size, _ = max(groups)
         largest = (clocks[first : first + size] for count, first in groups if count == size)
-        group = min(largest, key=lambda each: min(clock.number for clock in each))
+        group = min(largest, key=lambda group: min(clock.number for clock in group))
         ahead_s = group[size // 2].ahead_s - jump_s
         return 0 if abs(ahead_s) <= SKEW_MAX_S else -round(ahead_s)

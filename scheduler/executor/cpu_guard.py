@@ -67,11 +67,11 @@ class CpuGuard(NodePart):
             self._overloaded_samples += 1
         elif self._normal_samples >= RECOVER_AFTER:
             self._overloaded_samples = 0
-        live = {each.id: each for each in tasks if each.id in self._allocations and self._allocations[each.id].live}
+        live = {task.id: task for task in tasks if task.id in self._allocations and self._allocations[task.id].live}
         self._update_weights(fx, live)
         if not overloaded or self._overloaded_samples <= FREEZE_AFTER:
             return
-        frozen = self._freezer.freeze_lowest(fx, {id_: each.cpu_milli for id_, each in live.items()}, FREEZE_MAX_S)
+        frozen = self._freezer.freeze_lowest(fx, {id_: usage.cpu_milli for id_, usage in live.items()}, FREEZE_MAX_S)
         if not frozen and self._overloaded_samples > EVICT_AFTER:
             self._evict_one(fx, live)
 
@@ -81,7 +81,8 @@ class CpuGuard(NodePart):
         A task gets its full weight back when it drops below its request or the shortage ends.
         """
         excess = {
-            id_: each.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli for id_, each in live.items()
+            id_: usage.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli
+            for id_, usage in live.items()
         }
         for id_ in excess if self.under_pressure else ():
             if id_ not in self._throttled and excess[id_] > 0:
@@ -114,7 +115,7 @@ class CpuGuard(NodePart):
 
     def _evict_one(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
         """Evict the lowest-tier batch task that would lose the least work, unless an eviction is in progress."""
-        if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
+        if any(allocation.eviction_reason and allocation.result is None for allocation in self._allocations.values()):
             return
         victim = choose_victim(eviction_candidate(fx.now, self._allocations[id_], self._job_policy) for id_ in live)
         if victim is not None and victim.movable:

@@ -36,7 +36,7 @@ class DiskGuard(NodePart):
     def on_measured(self, fx: Effects, event: DiskMeasured) -> None:
         """Handle low disk space by stopping one task, unless the tasks that are already exiting free enough."""
         critical = event.minimum // CRITICAL_DIVISOR
-        for volume in (each for each in event.volumes if event.free < critical <= each.amount):
+        for volume in (volume for volume in event.volumes if event.free < critical <= volume.amount):
             for writer in self._volume_writers(volume, event):
                 usage = _format_usage(volume.amount, event.counts_files)
                 self._stop(fx, writer, f"{usage} in the volume {volume.name} after the disk had become low", event)
@@ -92,8 +92,8 @@ def _main_writers(growth: Mapping[AllocationId, int], other_growth: int) -> list
 
 
 def _writes_to(allocation: Allocation, volume: VolumeGrowth) -> bool:
-    mounts = (each for each in allocation.spec.files.volumes if each.name == PERSONAL_VOLUMES_ROOT)
-    is_mounted = any(each.folder.partition("/")[0] == volume.name and not each.read_only for each in mounts)
+    mounts = (mount for mount in allocation.spec.files.volumes if mount.name == PERSONAL_VOLUMES_ROOT)
+    is_mounted = any(mount.folder.partition("/")[0] == volume.name and not mount.read_only for mount in mounts)
     return allocation.owner == volume.owner and (is_mounted or allocation.id.job == volume.job)
 
 

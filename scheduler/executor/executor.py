@@ -511,14 +511,14 @@ class Executor(Component):
         state.next_sent = start + len(batch)
         if self._view.alive(home):
             allocations = [self._allocations[id_] for id_ in batch]
-            conditions = tuple(self.freezer.condition(each) for each in allocations)
-            if all(each == NO_CONDITION for each in conditions):
+            conditions = tuple(self.freezer.condition(allocation) for allocation in allocations)
+            if all(condition == NO_CONDITION for condition in conditions):
                 conditions = ()
             running, endpoints = (
-                tuple(each.running for each in allocations),
-                tuple(each.endpoint for each in allocations),
+                tuple(allocation.running for allocation in allocations),
+                tuple(allocation.endpoint for allocation in allocations),
             )
-            started_unix_s = tuple(each.started_unix_s for each in allocations) if any(running) else ()
+            started_unix_s = tuple(allocation.started_unix_s for allocation in allocations) if any(running) else ()
             fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
         more = state.next_sent < len(ids)
         pause_s = self._config.holding_interval_s

@@ -139,11 +139,11 @@ class InstanceAnnouncer(Component):
             self._messages.send(node, key)
 
     def on_ack(self, fx: Effects, node: str, ack: NodeInstancesAck) -> None:
-        for each in self._departures.values():
-            is_informed = (ack.service, ack.boot_epoch) == (each.service, self._boot_epoch)
-            if is_informed and ack.sequence > each.after_sequence and node in each.uninformed:
-                each.uninformed.remove(node)
-                each.rerouted_s = fx.now + REROUTE_S
+        for departure in self._departures.values():
+            is_informed = (ack.service, ack.boot_epoch) == (departure.service, self._boot_epoch)
+            if is_informed and ack.sequence > departure.after_sequence and node in departure.uninformed:
+                departure.uninformed.remove(node)
+                departure.rerouted_s = fx.now + REROUTE_S
         announced = self._announced.get(ack.service)
         if announced is None or (announced.boot_epoch, announced.sequence) != (ack.boot_epoch, ack.sequence):
             return
@@ -160,14 +160,14 @@ class InstanceAnnouncer(Component):
             unconfirmed = {
                 _key(self._allocations[id_].allocation) for id_ in self._unconfirmed if id_ in self._allocations
             }
-            for key in [each for each in self._dirty if each not in unconfirmed]:
+            for key in [key for key in self._dirty if key not in unconfirmed]:
                 del self._dirty[key]
                 self._announce_if_changed(key)
         self._messages.flush(fx)
 
     def _announce_if_changed(self, key: str) -> None:
         allocations = [self._allocations[id_] for id_ in self._by_service.get(key, ()) if id_ in self._allocations]
-        instances = tuple(each for each in map(_instance, allocations) if each is not None)[:INSTANCES_MAX]
+        instances = tuple(instance for instance in map(_instance, allocations) if instance is not None)[:INSTANCES_MAX]
         if not allocations:
             self._by_service.pop(key, None)
         announced = self._announced.get(key)
@@ -229,16 +229,16 @@ def _instance(local: LocalAllocation) -> Instance | None:
     behind_nat = bool(local.endpoint.host)  # Other nodes could then reach a private port only through a public one.
     ports = tuple(
         ServedPort(
-            each.protocol.value,
-            each.host_port,
+            port.protocol.value,
+            port.host_port,
             address,
             at,
-            each.port,
-            each.local or (each.loopback and behind_nat),
-            each.loopback,
+            port.port,
+            port.local or (port.loopback and behind_nat),
+            port.loopback,
         )
-        for each in member.publish
-        for address, at in local.endpoint.routes_to(each.protocol, each.port)
+        for port in member.publish
+        for address, at in local.endpoint.routes_to(port.protocol, port.port)
     )
     condition = local.condition
     report_only = local.running and not (

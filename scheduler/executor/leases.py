@@ -66,7 +66,7 @@ class LeaseHolder(Component):
 
     def on_up(self, fx: Effects, home: str) -> None:
         """Repeat the lease requests to a home node that is reachable again."""
-        self._request(fx, home, [id_ for id_, each in self._allocations.items() if each.home == home])
+        self._request(fx, home, [id_ for id_, allocation in self._allocations.items() if allocation.home == home])
 
     @property
     def _renewal_interval_s(self) -> float:

@@ -97,7 +97,10 @@ class MemoryGuard(NodePart):
         """
         return self._is_low and (
             self._is_overcommitted
-            or any(each.running and _is_burstable(each.allocation.spec) for each in self._allocations.values())
+            or any(
+                allocation.running and _is_burstable(allocation.allocation.spec)
+                for allocation in self._allocations.values()
+            )
         )
 
     def guarded(self) -> list[AllocationId]:
@@ -110,8 +113,8 @@ class MemoryGuard(NodePart):
         overcommitted = self._is_overcommitted
         guarded = [
             id_
-            for id_, each in self._running()
-            if (overcommitted or _is_burstable(each.allocation.spec)) and id_ not in self._sleeping_sites
+            for id_, local in self._running()
+            if (overcommitted or _is_burstable(local.allocation.spec)) and id_ not in self._sleeping_sites
         ]
         return guarded or self._sleeping_sites.longest_asleep()
 
@@ -214,7 +217,9 @@ class MemoryGuard(NodePart):
             self._is_low = False
 
     def _running(self) -> Iterator[tuple[AllocationId, LocalAllocation]]:
-        return ((id_, each) for id_, each in self._allocations.items() if each.running and each.live)
+        return (
+            (id_, allocation) for id_, allocation in self._allocations.items() if allocation.running and allocation.live
+        )
 
     @property
     def _free(self) -> int:
@@ -290,7 +295,7 @@ class MemoryGuard(NodePart):
         `used` is each task's memory use in bytes. Nothing happens while another task is being evicted, because that may
         free enough. Tasks within their requests are affected only if memory is overcommitted.
         """
-        if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
+        if any(allocation.eviction_reason and allocation.result is None for allocation in self._allocations.values()):
             return
         live = ((self._allocations[id_], size) for id_, size in used.items())
         victim = choose_victim(
@@ -327,7 +332,7 @@ class MemoryGuard(NodePart):
 
 
 def _format_sizes(*sizes_bytes: int) -> tuple[str, ...]:
-    return tuple(format_amount("memory", each) for each in sizes_bytes)
+    return tuple(format_amount("memory", size_bytes) for size_bytes in sizes_bytes)
 
 
 def _limit_bytes(spec: JobSpec) -> int:

@@ -129,7 +129,7 @@ class NodePreemption(NodePart):
         fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, True, grace_s))
 
     def on_preempt_declined(self, fx: Effects, home: str, item: PreemptDeclined) -> None:
-        for id_ in [each for each in self._requested_from(home) if each in item.ids]:
+        for id_ in [allocation_id for allocation_id in self._requested_from(home) if allocation_id in item.ids]:
             self._declined[id_] = inf if item.permanently else fx.now + DECLINE_BACKOFF_S
             self._cancel_request(fx, home, id_)
 
@@ -232,8 +232,8 @@ class NodePreemption(NodePart):
 
     def _next_s(self, now: float) -> float:
         """Return the next time at which a task reaches its minimum run time or a declined request may be retried."""
-        times = [each.from_s for each in self._preemptible(now)]
-        return min((each for each in (*times, *self._declined.values()) if each > now), default=inf)
+        times = [candidate.from_s for candidate in self._preemptible(now)]
+        return min((time_s for time_s in (*times, *self._declined.values()) if time_s > now), default=inf)
 
     def _choose_victims(self, now: float, item: Preempt) -> list[AllocationId] | None:
         """Return the tasks to preempt in addition to those already stopping, or None if all of them are not enough."""
@@ -258,7 +258,7 @@ class NodePreemption(NodePart):
         Tasks that are already stopping count as having exited. With `by_qos`, the tiers are repeated for each
         combination of QOS that some job may preempt.
         """
-        ready = [each for each in self._preemptible(now) if each.from_s <= now]
+        ready = [candidate for candidate in self._preemptible(now) if candidate.from_s <= now]
         present = {self._qos(id_) for id_, local in self._allocations.items() if local.live}
         entries = []
         for names in victim_sets(self._settings, present)[:TIERS_REPORTED_MAX]:

@@ -167,7 +167,7 @@ class NodeReporter(Component):
         expected = []
         for start in range(0, len(releases), size):
             group = releases[start : start + size]
-            amount = group[0].amount if size == 1 else sum((each.amount for each in group), Resources())
+            amount = group[0].amount if size == 1 else sum((release.amount for release in group), Resources())
             expected.append(ExpectedRelease(math.ceil(group[-1].at_s * 1000), self._capacity.freed_by(amount)))
         if expected and len(releases) == self._capacity.containers:
             if self._capacity.exclusive:  # The report shows everything as committed, whatever the task requested.
@@ -311,7 +311,7 @@ def _used_of_allocatable(measured: ResourcesMeasured) -> Resources:
 
 def _without_zeros(amount: Resources) -> Resources:
     """Return `amount` without the custom resources whose quantity is zero."""
-    return Resources(amount.cpu_milli, amount.memory_bytes, tuple(each for each in amount.extra if each[1]))
+    return Resources(amount.cpu_milli, amount.memory_bytes, tuple(resource for resource in amount.extra if resource[1]))
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli: int) -> list[Release]:

@@ -290,5 +290,5 @@ def _slot_key(id_: RangeId, number: int) -> tuple[str, RangeId, int]:
 def _progress_of(id_: RangeId, local_range: _LocalRange, indices: list[int]) -> RangeProgress:
     outcomes = [(index, local_range.unacknowledged[index]) for index in indices]
     ended = tuple((index, outcome) for index, outcome in outcomes if isinstance(outcome, Result))
-    lasting, untouched, unknown = (tuple(index for index, outcome in outcomes if outcome is each) for each in _Outcome)
+    lasting, untouched, unknown = (tuple(index for index, outcome in outcomes if outcome is kind) for kind in _Outcome)
     return RangeProgress(id_, local_range.slots, ended, lasting, untouched, unknown, local_range.cause)

@@ -71,12 +71,12 @@ class Eligibility(Component):
 
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
         """Raise InvalidSpec if a dependency refers to an ID of this home that is not a job of `owner`."""
-        for each in after:
-            named = self._jobs.find(*each.target)
-            if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
+        for dependency in after:
+            named = self._jobs.find(*dependency.target)
+            if self._view.home_of(dependency.job) == self._me and (named is None or named[0].record.owner != owner):
                 raise InvalidSpec(
                     "queueing.after.job",
-                    each.job if each.task is None else f"{each.job}_{each.task}",
+                    dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}",
                     "You have no job with this ID, or it is no longer in the job history.",
                 )
 
@@ -85,7 +85,7 @@ class Eligibility(Component):
         former = set(job.spec.queueing.after)
         new = [dependency for dependency in spec.queueing.after if dependency not in former]
         self.check(job.record.owner, new)
-        to_visit, seen = [each.job for each in new], set[int]()
+        to_visit, seen = [dependency.job for dependency in new], set[int]()
         while to_visit:
             other, _ = self._jobs.resolve(to_visit.pop()) or (None, None)
             if other is job:
@@ -94,7 +94,7 @@ class Eligibility(Component):
                 )
             if other is not None and not other.finished and other.id not in seen:
                 seen.add(other.id)
-                to_visit += (each.job for each in other.spec.queueing.after)
+                to_visit += (dependency.job for dependency in other.spec.queueing.after)
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
         """Replace and store a job's spec, track its new dependencies, and re-evaluate whether it may start."""
@@ -107,7 +107,7 @@ class Eligibility(Component):
         is_renamed = singleton_name(spec) != singleton_name(job.spec)
         if is_renamed:
             self.singletons.leave(fx, job)
-        attempts = sum(each.attempt for each in job.tasks.values())
+        attempts = sum(task.attempt for task in job.tasks.values())
         job.record = job.record.before_update(spec, attempts, self._wall.unix_s(fx.now))
         job.replace_spec(spec)
         put_job(fx, job.record)
@@ -176,10 +176,13 @@ class Eligibility(Component):
         yield from (reason for reason, _ in self._job_policy.pending_reasons(spec, now))
         if queueing.singleton:
             yield from self.singletons.preview_reasons(owner, spec.name)
-        states = [evaluate(each, self.job_watches.peek(each.target, owner, now), now) for each in queueing.after]
+        states = [
+            evaluate(dependency, self.job_watches.peek(dependency.target, owner, now), now)
+            for dependency in queueing.after
+        ]
         if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
             prefix = NEVER_SATISFIED if outcome is DependencyState.NEVER else "depends on"
-            unmet = (each for each, state in zip(queueing.after, states, strict=True) if state is outcome)
+            unmet = (dependency for dependency, state in zip(queueing.after, states, strict=True) if state is outcome)
             names = abbreviate_list(list(map(format_dependency, unmet)), NAMED_MAX)
             yield PendingReason("dependency", f"{prefix} {names}")
 
@@ -232,7 +235,7 @@ class Eligibility(Component):
 
     def on_watched_job_status(self, fx: Effects, sender: str | None, status: WatchedJobStatus) -> list[Job]:
         """Handle the status of a watched job. Re-evaluate and return the jobs that depend on it."""
-        jobs = [self._jobs[each] for each in self.job_watches.on_watched_job_status(fx, sender, status)]
+        jobs = [self._jobs[job_id] for job_id in self.job_watches.on_watched_job_status(fx, sender, status)]
         for job in jobs:
             tracker = self._trackers[job.id]
             tracker.on_status((status.job, status.task))

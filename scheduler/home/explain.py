@@ -105,7 +105,7 @@ class Explanation(msgspec.Struct, frozen=True):
     @property
     def fits_no_node(self) -> bool:
         """Whether every node is too small for a task or excluded by a constraint, which fails a deployment."""
-        too_small = max((each.never for each in self.short), default=0)
+        too_small = max((dimension.never for dimension in self.short), default=0)
         return 0 < self.nodes <= too_small + sum(count for _, count in self.constraints)
 
 
@@ -141,7 +141,7 @@ def explain(
     quota_reasons = _quota_reasons(job, settings) if pending else []
     causes: list[str] = []
     if pending:
-        causes = [each.text for each in job.pending_reasons or internal]
+        causes = [reason.text for reason in job.pending_reasons or internal]
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
@@ -223,7 +223,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
             ),
         )
     if job.ranges:
-        nodes = ", ".join(sorted({each.node for each in job.ranges.values()}))
+        nodes = ", ".join(sorted({bound.node for bound in job.ranges.values()}))
         return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
     if job.waits_per_task and _counterparts_have_finished(job):
         text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
@@ -289,7 +289,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
     """Return the main reason why no node is suitable for a job, or "" if waiting can be enough."""
     gang = job.spec.gang
     needed = gang.nodes if gang is not None else 1
-    disabled = sum(each.nodes for each in diagnosis.disabled())
+    disabled = sum(group.nodes for group in diagnosis.disabled())
     excluded = sum(diagnosis.excluded.values())
     candidates = diagnosis.nodes - disabled - excluded
     if diagnosis.able >= needed:
@@ -297,7 +297,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
     if diagnosis.nodes == disabled:
         for dimension, shortfalls in diagnosis.too_small.items():
             if len(shortfalls) == diagnosis.nodes:
-                largest = max(each.free for each in shortfalls)
+                largest = max(shortage.free for shortage in shortfalls)
                 return _describe_oversized(job, dimension, shortfalls[0].need, largest, "node")
         return ""
     if diagnosis.able:
@@ -307,7 +307,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
     if not candidates:
         # Constraints on the location of other tasks can become true without a change to the nodes.
         affinity = affinity_constraints(job.spec)
-        lasting = {describe_missing(each) for each in requirements(job.spec) if each not in affinity}
+        lasting = {describe_missing(constraint) for constraint in requirements(job.spec) if constraint not in affinity}
         return f"no {node} meets the job's requirements" if diagnosis.excluded.keys() <= lasting else ""
     if diagnosis.large_enough:  # Only the topology rule excludes these nodes.
         return f"the job needs {_describe_needed_nodes(job)}, and no such set of nodes can run it"
@@ -331,7 +331,7 @@ def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
 
     The exclusion of nodes that recently failed to run the job is omitted, because those are listed by name.
     """
-    unfit = {describe_missing(each) for each in exclude_unfit_nodes(job)}
+    unfit = {describe_missing(constraint) for constraint in exclude_unfit_nodes(job)}
     return tuple(sorted(pair for pair in diagnosis.excluded.items() if pair[0] not in unfit))
 
 
@@ -374,7 +374,7 @@ def _fault_suffix(view: ClusterView, name: str) -> str:
 
 def _describe_frozen(job: Job) -> str:
     """Describe how many tasks are frozen by preemption, with the cause for one of them."""
-    frozen = [each for each in job.conditions.values() if each.frozen_for is not None]
+    frozen = [condition for condition in job.conditions.values() if condition.frozen_for is not None]
     return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}" if frozen else ""
 
 
@@ -389,7 +389,7 @@ def _describe_first_failure(job: Job) -> str:
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     """List the reasons why nodes cannot accept a task, and any other reasons why it is not placed."""
-    causes = [each.describe(diagnosis.nodes) for each in diagnosis.exhausted()]
+    causes = [dimension.describe(diagnosis.nodes) for dimension in diagnosis.exhausted()]
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
     if oversized := job.exclusive_demand.oversized_nodes:
@@ -403,7 +403,7 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     if job.queue_status.preempting_nodes:
         causes.append(describe_preemption(job.queue_status.preempting_nodes))
     if internal := self_imposed_reasons(job):
-        causes += [each.text for each in internal]
+        causes += [reason.text for reason in internal]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
         free = f"capacity is free on {_format_node_count(diagnosis.fitting)} now"
         if job.queue_status.position > 0 and not job.queue_status.quota:

@@ -214,8 +214,8 @@ class Gangs(HomeComponent):
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
         elif may_retry and not job.has_finished_task:
-            for each in () if is_setup_failure else list(job.live):
-                job.put(each, msgspec.structs.replace(job.tasks[each], retried=job.tasks[each].retried + 1))
+            for member in () if is_setup_failure else list(job.live):
+                job.put(member, msgspec.structs.replace(job.tasks[member], retried=job.tasks[member].retried + 1))
             tries = job.tasks[index].tries
             pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
             self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
@@ -271,10 +271,10 @@ class Gangs(HomeComponent):
             fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
         self.forget(job)
         # After a restart of the home, a member that has not reported yet is only known to be requested.
-        has_run = may_have_run or any(each is not None and each.started_unix_s for each in results.values())
-        has_run = has_run or any(phase_of(job.tasks[each]) is Phase.RUNNING for each in job.live)
-        others = (each for each in job.live if each not in results and self._view.alive(job.tasks[each].node))
-        if has_run and (exiting := {AllocationId(job.id, each, job.tasks[each].attempt) for each in others}):
+        has_run = may_have_run or any(result is not None and result.started_unix_s for result in results.values())
+        has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in job.live)
+        others = (member for member in job.live if member not in results and self._view.alive(job.tasks[member].node))
+        if has_run and (exiting := {AllocationId(job.id, member, job.tasks[member].attempt) for member in others}):
             self._exiting[job.id] = exiting, fx.now + pause_s
             pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too
         for index in list(job.live):
@@ -341,7 +341,7 @@ def may_restart(job: Job, never_started: Sequence[int]) -> bool:
 
 def _in_natural_order(gang: Gang, nodes: Sequence[str]) -> list[str]:
     """Sort the nodes of each component, so that the ranks follow the order of the node names."""
-    remaining, counts = iter(nodes), [each.nodes for each in gang.components] or [gang.nodes]
+    remaining, counts = iter(nodes), [component.nodes for component in gang.components] or [gang.nodes]
     return [node for count in counts for node in sorted(islice(remaining, count), key=_natural_sort_key)]
 
 

@@ -100,10 +100,16 @@ def _make_row(job: Job, index: int) -> EndedTask:
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN
-    results = [each for each in (task.result, *(old.result for old in task.previous)) if each and each.held_s]
-    held_s = sum(each.held_s for each in results)
+    results = [
+        attempt_result
+        for attempt_result in (task.result, *(old.result for old in task.previous))
+        if attempt_result and attempt_result.held_s
+    ]
+    held_s = sum(attempt_result.held_s for attempt_result in results)
     cpu_milli, memory_bytes = (
-        round(sum(_size(job, index, each)[at] * each.held_s for each in results) / held_s) if held_s else amount
+        round(sum(_size(job, index, attempt_result)[at] * attempt_result.held_s for attempt_result in results) / held_s)
+        if held_s
+        else amount
         for at, amount in enumerate(_size(job, index, result))
     )
     terms = terms_at(record.former_terms, result.started_unix_s)

@@ -172,7 +172,7 @@ class Intake(Component):
             if isinstance(checked, int):
                 ids.append(checked)
             else:
-                needed = [(ids[each], events[each].spec) for each in event.needs]
+                needed = [(ids[dependency], events[dependency].spec) for dependency in event.needs]
                 ids.append(self._accept(fx, event, with_needs(checked, needed) if needed else checked))
         return ids
 
@@ -187,7 +187,11 @@ class Intake(Component):
         for position, (event, id_) in enumerate(zip(events, known, strict=True)):
             try:
                 if event.needs:  # The IDs are not assigned yet, so validate with placeholders.
-                    validate(with_needs(event.spec, [(each + 1, events[each].spec) for each in event.needs]))
+                    validate(
+                        with_needs(
+                            event.spec, [(dependency + 1, events[dependency].spec) for dependency in event.needs]
+                        )
+                    )
                 taken.append(self.validate_submission(event) if id_ is None else id_)
                 size += self._size if id_ is None else 0
             except InvalidSpec as error:
@@ -196,7 +200,7 @@ class Intake(Component):
                 ) from None
         if incoming:
             self.backlog.check(owner, incoming, size)
-            self._quotas.check_submissions(owner, (each for each in taken if isinstance(each, JobSpec)))
+            self._quotas.check_submissions(owner, (spec for spec in taken if isinstance(spec, JobSpec)))
         return taken
 
     def validate_submission(self, event: SubmitJob) -> JobSpec:

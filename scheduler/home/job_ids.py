@@ -40,7 +40,9 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
     number = number or newest
     newest_id = max((job for job in map(int, rows.get(JOBS, ())) if home_number(job) == number), default=0)
     stored = get_meta_number(rows, "sequence") if number == newest else 0
-    return max(split_job_id(newest_id)[0], stored, *(each.last for each in timelines if each.number == number))
+    return max(
+        split_job_id(newest_id)[0], stored, *(timeline.last for timeline in timelines if timeline.number == number)
+    )
 
 
 def stored_timelines(rows: Rows) -> Timelines:
@@ -51,7 +53,7 @@ def stored_timelines(rows: Rows) -> Timelines:
 
 def last_number(rows: Rows) -> int:
     """Return the node number with which a ledger last issued IDs, or 0 if it never issued any."""
-    newest = (each.number for each in stored_timelines(rows)[:1])
+    newest = (timeline.number for timeline in stored_timelines(rows)[:1])
     return next(filter(None, chain(newest, map(home_number, map(int, rows.get(JOBS, ()))))), 0)
 
 
@@ -123,9 +125,9 @@ class JobIds:
         """Start and store a new timeline (span of job IDs), above all IDs that this home may have issued before."""
         last = self._sequence
         earlier = [
-            each if each.last else msgspec.structs.replace(each, last=last)
-            for each in self.timelines or (Timeline("", number=self._last_number),)
-            if each.last or each.first <= last  # Drop timelines that issued no ID.
+            timeline if timeline.last else msgspec.structs.replace(timeline, last=last)
+            for timeline in self.timelines or (Timeline("", number=self._last_number),)
+            if timeline.last or timeline.first <= last  # Drop timelines that issued no ID.
         ]
         if event.first > 1:
             self._sequence = max(event.first - 1, last if self._last_number == self._number else 0)

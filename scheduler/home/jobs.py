@@ -106,9 +106,11 @@ class GangBarrier(enum.Enum):
 
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:
     """Yield the failed attempts in a task's record. An attempt that was stopped on request is not a failure."""
-    for each in record.previous:
-        if each.result is not None and not each.result.stopped:
-            yield Failure(index, each.attempt, each.node, each.reason, each.result.ended_unix_s, each.result)
+    for attempt in record.previous:
+        if attempt.result is not None and not attempt.result.stopped:
+            yield Failure(
+                index, attempt.attempt, attempt.node, attempt.reason, attempt.result.ended_unix_s, attempt.result
+            )
     if record.state in (State.FAILED, State.LOST):
         ended_unix_s = record.result.ended_unix_s if record.result is not None else 0.0
         yield Failure(index, record.attempt, record.node, record.reason, ended_unix_s, record.result)
@@ -224,7 +226,7 @@ class Job:
         spec = self.record.spec
         if not self.record.own_time_limits:
             return spec
-        limit_s = max((spec.time_limit_s, *self.task_time_limits.values()), key=lambda each: each or inf)
+        limit_s = max((spec.time_limit_s, *self.task_time_limits.values()), key=lambda limit_s: limit_s or inf)
         return msgspec.structs.replace(spec, time_limit_s=limit_s)
 
     def is_unfinished(self, index: int) -> bool:
@@ -274,18 +276,18 @@ class Job:
         """Add the task records from the ledger. Most are those of succeeded array tasks, which are added at once."""
         if isinstance(self.tasks, PackedRecords):
             plain = {
-                index: (each, each.result)
-                for index, each in records.items()
-                if each.state is State.SUCCEEDED and each.result is not None and not each.previous
+                index: (record, record.result)
+                for index, record in records.items()
+                if record.state is State.SUCCEEDED and record.result is not None and not record.previous
             }
             self.tasks.load(plain)
             self._counts[Phase.SUCCEEDED] += len(plain)
             results = [result for _, result in plain.values()]
-            self._note_start(min((each.started_unix_s for each in results if each.started_unix_s), default=0.0))
-            self.last_end_unix_s = max((each.ended_unix_s for each in results), default=0.0)
-            for each in results[-SAMPLES_MAX:]:
-                self.range_sizer.add(each.run_s)
-            records = {index: each for index, each in records.items() if index not in plain}
+            self._note_start(min((result.started_unix_s for result in results if result.started_unix_s), default=0.0))
+            self.last_end_unix_s = max((result.ended_unix_s for result in results), default=0.0)
+            for result in results[-SAMPLES_MAX:]:
+                self.range_sizer.add(result.run_s)
+            records = {index: record for index, record in records.items() if index not in plain}
         for index, record in records.items():
             self.put(index, record)
         self.merge_failures(records)
@@ -357,7 +359,7 @@ class Job:
 
     @property
     def _bound(self) -> Ranges:
-        return self._positions_of(index for each in self.ranges.values() for index in each.left)
+        return self._positions_of(index for bound in self.ranges.values() for index in bound.left)
 
     def _positions_of(self, indices: Iterable[int]) -> Ranges:
         return tuple(index_ranges(sorted(map(self.indices.index, indices))))
@@ -368,7 +370,7 @@ class Job:
 
         It counts the individually placed tasks, plus the tasks that each batch on a node (task range) runs at once.
         """
-        return len(self.live) + sum(each.slots for each in self.ranges.values()) if self.ranges else len(self.live)
+        return len(self.live) + sum(bound.slots for bound in self.ranges.values()) if self.ranges else len(self.live)
 
     @property
     def open_count(self) -> int:

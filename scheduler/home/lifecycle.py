@@ -152,9 +152,9 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
         if record.state is State.SUCCEEDED:  # It only held a node for a batch script, so its own exit means nothing.
             result = msgspec.structs.replace(result, exit_code=0, signal=None, timed_out=False, error=None)
             return msgspec.structs.replace(record, result=result)
-    for position, each in enumerate(record.previous):
-        if each.result is None and (each.attempt, each.node) == (attempt, node):
-            ended = msgspec.structs.replace(each, result=result)
+    for position, previous in enumerate(record.previous):
+        if previous.result is None and (previous.attempt, previous.node) == (attempt, node):
+            ended = msgspec.structs.replace(previous, result=result)
             return msgspec.structs.replace(
                 record, previous=(*record.previous[:position], ended, *record.previous[position + 1 :])
             )

@@ -182,7 +182,7 @@ class Meters(Component):
             return result
         last = meter.request.cpu_milli, meter.request.memory_bytes
         meter = meter.until(result.held_s, meter.request)
-        mean = (max(0, round(each / result.held_s)) for each in (meter.cpu_milli_s, meter.memory_bytes_s))
+        mean = (max(0, round(total / result.held_s)) for total in (meter.cpu_milli_s, meter.memory_bytes_s))
         return replace(result, mean_request=(next(mean), next(mean)), last_request=last)
 
     def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
@@ -262,10 +262,10 @@ class Meters(Component):
             return None, 0.0
         ids = (AllocationId(job.id, index, job.tasks[index].attempt) for index in job.live)
         meters = {id_.index: self._live.get(id_, _UNSTARTED) for id_ in ids}
-        counted_s = sum(each.counted_s for each in meters.values()) / len(meters)
-        if all(each.request is None for each in meters.values()):
+        counted_s = sum(meter.counted_s for meter in meters.values()) / len(meters)
+        if all(meter.request is None for meter in meters.values()):
             return None, counted_s
-        return sum((self._request(job, *each) for each in meters.items()), NOTHING), counted_s
+        return sum((self._request(job, *entry) for entry in meters.items()), NOTHING), counted_s
 
     def _open_intervals(self) -> Iterator[tuple[Job, Payer, UsageTotals]]:
         for id_, meter in self._live.items():

@@ -164,17 +164,17 @@ class QuotaReporter(Component):
             return ()
         owner, unfinished = job.record.owner, job.waiting + len(job.live)
         before, after = (
-            quota_usage(self._settings, owner, self._job_policy.with_default_account(owner, each), 0, unfinished)
-            for each in (job.spec, spec)
+            quota_usage(self._settings, owner, self._job_policy.with_default_account(owner, job_spec), 0, unfinished)
+            for job_spec in (job.spec, spec)
         )
-        return tuple(each for each in _growth(before, after) if each[1] != NOTHING)
+        return tuple(draw for draw in _growth(before, after) if draw[1] != NOTHING)
 
     def check_growth(self, job: Job, spec: JobSpec) -> None:
         """Raise LimitExceeded if an update would let a job's running tasks exceed a limit."""
         owner, settings = job.record.owner, self._settings
         if not job.slots:
             return
-        exceeded = {each[:2] for each in job_limit_violations(settings, owner, job.spec)}
+        exceeded = {violation[:2] for violation in job_limit_violations(settings, owner, job.spec)}
         for violation in job_limit_violations(settings, owner, spec):
             if violation[:2] not in exceeded or spec.request != job.spec.request:
                 raise LimitExceeded(f"Cannot update job {job.id}: {violation.text}.")
@@ -197,13 +197,13 @@ class QuotaReporter(Component):
         spent = dict(self.spent_budgets(self._counters.items()))
         old, self._spent = self._spent, spent
         self._replace(
-            [each for each in old.items() if spent.get(each[0]) != each[1]],
-            [each for each in spent.items() if old.get(each[0]) != each[1]],
+            [draw for draw in old.items() if spent.get(draw[0]) != draw[1]],
+            [draw for draw in spent.items() if old.get(draw[0]) != draw[1]],
         )
 
     def spent_budgets(self, totals: Iterable[tuple[UsageKey, UsageTotals]]) -> Draws:
         """Return the part of each budget that daily totals have spent."""
-        return sum_draws(self._budget_draws(*each) for each in totals) if has_budgets(self._settings) else ()
+        return sum_draws(self._budget_draws(*row) for row in totals) if has_budgets(self._settings) else ()
 
     def _spend(self, key: UsageKey, used: UsageTotals) -> None:
         if has_budgets(self._settings):
@@ -223,8 +223,12 @@ class QuotaReporter(Component):
                 continue
             if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
                 weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
-                spent = {each + MINUTES: round(weight * amount) for each, amount in used.budget_amounts().items()}
-                draws.append((name, as_resources({each: spent[each] for each in spent if each in limits})))
+                spent = {
+                    dimension + MINUTES: round(weight * amount) for dimension, amount in used.budget_amounts().items()
+                }
+                draws.append(
+                    (name, as_resources({dimension: spent[dimension] for dimension in spent if dimension in limits}))
+                )
         return tuple(draws)
 
     # --- Reports to the leader
@@ -273,7 +277,9 @@ def _growth(before: Draws, after: Draws) -> Draws:
     """Return the amounts that increase."""
     old = dict(before)
     changes = ((name, new - old.get(name, NOTHING)) for name, new in after)
-    return tuple((name, as_resources({each: max(0, n) for each, n in change.items()})) for name, change in changes)
+    return tuple(
+        (name, as_resources({dimension: max(0, n) for dimension, n in change.items()})) for name, change in changes
+    )
 
 
 def sum_draws(all_draws: Iterable[Draws]) -> Draws:

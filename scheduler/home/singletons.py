@@ -89,7 +89,7 @@ class Singletons(Component):
         responses = self._responses.get(job.id, {})
         blockers = [queue[position - 1][1] if position else self._find_blocker(name, order, job.id)]
         blockers += [responses.get(home, 0) for home in homes]
-        blocker = next((each for each in blockers if each), 0)
+        blocker = next((job_id for job_id in blockers if job_id), 0)
         silent = [home for home in homes if home not in responses]
         if self._job_policy.wall.now < self._awaits_unseen_until_s:
             silent += [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]

@@ -185,7 +185,7 @@ class HomeRanges(HomeComponent):
             self._requests.acknowledge(node, bound.id)
         if progress.cause:
             job.range_sizer.no_range_nodes |= {node}
-        results = [each for each in progress.ended if _mark_started(bound, each[0])]
+        results = [entry for entry in progress.ended if _mark_started(bound, entry[0])]
         for index, result in self._task_actions.ran_in_range(fx, job, results, node, bound.reason):
             self._restarts.attempt_ended(fx, job, index, result)
         for index in progress.long_running:
@@ -222,7 +222,7 @@ class HomeRanges(HomeComponent):
         job = self._jobs.get(id_.job)
         if job is None or id_.attempt != FIRST_ATTEMPT:
             return
-        bound = next((each for each in job.ranges.values() if each.node == node and id_.index in each.left), None)
+        bound = next((bound for bound in job.ranges.values() if bound.node == node and id_.index in bound.left), None)
         if bound is not None:
             self._promote_task(fx, job, bound, id_.index)
             self._settle(fx, job, bound)
@@ -266,7 +266,7 @@ class HomeRanges(HomeComponent):
         self._drop(fx, job, bound)
         job.range_sizer.learn(bound)
         if not job.open_count and job.ranges:
-            self._reclaim_tail(fx.now, max(job.ranges.values(), key=lambda each: each.remaining_s(fx.now)))
+            self._reclaim_tail(fx.now, max(job.ranges.values(), key=lambda candidate: candidate.remaining_s(fx.now)))
 
     def _reclaim_tail(self, now: float, busy: BoundRange) -> None:
         """Take back half of the unstarted tasks of the slow task range `busy`, so that idle nodes can run them."""
@@ -287,7 +287,7 @@ class HomeRanges(HomeComponent):
         if status == self._queue_status or status.epoch < self._queue_status.epoch:
             return
         self._queue_status = status
-        for id_ in [each for each in self._extended if status.has_rival_for(each.job)]:
+        for id_ in [range_id for range_id in self._extended if status.has_rival_for(range_id.job)]:
             self._shorten(self._extended.pop(id_), 0)
 
     def forget(self, fx: Effects, job: Job) -> None:
@@ -298,7 +298,7 @@ class HomeRanges(HomeComponent):
         self._requests.resend_all(node)
 
     def on_lost(self, fx: Effects, node: str) -> None:
-        for bound in [each for each in self._bound.values() if each.node == node]:
+        for bound in [bound for bound in self._bound.values() if bound.node == node]:
             self._on_range_lost(fx, bound, f"node {node} failed")
 
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:

@@ -26,9 +26,9 @@ LOOSE_PER_MISSING = 4
 Each block is therefore compressed at most four times, in any order of completion, and even if a few of its tasks fail.
 """
 
-_RESULT = [each.name for each in fields(TaskRecord)].index("result")
-_RESULT_TYPES: Any = tuple[tuple(each.type for each in fields(Result))]  # type: ignore[misc]
-_TYPES = tuple(_RESULT_TYPES if each.name == "result" else each.type for each in fields(TaskRecord))
+_RESULT = [field.name for field in fields(TaskRecord)].index("result")
+_RESULT_TYPES: Any = tuple[tuple(field.type for field in fields(Result))]  # type: ignore[misc]
+_TYPES = tuple(_RESULT_TYPES if field.name == "result" else field.type for field in fields(TaskRecord))
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[_TYPES]).decode  # type: ignore[valid-type]
 _decode_block = msgspec.msgpack.Decoder(dict[int, bytes]).decode

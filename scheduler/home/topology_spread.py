@@ -25,7 +25,9 @@ class TopologySpread:
         self._label = placement.spread or placement.prefer_spread
         self._by_node = Counter(job.tasks[index].node for index in job.live)
         self._sibling_constraints = tuple(
-            each for each in affinity_constraints(job.spec, job.id) if each not in affinity_constraints(job.spec)
+            constraint
+            for constraint in affinity_constraints(job.spec, job.id)
+            if constraint not in affinity_constraints(job.spec)
         )
         self._by_value: dict[str, int] = {}
         if self._label:

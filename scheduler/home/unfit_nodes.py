@@ -48,13 +48,13 @@ class UnfitNodes:
         self._set_timer(job)
 
     def on_timer(self, fx: Effects, job: Job) -> None:
-        for each in job.unfit.values():
-            each.excluded = each.excluded and each.until_s > fx.now
+        for unfit in job.unfit.values():
+            unfit.excluded = unfit.excluded and unfit.until_s > fx.now
         job.resend_to_leader()
         self._set_timer(job)
 
     def _set_timer(self, job: Job) -> None:
-        due_s = min((each.until_s for each in job.unfit.values() if each.excluded), default=None)
+        due_s = min((unfit.until_s for unfit in job.unfit.values() if unfit.excluded), default=None)
         if due_s is not None:
             self.timers.set(("unfit_nodes", job.id), due_s)
 
@@ -88,9 +88,9 @@ def describe_unfit(job: Job, now: float) -> list[str]:
     Nodes with the same reason share one description, with the time of the earliest retry.
     """
     by_reason: dict[str, list[str]] = {}
-    for name, each in job.unfit.items():
-        if each.excluded:
-            by_reason.setdefault(each.why, []).append(name)
+    for name, unfit in job.unfit.items():
+        if unfit.excluded:
+            by_reason.setdefault(unfit.why, []).append(name)
     descriptions, more = [], sum(map(len, by_reason.values()))
     for name, streak in islice(job.avoided_nodes.items(), DESCRIBED_MAX):
         descriptions.append(f"{name} is avoided after {streak.length} failures in a row: {streak.reason}")

@@ -187,10 +187,10 @@ class JobUpdates(Component):
             raise OperationNotAllowed(
                 f"Job {job.id} has {len(indices)} running tasks, but at most {TASKS_MAX} can be updated at once."
             )
-        for each in indices:
-            if phase_of(job.tasks[each]) is not Phase.RUNNING:
-                raise JobBusy(f"Task {each} of job {job.id} is starting. Try again in a moment.")
-        return {AllocationId(job.id, each, job.tasks[each].attempt): job.tasks[each].node for each in indices}
+        for index in indices:
+            if phase_of(job.tasks[index]) is not Phase.RUNNING:
+                raise JobBusy(f"Task {index} of job {job.id} is starting. Try again in a moment.")
+        return {AllocationId(job.id, index, job.tasks[index].attempt): job.tasks[index].node for index in indices}
 
     def status(self, job_id: int) -> UpdateStatus:
         """Return the status of a job's latest update. Raises OperationNotAllowed if there is none."""
@@ -313,7 +313,10 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
         for (index, attempt), limit_s in limits.items()
         if attempt and limit_s != later.get(index, job_limit_s)
     ]
-    return (*of_attempts[-TASKS_MAX:], *((index, 0, each) for index, each in later.items() if each != job_limit_s))
+    return (
+        *of_attempts[-TASKS_MAX:],
+        *((index, 0, task_limit_s) for index, task_limit_s in later.items() if task_limit_s != job_limit_s),
+    )
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:

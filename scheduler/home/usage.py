@@ -56,7 +56,7 @@ class UsageKey(NamedTuple):
 
     def heir(self, settings: ClusterSettings) -> str:
         """Return the nearest account above a deleted one that still exists, or ""."""
-        return next((each for each in self.parents if settings.get(Account, each) is not None), "")
+        return next((parent for parent in self.parents if settings.get(Account, parent) is not None), "")
 
     def has_lost_account(self, settings: ClusterSettings) -> bool:
         """Return whether the account was deleted, or the user has one now but had none. It must not inherit this."""
@@ -74,7 +74,7 @@ class UsageKey(NamedTuple):
 
     def encode(self) -> str:
         more = (self.qos, self.since_unix_s, *(",".join((_DEFINED, *self.parents)),) * self.was_defined)
-        return f"{self.day}/{self.account}/{self.user}" + "".join(f"\t{each}" for each in more if any(more))
+        return f"{self.day}/{self.account}/{self.user}" + "".join(f"\t{field}" for field in more if any(more))
 
     @classmethod
     def decode(cls, text: str) -> UsageKey:
@@ -182,7 +182,7 @@ class UsageCounters:
 
     def send_charges(self, fx: Effects, leader: str) -> None:
         """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
-        charges = sorted(self.charges_s(fx.now).items(), key=lambda each: -each[1])[:BATCH_MAX]
+        charges = sorted(self.charges_s(fx.now).items(), key=lambda charge: -charge[1])[:BATCH_MAX]
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
 
@@ -252,7 +252,7 @@ def interval_usage(
     run_ms = round(run_s * 1000)
     cpu_milli, memory_bytes = occupied(spec, amount, result.whole_node if result is not None else None)
     cores_milli = rate_milli(weights, Resources(cpu_milli, memory_bytes, amount.extra))
-    extra = (each for each in amount.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
+    extra = (resource for resource in amount.extra if resource[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
         attempts=attempts,
         succeeded=attempts * (result is not None and result.success and not result.stopped),

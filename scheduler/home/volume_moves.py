@@ -77,7 +77,7 @@ class VolumeMoves(Component):
 
 def _pinned_nodes(spec: JobSpec) -> set[str]:
     """Return the nodes of a job's volumes. There are several while its volumes move one after the other."""
-    return {each.values[0] for each in spec.constraints if pinned_volumes(each)}
+    return {constraint.values[0] for constraint in spec.constraints if pinned_volumes(constraint)}
 
 
 def _volume_keys(job: Job) -> list[str]:
@@ -88,6 +88,6 @@ def _has_run(job: Job) -> bool:
     return job.has_finished_task or any(
         task.tries
         or task.state is State.RUNNING
-        or any(each.result is not None and each.result.started_unix_s for each in task.previous)
+        or any(attempt.result is not None and attempt.result.started_unix_s for attempt in task.previous)
         for task in job.unpacked.values()
     )

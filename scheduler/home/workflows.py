@@ -73,23 +73,23 @@ def _rerun_of(job: Job) -> int:
 
 def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, continues: bool) -> list[Step]:
     workflow, owner = job.spec.workflow, job.record.owner
-    members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
-    members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
-    names = {each.id: each.spec.name for each in members}
+    members = [member for member in jobs.values() if member.spec.workflow == workflow] if workflow else [job]
+    members = sorted((member for member in members if member.record.owner == owner), key=lambda member: member.id)
+    names = {member.id: member.spec.name for member in members}
     ids_by_name: dict[str, list[int]] = {}
     for member in members:
         ids_by_name.setdefault(member.spec.name, []).append(member.id)
-    current = {each.spec.name: each for each in members}
+    current = {member.spec.name: member for member in members}
     # An earlier partial rerun has lost dependencies and array indices, so a full rerun repeats the original jobs.
-    templates = current if failed_only else {each.spec.name: each for each in reversed(members)}
+    templates = current if failed_only else {member.spec.name: member for member in reversed(members)}
     needs = {
-        name: [names[each.job] for each in step.spec.queueing.after if each.job in names]
+        name: [names[dependency.job] for dependency in step.spec.queueing.after if dependency.job in names]
         for name, step in templates.items()
     }
     positions: dict[str, int] = {}
     steps: list[Step] = []
     for name in TopologicalSorter(needs).static_order():
-        step, repeated = current[name], [each for each in needs[name] if each in positions]
+        step, repeated = current[name], [dependency for dependency in needs[name] if dependency in positions]
         if failed_only and not repeated and not has_failures(jobs, step):
             continue
         if not step.finished:
@@ -103,7 +103,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
         positions[name] = len(steps)
         spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
         rerun_of = _rerun_of(step) if spec.workflow == workflow else 0
-        steps.append(Step(spec, tuple(positions[each] for each in repeated), rerun_of))
+        steps.append(Step(spec, tuple(positions[dependency] for dependency in repeated), rerun_of))
     if not steps:
         raise OperationNotAllowed(_nothing_failed(job, current))
     return steps
@@ -122,11 +122,11 @@ def _repetition(jobs: JobTable, step: Job, spec: JobSpec, *, stale: set[int], fa
             "configs. Submit it again."
         )
     waiting = () if met and spec.queueing.after_any else enumerate(spec.queueing.after)
-    after = tuple(each for position, each in waiting if position not in met and each.job not in stale)
+    after = tuple(dependency for position, dependency in waiting if position not in met and dependency.job not in stale)
     inputs = tuple(
-        each
-        for each in spec.files.inputs
-        if each.job not in stale or (failed_only and jobs[each.job].spec.array is not None)
+        job_input
+        for job_input in spec.files.inputs
+        if job_input.job not in stale or (failed_only and jobs[job_input.job].spec.array is not None)
     )
     queueing = replace(spec.queueing, after=after, hold=False)
     return replace(spec, attached=False, queueing=queueing, files=replace(spec.files, inputs=inputs))
@@ -165,7 +165,7 @@ def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:
                 f"Nothing to rerun: job {job.id} was already rerun as job {newest.id}, and no step of the workflow "
                 "has failed since then."
             )
-        suffix = "" if all(each.finished for each in current.values()) else " so far"
+        suffix = "" if all(member.finished for member in current.values()) else " so far"
         return f"Nothing to rerun: no step in the workflow of job {job.id} has failed{suffix}."
     if not job.finished:
         return f"Cannot rerun job {job.id}, because it has not finished."

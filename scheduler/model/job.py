@@ -305,7 +305,7 @@ class FormerTerms(msgspec.Struct, frozen=True, gc=False):
 
 def terms_at(former: Sequence[FormerTerms], started_unix_s: float) -> FormerTerms | None:
     """Return the terms under which an attempt started, or None if they are the current ones or it never started."""
-    return next((each for each in former if 0 < started_unix_s < each.until_unix_s), None)
+    return next((terms for terms in former if 0 < started_unix_s < terms.until_unix_s), None)
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):

@@ -36,9 +36,10 @@ def _to_label_form(spec: JobSpec) -> JobSpec:
     if not (spec.project or spec.constraints or files.volumes or files.secrets or spec.deploy != _NO_OPTIONS):
         return spec
     volumes = (
-        replace(each, target=old.OLD_ROOT_TARGET) if each.target == ROOT_TARGET else each for each in files.volumes
+        replace(volume, target=old.OLD_ROOT_TARGET) if volume.target == ROOT_TARGET else volume
+        for volume in files.volumes
     )
-    secrets = (replace(each, group_id=None, world_readable=False) for each in files.secrets)
+    secrets = (replace(secret, group_id=None, world_readable=False) for secret in files.secrets)
     converted = replace(
         spec,
         project="",
@@ -81,10 +82,10 @@ def _secret_labels(secrets: tuple[Secret, ...]) -> Iterator[str]:
         return f"{sum(flag << position for position, flag in enumerate(flags)):x}"
 
     digest = old.secrets_hash(secrets)
-    for group in sorted({each.group_id for each in secrets if each.group_id is not None}):
-        yield f"{old.GROUP_LABEL}{digest}.{group}.{mask(each.group_id == group for each in secrets)}"
-    if any(each.world_readable for each in secrets):
-        yield f"{old.READABLE_LABEL}{digest}.{mask(each.world_readable for each in secrets)}"
+    for group in sorted({secret.group_id for secret in secrets if secret.group_id is not None}):
+        yield f"{old.GROUP_LABEL}{digest}.{group}.{mask(secret.group_id == group for secret in secrets)}"
+    if any(secret.world_readable for secret in secrets):
+        yield f"{old.READABLE_LABEL}{digest}.{mask(secret.world_readable for secret in secrets)}"
 
 
 def _variables(spec: JobSpec) -> tuple[tuple[str, str], ...]:
@@ -96,7 +97,9 @@ def _variables(spec: JobSpec) -> tuple[tuple[str, str], ...]:
 
 
 def _constraints(spec: JobSpec) -> tuple[Constraint, ...]:
-    implied = [old.SECRET_ACCESS_CONSTRAINT] if any(each.group_id is not None for each in spec.files.secrets) else []
+    implied = (
+        [old.SECRET_ACCESS_CONSTRAINT] if any(secret.group_id is not None for secret in spec.files.secrets) else []
+    )
     implied += [old.ROOT_VOLUME_CONSTRAINT] if spec.files.root_volume else []
     return (*map(downgrade_constraint, spec.constraints), *implied)
 
@@ -105,7 +108,7 @@ def downgrade_constraint(constraint: Constraint) -> Constraint:
     label, values = constraint.label, constraint.values
     match constraint.operator:
         case Operator.STORES:
-            return Constraint(label, Operator.IN, (values[0], *(old.VOLUME_PREFIX + each for each in values[1:])))
+            return Constraint(label, Operator.IN, (values[0], *(old.VOLUME_PREFIX + value for value in values[1:])))
         case Operator.DOMAINS:
             return Constraint(old.TOPOLOGY_LABEL, Operator.ABSENT, (label, *values))
         case Operator.SIZES:

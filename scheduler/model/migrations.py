@@ -53,16 +53,16 @@ def volume_hash(name: str) -> str:
 
 
 def secrets_hash(secrets: Sequence[Secret]) -> str:
-    return blake2b("/".join(each.name for each in secrets).encode(), digest_size=8).hexdigest()
+    return blake2b("/".join(secret.name for secret in secrets).encode(), digest_size=8).hexdigest()
 
 
 def _take_labels(spec: JobSpec, pattern: re.Pattern[str]) -> tuple[JobSpec, list[re.Match[str]]]:
     """Return the spec without the labels that match a pattern, and the matches."""
     labels = () if spec.literal_labels else spec.placement.labels
-    matches = [match for each in labels if (match := pattern.fullmatch(each))]
+    matches = [match for label in labels if (match := pattern.fullmatch(label))]
     if not matches:
         return spec, []
-    others = tuple(each for each in labels if not pattern.fullmatch(each))
+    others = tuple(label for label in labels if not pattern.fullmatch(label))
     return replace(spec, placement=replace(spec.placement, labels=others)), matches
 
 
@@ -75,10 +75,10 @@ def _2_external_volumes(spec: JobSpec) -> JobSpec:
     spec, matches = _take_labels(spec, _EXTERNAL)
     if not matches:
         return spec
-    hashes = {each for match in matches for each in match[1].split(".")}
+    hashes = {name_hash for match in matches for name_hash in match[1].split(".")}
     names = {
         *spec.files.external_volumes,
-        *(each for each in spec.files.personal_volumes if volume_hash(each) in hashes),
+        *(volume for volume in spec.files.personal_volumes if volume_hash(volume) in hashes),
     }
     return replace(spec, files=replace(spec.files, external_volumes=tuple(sorted(names))))
 
@@ -105,19 +105,20 @@ def _3_secret_access(spec: JobSpec) -> JobSpec:
 
 
 def _4_root_volume(spec: JobSpec) -> JobSpec:
-    if all(each.target != OLD_ROOT_TARGET for each in spec.files.volumes):
+    if all(volume.target != OLD_ROOT_TARGET for volume in spec.files.volumes):
         return spec
     volumes = (
-        replace(each, target=ROOT_TARGET) if each.target == OLD_ROOT_TARGET else each for each in spec.files.volumes
+        replace(volume, target=ROOT_TARGET) if volume.target == OLD_ROOT_TARGET else volume
+        for volume in spec.files.volumes
     )
     return replace(spec, files=replace(spec.files, volumes=tuple(volumes)))
 
 
 def _5_constraints(spec: JobSpec) -> JobSpec:
     implied = [ROOT_VOLUME_CONSTRAINT]
-    if any(each.world_readable or each.group_id is not None for each in spec.files.secrets):
+    if any(secret.world_readable or secret.group_id is not None for secret in spec.files.secrets):
         implied.append(SECRET_ACCESS_CONSTRAINT)
-    constraints = tuple(upgrade_constraint(each) for each in spec.constraints if each not in implied)
+    constraints = tuple(upgrade_constraint(constraint) for constraint in spec.constraints if constraint not in implied)
     return spec if constraints == spec.constraints else replace(spec, constraints=constraints)
 
 
@@ -129,7 +130,7 @@ def _6_service_labels(spec: JobSpec) -> JobSpec:
     deploy, labels = spec.deploy, [match[0] for match in flags]
     deploy = replace(
         deploy,
-        aliases=(*deploy.aliases, *(each for match in aliases for each in match[1].split("/"))),
+        aliases=(*deploy.aliases, *(alias for match in aliases for alias in match[1].split("/"))),
         is_global=deploy.is_global or GLOBAL_LABEL in labels,
         may_complete=deploy.may_complete or COMPLETION_LABEL in labels,
     )
@@ -144,7 +145,7 @@ def _7_instance_volumes(spec: JobSpec) -> JobSpec:
     }
     if not paths or spec.literal_labels:
         return spec
-    env = tuple(each for each in spec.env if each[0] not in VOLUME_VARIABLES)
+    env = tuple(variable for variable in spec.env if variable[0] not in VOLUME_VARIABLES)
     return replace(spec, env=env, deploy=replace(spec.deploy, **paths))
 
 
@@ -175,8 +176,8 @@ def upgrade_constraint(constraint: Constraint) -> Constraint:
     if label == SIZES_LABEL:
         return Constraint("node", Operator.SIZES, values)
     is_list = (label, constraint.operator) == ("node", Operator.IN) and len(values) > 1
-    if is_list and all(each.startswith(VOLUME_PREFIX) for each in values[1:]):
-        return Constraint(label, Operator.STORES, tuple(each.removeprefix(VOLUME_PREFIX) for each in values))
+    if is_list and all(value.startswith(VOLUME_PREFIX) for value in values[1:]):
+        return Constraint(label, Operator.STORES, tuple(value.removeprefix(VOLUME_PREFIX) for value in values))
     return constraint
 
 

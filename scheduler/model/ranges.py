@@ -101,7 +101,7 @@ class RangeSequence(Sequence[int]):
     def __getitem__(self, position: slice) -> list[int]: ...
     def __getitem__(self, position: int | slice) -> int | list[int]:
         if isinstance(position, slice):
-            return [self[each] for each in range(*position.indices(len(self)))]
+            return [self[index] for index in range(*position.indices(len(self)))]
         position = position + len(self) if position < 0 else position
         if not 0 <= position < len(self):
             raise IndexError(position)

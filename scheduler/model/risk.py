@@ -80,7 +80,7 @@ class ConfirmationRequired(OperationNotAllowed):
     error_code = "confirmation-required"
 
     def __init__(self, risks: Sequence[Risk]) -> None:
-        super().__init__(" ".join([*(each.danger for each in risks), "Confirm the request to continue."]))
+        super().__init__(" ".join([*(risk.danger for risk in risks), "Confirm the request to continue."]))
         self.risks = tuple(risks)
 
 
@@ -89,7 +89,7 @@ def risks_to_warn_about(risks: Sequence[Risk], consent: Consent, *, refuse: bool
 
     `refuse` is the operator's setting. Raises RiskRefused or ConfirmationRequired if the operation must not continue.
     """
-    remaining = [each for each in risks if each.code not in consent.accepted or (refuse and not each.option)]
+    remaining = [risk for risk in risks if risk.code not in consent.accepted or (refuse and not risk.option)]
     if remaining and refuse:
         raise RiskRefused(remaining[0])
     if remaining and consent.can_confirm:

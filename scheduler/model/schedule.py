@@ -85,9 +85,9 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         overlap policy needs them, however many runs are skipped meanwhile.
         """
         runs = [*self.runs, run]
-        active = [each for each in [each for each in runs if each.job][-2:] if not each.state]
+        active = [entry for entry in [past_run for past_run in runs if past_run.job][-2:] if not entry.state]
         while len(runs) > RUN_HISTORY_MAX:
-            runs.remove(next(each for each in runs if each not in active))
+            runs.remove(next(entry for entry in runs if entry not in active))
         return tuple(runs)
 
 

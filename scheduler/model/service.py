@@ -85,21 +85,25 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     def spec_of(self, number: int) -> JobSpec | None:
         """Return the spec of a version, or None if the version is no longer stored."""
-        return next((each.spec for each in self.versions if each.number == number), None)
+        return next((version.spec for version in self.versions if version.number == number), None)
 
     @property
     def previous(self) -> int:
         """The rollback target: the latest stored earlier version that was healthy and has a different spec, or 0."""
         spec = self.spec_of(self.version)
-        others = (each for each in self.versions if each.well and each.number < self.version and each.spec != spec)
-        return max((each.number for each in others), default=0)
+        others = (
+            version
+            for version in self.versions
+            if version.well and version.number < self.version and version.spec != spec
+        )
+        return max((version.number for version in others), default=0)
 
     def with_proven_version(self, number: int) -> Service:
         """Return the service with a version marked as healthy, which makes that version a rollback target.
 
         The failure of an earlier version is then no longer reported.
         """
-        versions = tuple(replace(each, well=each.well or each.number == number) for each in self.versions)
+        versions = tuple(replace(version, well=version.well or version.number == number) for version in self.versions)
         failed, why = (0, "") if number > self.failed else (self.failed, self.why)
         return replace(self, versions=versions, proven=number, failed=failed, why=why, fallback_replicas=None)
 
@@ -292,7 +296,7 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
     )
     is_reachable = not spec.deploy.ingress or spec.network not in (HOST_NETWORK, "none")
     require(is_reachable, "network", spec.network, "A service with --ingress needs the bridge network.")
-    ports = [(each.protocol, each.host_port) for each in publish]
+    ports = [(port.protocol, port.host_port) for port in publish]
     valid = len(set(ports)) == len(ports) <= PORTS_MAX
     require(
         valid, "networking.publish", len(ports), f"Publish at most {PORTS_MAX} ports, and use each host port only once."

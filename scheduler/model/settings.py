@@ -417,7 +417,9 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     _check_names(getattr(value, "coordinators", getattr(value, "service_users", ())), ())
     for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions", "preempts"):
         names = getattr(value, field, ())
-        is_valid = len(names) <= NAMES_MAX and all(0 < len(each) <= 256 and each.isprintable() for each in names)
+        is_valid = len(names) <= NAMES_MAX and all(
+            0 < len(listed_name) <= 256 and listed_name.isprintable() for listed_name in names
+        )
         require(is_valid, field, names, f"List at most {NAMES_MAX} names.")
     for field in ("freeze", "resize", "nesting"):
         require(getattr(value, field, "") != Allowed.UNLIMITED, field, "unlimited", "Use everyone or operators.")
@@ -496,7 +498,7 @@ def later_fields(value: Setting) -> dict[str, bool]:
     """Map each field that a release with this kind of setting lacks to whether it differs from its default."""
     fields = _NEWEST_FIELDS.get(type(value), ())
     if isinstance(value, Partition | Ranking | Account | User):
-        fields += tuple(each for each in value.__struct_fields__ if each in _LATER_FIELDS)
+        fields += tuple(field for field in value.__struct_fields__ if field in _LATER_FIELDS)
     default = type(value)() if fields else value
     return {field: getattr(value, field) != getattr(default, field) for field in fields}
 

@@ -41,7 +41,7 @@ class SpecConverter:
         if kind is Constraint:
             return self._convert_constraint(value)
         if kind is tuple or kind is list:
-            items = [self._convert(each) for each in value]
+            items = [self._convert(element) for element in value]
             return value if all(new is old for new, old in zip(items, value, strict=True)) else kind(items)
         for name in _fields_to_convert(kind):
             old = getattr(value, name)

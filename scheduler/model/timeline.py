@@ -77,7 +77,7 @@ def timeline_of(timelines: Sequence[Timeline], job_id: int) -> str | None:
     """
     if not timelines:
         return ""
-    return next((each.id for each in timelines if each.covers(job_id)), None)
+    return next((timeline.id for timeline in timelines if timeline.covers(job_id)), None)
 
 
 def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
@@ -111,8 +111,8 @@ class HomeIndex:
         """
         self.remove(name)
         by_number: dict[int, tuple[Timeline, ...]] = {}
-        for each in timelines or (Timeline(""),):
-            by_number[each.number or number] = (*by_number.get(each.number or number, ()), each)
+        for timeline in timelines or (Timeline(""),):
+            by_number[timeline.number or number] = (*by_number.get(timeline.number or number, ()), timeline)
         for timeline_number, number_timelines in by_number.items():
             self._timelines.setdefault(timeline_number, {})[name] = number_timelines
         self._numbers[name] = set(by_number)
@@ -133,8 +133,10 @@ class HomeIndex:
             return next(iter(homes))
 
         def claim(name: str) -> tuple[int, bool, int]:
-            starts = [(each.first, not each.last or sequence <= each.last) for each in homes[name]]
-            return *max((each for each in starts if each[0] <= sequence), default=(0, False)), self._boot_epochs[name]
+            starts = [(timeline.first, not timeline.last or sequence <= timeline.last) for timeline in homes[name]]
+            return *max((start for start in starts if start[0] <= sequence), default=(0, False)), self._boot_epochs[
+                name
+            ]
 
         return max(homes, key=claim)
 

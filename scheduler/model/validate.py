@@ -52,7 +52,12 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
     """
     _require(_NAME.fullmatch(spec.name), "name", spec.name, NAME_EXPECTED)
     _check_command(spec)
-    _require(not any("\0" in each for each in spec.argv), "argv", spec.argv, "The command must not contain NUL bytes.")
+    _require(
+        not any("\0" in argument for argument in spec.argv),
+        "argv",
+        spec.argv,
+        "The command must not contain NUL bytes.",
+    )
     needs_full_check = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
     if needs_full_check:
         _check_resources(spec.request, spec.limit)
@@ -85,7 +90,7 @@ def _check_command(spec: JobSpec) -> None:
         "These arguments go to the image's entrypoint, so they require an image and no command.",
     )
     _require(
-        not any("\0" in each for each in spec.arguments),
+        not any("\0" in argument for argument in spec.arguments),
         "arguments",
         spec.arguments,
         "The arguments must not contain NUL bytes.",
@@ -134,8 +139,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
     expected = "Only batch jobs that do not reuse containers can have a credential. Pass a token as a secret instead."
     _require(not spec.security.api_access or (is_batch and not spec.reuse), "security.api_access", True, expected)
-    for each in (each for each in spec.networking.publish if each.loopback and is_batch):
-        raise InvalidSpec("networking.publish", each.text, "Only a service can publish a port on loopback.")
+    for port in (port for port in spec.networking.publish if port.loopback and is_batch):
+        raise InvalidSpec("networking.publish", port.text, "Only a service can publish a port on loopback.")
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."
@@ -169,7 +174,7 @@ def _check_parts(spec: JobSpec) -> None:
         _check_batch_options(spec)
     if spec.files != plain.files:
         files.check(spec.files)
-        targets = [each.target for each in spec.files.configs]
+        targets = [config.target for config in spec.files.configs]
         expected = "Config files cannot be added to the host's file system. Use an image other than 'host'."
         _require(not targets or spec.image != user.HOST_IMAGE, "files.configs", targets, expected)
     if spec.security != plain.security:
@@ -353,11 +358,13 @@ def _check_numbers(spec: JobSpec) -> None:
 
 def _check_constraints(constraints: tuple[Constraint, ...]) -> None:
     _require(len(constraints) <= 32, "constraints", len(constraints), "A job can have at most 32 constraints.")
-    alternative_count = max((len(each.alternatives) for each in constraints), default=0)
+    alternative_count = max((len(constraint.alternatives) for constraint in constraints), default=0)
     _require(
         alternative_count <= 32, "constraints", alternative_count, "A constraint can have at most 32 alternatives."
     )
-    for each in (alternative for listed in constraints for alternative in listed.alternatives):
-        _require(_LABEL.fullmatch(each.label), "constraint", each.label, "Use the name of a node label.")
-        if each.operator in (Operator.IN, Operator.NOT_IN):
-            _require(each.values, f"constraint on {each.label}", each.values, "Give at least one value.")
+    for constraint in (alternative for listed in constraints for alternative in listed.alternatives):
+        _require(_LABEL.fullmatch(constraint.label), "constraint", constraint.label, "Use the name of a node label.")
+        if constraint.operator in (Operator.IN, Operator.NOT_IN):
+            _require(
+                constraint.values, f"constraint on {constraint.label}", constraint.values, "Give at least one value."
+            )

@@ -19,4 +19,4 @@ def pinned_volumes(constraint: Constraint) -> tuple[str, ...]:
 
 def pinned_node(spec: JobSpec) -> str:
     """Return the node to which a job's volumes pin it, or "" if they do not exist yet."""
-    return next((each.values[0] for each in spec.constraints if pinned_volumes(each)), "")
+    return next((constraint.values[0] for constraint in spec.constraints if pinned_volumes(constraint)), "")

@@ -151,10 +151,10 @@ class PeakEstimator:
         `step_number` counts the intervals since a midnight. `available` is the capacity in cores. `overload_fraction`
         is the fraction of the interval in which demand exceeded capacity, if the caller measured it.
         """
-        total, requested = sum(each.used for each in samples), sum(each.request for each in samples)
+        total, requested = sum(sample.used for sample in samples), sum(sample.request for sample in samples)
         if not self.share and requested:
             self.share = max(SHARE_MIN, total / requested)
-        levels = [self.level(each.task, each.relatives, each.request) for each in samples]
+        levels = [self.level(sample.task, sample.relatives, sample.request) for sample in samples]
         expected = sum(levels)
         hour = step_number // STEPS_PER_HOUR % HOURS
         self.margin += MARGIN_STEP * (
@@ -167,7 +167,7 @@ class PeakEstimator:
             self._learn_tasks(samples, levels, total / expected)
         stay = exp(-DEPARTURE_DISCOUNT * STEPS_PER_HOUR * self.departure_rate)
         self.busiest = max(self._busy(hour + ahead) * stay**ahead for ahead in range(HOURS)) * self._tail_ratio()
-        present = sum(self.level(each.task, each.relatives, each.request) for each in samples)
+        present = sum(self.level(sample.task, sample.relatives, sample.request) for sample in samples)
         self.excess_cores = EXCESS_PERSISTENCE * (total - self._busy(hour) * present)
 
     def load(self, task: Hashable, relatives: Relatives, request: float) -> PeakContribution:
@@ -192,7 +192,7 @@ class PeakEstimator:
     def _learn_departure_rate(self, samples: Sequence[Sample]) -> None:
         before = self.levels.tasks
         if before:
-            left = 1 - sum(each.task in before for each in samples) / len(before)
+            left = 1 - sum(sample.task in before for sample in samples) / len(before)
             self.departure_rate += (left - self.departure_rate) / min(self.steps + 1, STEPS_PER_DAY)
 
     def _learn_busy(self, hour: int, busy: float) -> None:
@@ -202,24 +202,26 @@ class PeakEstimator:
         del self.peaks[:-PEAKS_MAX]
 
     def _learn_tasks(self, samples: Sequence[Sample], levels: Sequence[float], busy: float) -> None:
-        requesting = [(each, level) for each, level in zip(samples, levels, strict=True) if each.request > 0]
+        requesting = [(sample, level) for sample, level in zip(samples, levels, strict=True) if sample.request > 0]
         if not requesting:
             return
-        share = max(SHARE_MIN, sum(each.used for each, _ in requesting) / sum(each.request for each, _ in requesting))
+        share = max(
+            SHARE_MIN, sum(sample.used for sample, _ in requesting) / sum(sample.request for sample, _ in requesting)
+        )
         known = min(self.steps + self.borrowed_days * STEPS_PER_DAY, STEPS_PER_DAY)
         self.share += (share - self.share) / known
         self.usual_busy += (max(SHARE_MIN, busy) - self.usual_busy) / known
-        spread = sum(((each.used - level * busy) / each.request) ** 2 for each, level in requesting)
+        spread = sum(((sample.used - level * busy) / sample.request) ** 2 for sample, level in requesting)
         self.variance += (spread / len(requesting) - self.variance) / min(self.steps, 100)
         anchored_busy = busy / self._mean_busy() ** LEVEL_ANCHORING
-        self.levels.learn([(each.task, each.relatives, each.used) for each, _ in requesting], anchored_busy)
+        self.levels.learn([(sample.task, sample.relatives, sample.used) for sample, _ in requesting], anchored_busy)
 
     def _mean_busy(self) -> float:
         """Return the mean of the hourly busy factors, which are the ratios of actual to typical CPU usage.
 
         The mean covers the observed hours. It approaches 1 as the estimates of typical usage converge.
         """
-        seen = [(each.busy, min(each.steps, STEPS_PER_HOUR)) for each in self.hours]
+        seen = [(hour.busy, min(hour.steps, STEPS_PER_HOUR)) for hour in self.hours]
         return sum(busy * steps for busy, steps in seen) / sum(steps for _, steps in seen) or 1.0
 
     def _busy(self, hour: int) -> float:
@@ -228,11 +230,11 @@ class PeakEstimator:
         An unobserved hour is assumed to be busier than any observed one.
         """
         known = [self.hours[(hour + near) % HOURS] for near in (-2, -1, 0, 1, 2)]
-        steps = sum(min(each.steps, STEPS_PER_HOUR) for each in known)
+        steps = sum(min(load.steps, STEPS_PER_HOUR) for load in known)
         if self.hours[hour % HOURS].steps and steps:
-            return sum(each.busy * min(each.steps, STEPS_PER_HOUR) for each in known) / steps
+            return sum(load.busy * min(load.steps, STEPS_PER_HOUR) for load in known) / steps
         unseen = 1 + (UNSEEN_HOUR - 1) * max(0.0, 1 - self.days_known)
-        return max(each.busy for each in self.hours) * unseen
+        return max(load.busy for load in self.hours) * unseen
 
     def _tail_ratio(self) -> float:
         """Return the ratio of actual to predicted CPU demand that is exceeded with a probability of only `risk`.

@@ -110,10 +110,10 @@ def encode_history(node: NodeOvercommit) -> bytes:
             beyond=cpu.excess_cores,
             memory_margin=memory.margin,
             hours=tuple((hour.busy, hour.steps) for hour in cpu.hours),
-            peaks=tuple(round(each, 4) for each in cpu.peaks),
+            peaks=tuple(round(peak, 4) for peak in cpu.peaks),
             tasks=tuple(tasks),
             relatives=tuple(relatives),
-            ended=tuple((round(each.peak), round(each.request)) for each in memory.ended),
+            ended=tuple((round(peak.peak), round(peak.request)) for peak in memory.ended),
         )
     )
 
@@ -136,12 +136,16 @@ def restore_history(node: NodeOvercommit, value: bytes) -> None:
     cpu.usual_busy, memory.margin = history.usual_busy, history.memory_margin
     cpu.hours = [HourlyLoad(busy, steps) for busy, steps in history.hours[:HOURS]]
     cpu.peaks = list(history.peaks)
-    cpu.levels.tasks = {each.key: Level(each.used, each.busy) for each in history.tasks}
-    cpu.levels.relatives = OrderedDict((each.name, Level(each.used, each.busy)) for each in history.relatives)
-    node.peak_cores = {each.key: each.high for each in history.tasks}
-    memory.tasks = {each.key: Growth(*each.memory) for each in history.tasks}
-    memory.ended.extend(Peak(*each) for each in history.ended)
-    memory.relatives = OrderedDict((each.name, GroupPeak(*each.memory)) for each in history.relatives if each.memory[1])
+    cpu.levels.tasks = {task.key: Level(task.used, task.busy) for task in history.tasks}
+    cpu.levels.relatives = OrderedDict(
+        (relative.name, Level(relative.used, relative.busy)) for relative in history.relatives
+    )
+    node.peak_cores = {task.key: task.high for task in history.tasks}
+    memory.tasks = {task.key: Growth(*task.memory) for task in history.tasks}
+    memory.ended.extend(Peak(*pair) for pair in history.ended)
+    memory.relatives = OrderedDict(
+        (relative.name, GroupPeak(*relative.memory)) for relative in history.relatives if relative.memory[1]
+    )
 
 
 def _growth(growth: Growth) -> tuple[float, float, int]:
@@ -201,9 +205,9 @@ class PeerProfiles:
 
     def merge(self, node: NodeOvercommit, digest: Digest) -> None:
         """Merge the summary of another node's usage model into the local model `node`."""
-        node.cpu.levels.merge_peer_levels({each.name: each.cpu_milli / 1000 for each in digest.relatives})
+        node.cpu.levels.merge_peer_levels({relative.name: relative.cpu_milli / 1000 for relative in digest.relatives})
         node.memory.merge_peer_peaks(
-            {each.name: each.memory_mib * _MIB for each in digest.relatives if each.memory_mib}
+            {relative.name: relative.memory_mib * _MIB for relative in digest.relatives if relative.memory_mib}
         )
         self._profiles.append(
             DailyProfile(

@@ -140,11 +140,11 @@ class MemoryEstimator:
         """Estimate the ratio of peak to request and its variance. Large tasks weigh more, as they do in the total."""
         if len(peaks) < SAMPLES_MIN:
             return
-        self.share = min(1.0, sum(each.peak for each in peaks) / sum(each.request for each in peaks))
-        squares = sum((each.peak - each.request * self.share) ** 2 for each in peaks)
-        self.variance = squares / sum(each.request * each.request for each in peaks)
+        self.share = min(1.0, sum(peak.peak for peak in peaks) / sum(peak.request for peak in peaks))
+        squares = sum((peak.peak - peak.request * self.share) ** 2 for peak in peaks)
+        self.variance = squares / sum(peak.request * peak.request for peak in peaks)
 
 
 def _representative_peaks(tasks: Iterable[Growth]) -> list[Peak]:
     """Return the peaks of the tasks that have run long enough to be representative."""
-    return [Peak(each.peak, each.request) for each in tasks if each.steps >= STEPS_PER_HOUR and each.request]
+    return [Peak(task.peak, task.request) for task in tasks if task.steps >= STEPS_PER_HOUR and task.request]

@@ -90,7 +90,7 @@ class _Prediction(NamedTuple):
 
     def minus(self, other: _Prediction) -> _Prediction:
         """Subtract `other`, clamping at 0 because rounding can make a difference negative."""
-        return _Prediction(*(max(0, each) for each in map(sub, self, other)))
+        return _Prediction(*(max(0, difference) for difference in map(sub, self, other)))
 
 
 class NodeOvercommit:

@@ -38,10 +38,14 @@ class EvictionCandidate(NamedTuple):
 def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate | None:
     """Return the task to stop, or None if no task is eligible."""
     tasks = list(candidates)
-    greediest = max(tasks, key=lambda each: each.excess_bytes, default=None)
+    greediest = max(tasks, key=lambda candidate: candidate.excess_bytes, default=None)
     if greediest is None or greediest.excess_bytes > 0:
         return greediest
-    return min((each for each in tasks if each.movable), key=lambda each: (each.tier, each.lost_core_s), default=None)
+    return min(
+        (candidate for candidate in tasks if candidate.movable),
+        key=lambda candidate: (candidate.tier, candidate.lost_core_s),
+        default=None,
+    )
 
 
 def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:

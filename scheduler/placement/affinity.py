@@ -79,7 +79,7 @@ def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint
 
 def requires_other_tasks(constraints: tuple[Constraint, ...]) -> bool:
     """Return whether a task can start only beside other tasks, so that an empty node does not suit it."""
-    return any(each.operator is Operator.NEAR and not each.soft for each in constraints)
+    return any(constraint.operator is Operator.NEAR and not constraint.soft for constraint in constraints)
 
 
 def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bool = False) -> Constraint:
@@ -141,10 +141,10 @@ class RunningTags:
     def drop(self, key: Hashable) -> None:
         self.addresses.drop(key)
         counts, task_tags = self._tasks.pop(key)
-        for each in task_tags:
-            counts[each] -= 1
-            if counts[each] <= 0:
-                del counts[each]
+        for task_tag in task_tags:
+            counts[task_tag] -= 1
+            if counts[task_tag] <= 0:
+                del counts[task_tag]
 
     def as_label(self) -> str:
         return format_tags(self._named + self._plain)
@@ -158,11 +158,13 @@ class RunningTags:
         named = list(self._named)[len(scarcity) - TAGS_MAX :]
         remaining = TAGS_MAX - len(scarcity) - len(named)
         plain = list(self._plain)[-remaining:] if remaining else []
-        return format_tags({each: self._named[each] + self._plain[each] for each in (*named, *plain)} | scarcity)
+        return format_tags(
+            {task_tag: self._named[task_tag] + self._plain[task_tag] for task_tag in (*named, *plain)} | scarcity
+        )
 
 
 def format_tags(counts: Mapping[str, int]) -> str:
-    return f",{','.join(f'{each}:{count}' for each, count in counts.items())}," if counts else ""
+    return f",{','.join(f'{task_tag}:{count}' for task_tag, count in counts.items())}," if counts else ""
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
@@ -170,8 +172,8 @@ def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
     if not in_flight:
         return reported
     counts: Counter[str] = Counter()
-    for each in filter(None, reported.split(",")):
-        name, _, count = each.partition(":")
+    for entry in filter(None, reported.split(",")):
+        name, _, count = entry.partition(":")
         counts[name] += int(count) if count.isdecimal() else 0
     counts.update(in_flight)
     return format_tags(counts)

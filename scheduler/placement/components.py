@@ -36,9 +36,9 @@ def component_constraints(spec: JobSpec) -> tuple[Constraint, ...]:
 
 def members_in(constraints: Iterable[Constraint]) -> Members:
     """Return the sizes that `component_constraints` added to a job's constraints."""
-    for each in constraints:
-        if each.operator is Operator.SIZES:
-            return _decode(each.values)
+    for constraint in constraints:
+        if constraint.operator is Operator.SIZES:
+            return _decode(constraint.values)
     return ()
 
 
@@ -112,7 +112,7 @@ class _Matching:
                 self._augment(size, moves)
                 return not any(self._missing.values())
             for other in self.assigned[size]:
-                reached = [each for each in self._sizes[other.name] if each not in moves]
+                reached = [other_size for other_size in self._sizes[other.name] if other_size not in moves]
                 moves |= dict.fromkeys(reached, (other, size))
                 queue += reached
         self._saturated.update(moves)
@@ -125,7 +125,7 @@ class _Matching:
             node, source = moves[size]
             self.assigned[size].append(node)
             if source is not None:
-                self.assigned[source] = [each for each in self.assigned[source] if each is not node]
+                self.assigned[source] = [other for other in self.assigned[source] if other is not node]
             size = source
 
     def in_rank_order(self) -> list[Node]:

@@ -127,20 +127,20 @@ class Diagnosis:
             short = list(shortages(self._request, node.free))
             self.fitting += not short
             able = True
-            for each in short:
-                never = each.need > node.largest.get(each.dimension)
+            for shortage in short:
+                never = shortage.need > node.largest.get(shortage.dimension)
                 able = able and not never
-                self.largest[each.dimension] = max(
-                    self.largest.get(each.dimension, 0), node.largest.get(each.dimension)
+                self.largest[shortage.dimension] = max(
+                    self.largest.get(shortage.dimension, 0), node.largest.get(shortage.dimension)
                 )
-                self._short.setdefault(each.dimension, []).append((each, never))
+                self._short.setdefault(shortage.dimension, []).append((shortage, never))
             self.able += able
             self.large_enough += able
 
     def _disable(self, node: Node, reason: str, detail: str) -> None:
         if reason in (CORDONED, RESERVED):
-            for each in shortages(self._request, node.largest):
-                self.too_small.setdefault(each.dimension, []).append(each)
+            for shortage in shortages(self._request, node.largest):
+                self.too_small.setdefault(shortage.dimension, []).append(shortage)
         count, names = self._disabled.get((reason, detail), (0, []))
         if count < NAMED_MAX:
             names.append(node.name)
@@ -161,7 +161,7 @@ class Diagnosis:
             )
             for dimension, shortfalls in self._short.items()
         )
-        return tuple(sorted(dimensions, key=lambda each: -each.never))
+        return tuple(sorted(dimensions, key=lambda dimension: -dimension.never))
 
 
 EMPTY_DIAGNOSIS = Diagnosis(Resources(), ())

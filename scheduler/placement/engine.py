@@ -148,8 +148,8 @@ class PlacementEngine:
         self._nodes.append(None)
         self._sizes.append(None)
         self._free.append(Resources())
-        for each in (self._cpu, self._memory, self._totals, self._rings):
-            each.append(0)
+        for column in (self._cpu, self._memory, self._totals, self._rings):
+            column.append(0)
         return len(self._nodes) - 1
 
     def _set(self, slot: int, free: Resources) -> None:
@@ -331,7 +331,7 @@ class PlacementEngine:
             if len(self._candidates) > CANDIDATE_INDEXES_MAX:
                 # Exclude the new index, which has not been queried yet.
                 del self._candidates[
-                    min(list(self._candidates)[:-1], key=lambda each: self._candidates[each].last_used)
+                    min(list(self._candidates)[:-1], key=lambda index_key: self._candidates[index_key].last_used)
                 ]
         self._query_count += 1
         candidates.last_used = self._query_count

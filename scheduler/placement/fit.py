@@ -71,12 +71,14 @@ def has_headroom(request: Resources, headroom: Resources) -> bool:
 
 def first_unmet(constraints: tuple[Constraint, ...], labels: Mapping[str, str]) -> Constraint | None:
     """Return the first mandatory constraint that the labels do not satisfy, or None."""
-    return next((each for each in constraints if not each.soft and not meets(each, labels)), None)
+    return next(
+        (constraint for constraint in constraints if not constraint.soft and not meets(constraint, labels)), None
+    )
 
 
 def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
     """Return whether a node's labels satisfy a constraint or a preference."""
-    if constraint.others and any(meets(each, labels) for each in constraint.others):
+    if constraint.others and any(meets(alternative, labels) for alternative in constraint.others):
         return True
     value = labels.get(constraint.label)
     match constraint.operator:
@@ -95,6 +97,8 @@ def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
         case Operator.HAS:
             return value is not None and set(constraint.values) <= set(value.split(","))
         case Operator.WITHIN:
-            return value is None or (value.isdecimal() and all(int(each) <= int(value) for each in constraint.values))
+            return value is None or (
+                value.isdecimal() and all(int(minimum) <= int(value) for minimum in constraint.values)
+            )
         case Operator.NEAR | Operator.AT_MOST:
             return is_satisfied(constraint, value or "")

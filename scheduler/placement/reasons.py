@@ -17,7 +17,7 @@ RUNNERS_UP = 2
 
 def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint], *, has_stages: bool) -> str:
     """Describe why the policy chose a node, and name the runners-up."""
-    first = "preferences and spread rules first, then " if any(each.soft for each in constraints) else ""
+    first = "preferences and spread rules first, then " if any(constraint.soft for constraint in constraints) else ""
     if has_stages:
         first += "by measured headroom and GPUs, then "
     return f": {first}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"

@@ -146,7 +146,9 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     )
     feature_constraints = (_has(label, name) for label, name in (*requested, *granted))
     if spec.is_batch_script and not spec.image and spec.user is None:
-        feature_constraints = (_ANY_SCRIPTS if each == _SCRIPTS else each for each in feature_constraints)
+        feature_constraints = (
+            _ANY_SCRIPTS if constraint == _SCRIPTS else constraint for constraint in feature_constraints
+        )
     return (*spec.constraints, *_limit_constraints(spec.limits), *feature_constraints, *within, *affinity_rules)
 
 
@@ -176,10 +178,10 @@ _BY_OPTION = tuple(
 
 
 def _limit_constraints(limits: Limits) -> Iterator[Constraint]:
-    if any(not each.disk for each in limits.disks):
+    if any(not disk.disk for disk in limits.disks):
         yield _has(LIMITS, DISK)
-    yield from (_has(LIMITS, f"hugetlb-{each.page}") for each in limits.huge_pages)
-    yield from (_has(DISKS, each.disk) for each in limits.disks if each.disk)
+    yield from (_has(LIMITS, f"hugetlb-{pages.page}") for pages in limits.huge_pages)
+    yield from (_has(DISKS, disk.disk) for disk in limits.disks if disk.disk)
     yield from (_has(DEVICES, name) for name in limits.devices)
     yield from _maxima(limits)
 
@@ -190,9 +192,9 @@ def _maxima(limits: Limits) -> Iterator[Constraint]:
     for name, listed in ((CORE, limits.cores), (MEMORY_NODE, limits.memory_nodes)):
         if listed:
             yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(max(parse_cpu_list(listed), default=0)),))
-    for each in limits.rlimits:
-        ceiling = _UNLIMITED_VALUE if each.ceiling == UNLIMITED else str(each.ceiling)
-        yield Constraint(f"{MAXIMUM}{rlimit_maximum(each.name)}", Operator.WITHIN, (ceiling,))
+    for rlimit in limits.rlimits:
+        ceiling = _UNLIMITED_VALUE if rlimit.ceiling == UNLIMITED else str(rlimit.ceiling)
+        yield Constraint(f"{MAXIMUM}{rlimit_maximum(rlimit.name)}", Operator.WITHIN, (ceiling,))
 
 
 def rlimit_maximum(name: str) -> str:

@@ -93,7 +93,7 @@ class Residue:
             for cpu_cells, memory_cells, value in kinds:
                 if cpu_cells <= cpu:
                     source = row if cpu_cells == 0 else table[cpu - cpu_cells]
-                    filled = [value + each for each in source[: CELLS + 1 - memory_cells]]
+                    filled = [value + base_value for base_value in source[: CELLS + 1 - memory_cells]]
                     row[memory_cells:] = map(max, row[memory_cells:], filled)
             table.append(row)
         self._table = table

@@ -62,8 +62,8 @@ def norm(requested: Shares, free: Shares) -> float:
 
 
 POLICIES: dict[str, Policy] = {
-    each.name: each
-    for each in (
+    policy.name: policy
+    for policy in (
         Policy("best-fit"),
         Policy("spread", worst_fit=True),
         Policy("balance", scorer=balance),

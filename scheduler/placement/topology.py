@@ -48,7 +48,7 @@ class TopologyRule(NamedTuple):
     def capacity(self, counts: Counter[str | None]) -> int:
         """Return the size of the largest gang that this mandatory rule allows, given the node count of each domain."""
         if self.including:
-            return counts.total() if all(counts[each] for each in self.including) else 0
+            return counts.total() if all(counts[domain] for domain in self.including) else 0
         return sum(heapq.nlargest(self.domains_max, (count for domain, count in counts.items() if domain is not None)))
 
     def describe(self) -> str:
@@ -76,9 +76,9 @@ def topology_constraints(gang: Gang | None) -> tuple[Constraint, ...]:
 
 def rule_in(constraints: Iterable[Constraint]) -> TopologyRule:
     """Return the rule among a job's constraints. Without one, a gang prefers few switches."""
-    for each in constraints:
-        if each.operator is Operator.DOMAINS:
-            return TopologyRule(each.label, int(each.values[0]), each.values[1:])
+    for constraint in constraints:
+        if constraint.operator is Operator.DOMAINS:
+            return TopologyRule(constraint.label, int(constraint.values[0]), constraint.values[1:])
     return _DEFAULT_RULE
 
 
@@ -104,7 +104,7 @@ def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> 
     chosen: list[Node] = []
     while domains and len(chosen) < count:
         needed = count - len(chosen)
-        sufficient = min((each for each in domains if len(each) >= needed), key=len, default=None)
+        sufficient = min((domain for domain in domains if len(domain) >= needed), key=len, default=None)
         chosen += (sufficient or domains.pop(0))[:needed]
     chosen += unlabelled[: count - len(chosen)]
     return chosen if len(chosen) == count else []

@@ -30,7 +30,7 @@ class AwaitedHomes:
     def begin(self, now: float) -> None:
         """Await all known homes, because this node has become the leader."""
         since_s = self._unreachable_since_s
-        self._unreported = {each.name: since_s.get(each.name, now) + self._wait_s for each in self._view.nodes()}
+        self._unreported = {node.name: since_s.get(node.name, now) + self._wait_s for node in self._view.nodes()}
         self._with_tasks.clear()
 
     def on_reported(self, home: str, homes_of_its_tasks: Iterable[str] = ()) -> None:

@@ -321,7 +321,9 @@ class QueueLeader(Component):
     def set_absent_usage(self, spent: Draws, charges_s: Mapping[tuple[str, str], float]) -> None:
         """Count the spent budgets and the fair-share usage of the homes that do not report."""
         self.waitlist.quotas.replace_usage(ABSENT_HOMES, spent)
-        self.waitlist.shares.on_usage_charges(ABSENT_HOMES, tuple((*key, each) for key, each in charges_s.items()))
+        self.waitlist.shares.on_usage_charges(
+            ABSENT_HOMES, tuple((*key, charge_s) for key, charge_s in charges_s.items())
+        )
         self._changed = True
 
     def on_quota_usage(self, fx: Effects, home: str, usage: QuotaUsage) -> None:

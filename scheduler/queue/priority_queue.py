@@ -199,7 +199,7 @@ class PriorityQueue:
 
     def _note_age(self, job: int, since_s: float) -> None:
         if len(self._ages) > HEAP_SLACK + 2 * len(self._entries):
-            self._ages = [(rank.since_s, each) for each, (rank, _) in self._entries.items()]
+            self._ages = [(rank.since_s, job_id) for job_id, (rank, _) in self._entries.items()]
             heapq.heapify(self._ages)
         else:
             heapq.heappush(self._ages, (since_s, job))
@@ -329,7 +329,7 @@ class PriorityQueue:
             group.active = rank
             if len(self._heap) > HEAP_SLACK + 2 * len(self._groups):
                 self._heap = [
-                    (each.active, each.serial, each) for each in self._groups.values() if each.active is not None
+                    (other.active, other.serial, other) for other in self._groups.values() if other.active is not None
                 ]
                 heapq.heapify(self._heap)  # Drops the stale entries.
             else:

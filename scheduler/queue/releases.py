@@ -54,7 +54,7 @@ class ReleaseEstimates:
 
     def releases(self, node: Node) -> list[tuple[float, Resources]]:
         """Return a node's expected releases in order of time, omitting tasks without an expected end."""
-        releases = [each for each in node.in_flight.values() if each[0] < inf]
+        releases = [release for release in node.in_flight.values() if release[0] < inf]
         if node.report is not None and node.report.ends:
             offset_s = self._offset_s(node.report)
             releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in node.report.ends]

@@ -29,7 +29,7 @@ def rewind(schedule: Schedule, unix_s: float) -> Schedule | None:
     """
     if not is_ahead(schedule.done, unix_s):
         return None
-    early = [each.unix_s for each in schedule.runs if each.unix_s > unix_s]
+    early = [run.unix_s for run in schedule.runs if run.unix_s > unix_s]
     if len(early) >= RUN_HISTORY_MAX - 2 and schedule.done < unix_s + CLOCK_ERROR_S:  # Two entries can be older runs.
         return None
     if schedule.done >= unix_s + CLOCK_ERROR_S:

@@ -235,14 +235,14 @@ class ScheduleController(Component):
         """
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
-            known = [job for each in running if (job := self._jobs.get(each)) is not None]
+            known = [job for job_id in running if (job := self._jobs.get(job_id)) is not None]
             pending_job = next((job.id for job in known if job.waiting), 0)
             if pending_job or schedule.overlap is Overlap.SKIP:
                 return Run(
                     unix_s,
                     why=f"job {pending_job} is still pending" if pending_job else f"job {running[-1]} is still running",
                 )
-            after = (*spec.queueing.after, *(Dependency(After.ANY, each) for each in running))
+            after = (*spec.queueing.after, *(Dependency(After.ANY, job_id) for job_id in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
         try:
             return self._submit(fx, schedule, spec, unix_s)
@@ -266,7 +266,7 @@ class ScheduleController(Component):
         runs = self._runs.setdefault(key, {})
         if job.finished:
             runs.pop(job.id, None)
-            if any(each.state is State.LOST for each in job.tasks.values()):
+            if any(task.state is State.LOST for task in job.tasks.values()):
                 self._lost_runs[key] = job, self._wall.now
         else:
             runs[job.id] = unix_s
@@ -280,7 +280,9 @@ class ScheduleController(Component):
         schedule = self.definitions.get(key)
         name = (schedule.owner, schedule.spec.name) if schedule is not None else ()
         orphans = (
-            each.id.job for each in held if (each.owner, each.spec.name) == name and not self._view.alive(each.home)
+            allocation.id.job
+            for allocation in held
+            if (allocation.owner, allocation.spec.name) == name and not self._view.alive(allocation.home)
         )
         return tuple(dict.fromkeys((*self._runs.get(key, ()), *orphans, *self._unreachable_run(key))))[:BATCH_MAX]
 
@@ -290,10 +292,10 @@ class ScheduleController(Component):
         if key not in self._lost_runs or schedule is None:
             return ()
         job, lost_s = self._lost_runs[key]
-        lost = (each for each in job.tasks.values() if each.state is State.LOST)
-        nodes = (each.node for each in lost if each.result is None or each.result.estimated)
+        lost = (task for task in job.tasks.values() if task.state is State.LOST)
+        nodes = (task.node for task in lost if task.result is None or task.result.estimated)
         is_unreachable = any(view.get(node) and not view.has_host(node) and node not in view.removed for node in nodes)
-        is_latest = not any(each.job and each.unix_s > parse_run_key(job.record.key)[1] for each in schedule.runs)
+        is_latest = not any(run.job and run.unix_s > parse_run_key(job.record.key)[1] for run in schedule.runs)
         run_s_max = (job.spec.time_limit_s or inf) + job.spec.stop_grace_s
         stopped_s = lost_s + min(run_s_max, self._settings.policy.schedule_lost_grace_s)
         if is_unreachable and is_latest and self._wall.now < stopped_s:
@@ -346,7 +348,7 @@ class ScheduleController(Component):
             schedule = replace(schedule, runs=runs)
             self.definitions.write(fx, key, schedule, status_only=True)
         if schedule.overlap is Overlap.REPLACE:
-            newest = max(((each.unix_s, each.job) for each in schedule.runs if each.job), default=(0, 0))
+            newest = max(((run.unix_s, run.job) for run in schedule.runs if run.job), default=(0, 0))
             self._jobs.cancel_unfinished(
                 fx, *(id_ for id_, scheduled_time in self._runs.get(key, {}).items() if (scheduled_time, id_) < newest)
             )
@@ -404,7 +406,7 @@ class ScheduleController(Component):
         if ballot is None or ballot.unix_s != scheduled_time:
             ballot = self._ballots[key] = Ballot(scheduled_time, fx.now, fx.now)
         ballot.votes[me] = self._vote(fx, key, Vote(scheduled_time, me))
-        silent = [each for each in self.definitions.peers() if each not in ballot.votes]
+        silent = [peer for peer in self.definitions.peers() if peer not in ballot.votes]
         if fx.now >= ballot.next_request_s:
             ballot.next_request_s = fx.now + VOTE_RETRY_S
             for node in silent:
@@ -444,16 +446,16 @@ class ScheduleController(Component):
         unheard = (node for node in self._view.nodes() if node.name not in heard)
         silent = {node.name: node.number for node in unheard if not self._is_given_up(fx.now, node.name)}
         unconfirmed = dict.fromkeys((*schedule.unconfirmed, ballot.unrecorded_by))
-        schedule = replace(schedule, unconfirmed=tuple(each for each in unconfirmed if each in silent))
+        schedule = replace(schedule, unconfirmed=tuple(node for node in unconfirmed if node in silent))
         running = dict.fromkeys((*ballot.jobs, *self._active_runs(schedule.key)))
         reasons = [f"{node} is unreachable and may have started an earlier run" for node in schedule.unconfirmed]
-        for job in (each.job for each in schedule.runs if each.job and not each.state):
+        for job in (run.job for run in schedule.runs if run.job and not run.state):
             by_number = (name for name, number in silent.items() if number == home_number(job))
             home = self._view.home_of(job) or next(by_number, "")
             if home in silent and (job not in running or schedule.overlap is Overlap.REPLACE):
                 reasons.append(f"job {job} may still be running, and its home node {home} is unreachable")
-        lost = (*self._unreachable_run(schedule.key), *(each.job for each in schedule.runs if each.state == State.LOST))
-        for job in (each for each in lost if each in running):
+        lost = (*self._unreachable_run(schedule.key), *(run.job for run in schedule.runs if run.state == State.LOST))
+        for job in (job_id for job_id in lost if job_id in running):
             reasons.append(f"job {job} was lost on an unreachable host, and may still be running there")
         run = Run(ballot.unix_s, why=reasons[-1]) if reasons else self.start(fx, schedule, ballot.unix_s, running)
         self._record_outcome(fx, schedule, run)

@@ -140,5 +140,5 @@ class ScheduleRequests(Component):
         A view takes about a millisecond, so each is computed on demand from a snapshot. The caller may handle other
         events between two views.
         """
-        schedules = sorted(self._definitions.all(owner), key=lambda each: each.key)
-        return (self._view_of(each, unix_s) for each in schedules)
+        schedules = sorted(self._definitions.all(owner), key=lambda schedule: schedule.key)
+        return (self._view_of(schedule, unix_s) for schedule in schedules)

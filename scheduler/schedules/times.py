@@ -54,7 +54,7 @@ class ScheduleTimes:
         self._created = created
         self._period_s = 0
         if text and (period := _PERIOD.fullmatch(text)):
-            days, hours, minutes, seconds = (int(each or 0) for each in period.groups())
+            days, hours, minutes, seconds = (int(group or 0) for group in period.groups())
             self._period_s = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
             require(self._period_s >= PERIOD_S_MIN, "every", every, f"The interval must be at least {PERIOD_S_MIN}s.")
             return
@@ -74,7 +74,7 @@ class ScheduleTimes:
         if self._period_s:
             return self._created + max(1, int(unix_s - self._created) // self._period_s + 1) * self._period_s
         run_times = self._cron_iterator(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
-        return next((at for each in run_times if (at := int(each.timestamp())) > unix_s), 0)
+        return next((at for run_time in run_times if (at := int(run_time.timestamp())) > unix_s), 0)
 
     def last(self, unix_s: float, after: int) -> int:
         """Return the last run time up to `unix_s`, or 0 if there is none later than `after`."""
@@ -84,7 +84,7 @@ class ScheduleTimes:
             run_times = self._cron_iterator(
                 self._cron, datetime.fromtimestamp(int(unix_s) + 1, self._zone), reverse=True
             )
-            run_time = next((at for each in run_times if (at := int(each.timestamp())) <= unix_s), 0)
+            run_time = next((at for candidate in run_times if (at := int(candidate.timestamp())) <= unix_s), 0)
             # Iterating backwards from a repeated hour misses run times in its first occurrence.
             while run_time and 0 < (later := self.next(run_time)) <= unix_s:
                 run_time = later

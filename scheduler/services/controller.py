@@ -155,9 +155,9 @@ class ServiceController(Component):
         local = (
             allocations[id_].allocation.spec for id_ in self._executor.instances.of_service(key) if id_ in allocations
         )
-        if spec is None or all(each.image_digest == spec.image_digest for each in local):
+        if spec is None or all(local_spec.image_digest == spec.image_digest for local_spec in local):
             return []
-        return [each for each in spec.image_digest.split(";") if each]
+        return [digest for digest in spec.image_digest.split(";") if digest]
 
     # --- Events
 
@@ -236,13 +236,15 @@ class ServiceController(Component):
         """Start reconciling services once all instances are known after startup."""
         self.table.on_settled_timer(fx.now, self.definitions.peers(), self._executor.instances.services())
         if self.table.settled:
-            self._dirty.update({each.key: True for each in self.definitions.all()})
+            self._dirty.update({service.key: True for service in self.definitions.all()})
 
     def on_stop_instance(self, fx: Effects, sender: str, directive: StopInstance) -> None:
         """Stop a local instance at the request of its service's controller."""
         service = self.definitions.get(directive.service)
         if service is not None and service.keeper == sender:
-            self._executor.stop_instances(fx, directive.service, directive.reason, lambda each: each.id == directive.id)
+            self._executor.stop_instances(
+                fx, directive.service, directive.reason, lambda allocation: allocation.id == directive.id
+            )
 
     def flush(self, fx: Effects) -> None:
         """Reconcile every service that changed during the current event."""
@@ -290,8 +292,8 @@ class ServiceController(Component):
         definitions, service = self.definitions, self.definitions.get(key)
         self.quotas.update_service(key, service if service is not None and service.keeper == self._me else None)
 
-        def is_gone(each: Allocation) -> bool:
-            return each.spec.service is not None and definitions.is_removed(key, each.spec.service.born)
+        def is_gone(allocation: Allocation) -> bool:
+            return allocation.spec.service is not None and definitions.is_removed(key, allocation.spec.service.born)
 
         self._executor.stop_instances(fx, key, "its service was removed", is_gone)
         local = self.local_jobs(key)
@@ -322,15 +324,19 @@ class ServiceController(Component):
         spec = self._as_placed(service.owner, instance_spec(service, service.version))
         required = self._job_policy.constraints(spec, fx.now)
         eligible = {
-            each.name for each in self._view.nodes() if self._view.is_feasible_on(each.name, spec.request, required)
+            node.name for node in self._view.nodes() if self._view.is_feasible_on(node.name, spec.request, required)
         }
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
-        occupied = {each.node for each in instances if not each.leaving}
+        occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}
         if (replicas := min(max(1, len(eligible)), REPLICAS_MAX)) == service.replicas:
             return False
         if eligible and replicas < service.replicas:
-            misplaced = [each for each in instances if each.node and each.node not in eligible and not each.leaving]
+            misplaced = [
+                instance
+                for instance in instances
+                if instance.node and instance.node not in eligible and not instance.leaving
+            ]
             self._stop(fx, service, misplaced, "its node is no longer eligible for the global service")
         self.definitions.write(fx, service.key, replace(service, replicas=replicas), status_only=True)
         return True
@@ -344,7 +350,7 @@ class ServiceController(Component):
         """Stop every instance of a suspended user's service. The definition does not change."""
         progress = self.progress(service.key)
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
-        self._stop(fx, service, [each for each in instances if not each.leaving], OWNER_SUSPENDED)
+        self._stop(fx, service, [instance for instance in instances if not instance.leaving], OWNER_SUSPENDED)
         progress.vacated_nodes = list(dict.fromkeys(progress.vacated_nodes))
         if instances:
             self._timers.set(("service", service.key), fx.now + RECONCILE_INTERVAL_S)
@@ -392,13 +398,13 @@ class ServiceController(Component):
         if progress.version != service.version:
             progress.version, progress.ready_peak, progress.vacated_nodes = service.version, 0, []
             progress.reached, progress.reached_s = 0, fx.now
-        progress.ready_peak = max(progress.ready_peak, sum(each.ready for each in instances))
-        placed = sum(each.waits_s is None and not each.leaving for each in instances)
+        progress.ready_peak = max(progress.ready_peak, sum(instance.ready for instance in instances))
+        placed = sum(instance.waits_s is None and not instance.leaving for instance in instances)
         progress.placed_peak = min(max(progress.placed_peak, placed), service.replicas if service.version else 0)
         shares_files, stop_first = bool(conflicting_versions(service, instances)), stops_first(service, instances)
         in_place = shares_files or stop_first
         instances = self._mark_unusable_nodes(fx, service, instances, in_place=in_place)
-        reached = sum(each.ready and each.version == service.version for each in instances)
+        reached = sum(instance.ready and instance.version == service.version for instance in instances)
         if reached > progress.reached:
             progress.reached, progress.reached_s = reached, fx.now
         goal = RolloutGoal(
@@ -427,7 +433,7 @@ class ServiceController(Component):
         if (step.start or step.stop) and step.activity != progress.reported_activity:
             progress.reported_activity = step.activity
             emit_service_event(fx, service, NoticeKind.SERVICE_STEP, step.activity)
-        self._stop(fx, service, [each for each in instances if each.job in step.stop])
+        self._stop(fx, service, [instance for instance in instances if instance.job in step.stop])
         if step.start and self.table.may_be_incomplete(fx.now):
             progress.activity = "waiting for nodes that may return with their instances"
         elif step.start and fx.now >= progress.pause_until_s:
@@ -449,19 +455,20 @@ class ServiceController(Component):
             return step
         wanted = image_prefixes(spec.image_digest)
         outdated = {
-            each.version
-            for each in instances
-            if (old := service.spec_of(each.version)) and old.image_digest != spec.image_digest
+            instance.version
+            for instance in instances
+            if (old := service.spec_of(instance.version)) and old.image_digest != spec.image_digest
         }
         fetching = {
-            each.job: each.node
-            for each in instances
-            if each.version in outdated and self._is_fetching(each.node, wanted)
+            instance.job: instance.node
+            for instance in instances
+            if instance.version in outdated and self._is_fetching(instance.node, wanted)
         }
         if not fetching:
             return step
         marked = [
-            dataclasses.replace(each, frees_capacity=False) if each.job in fetching else each for each in instances
+            dataclasses.replace(instance, frees_capacity=False) if instance.job in fetching else instance
+            for instance in instances
         ]
         step = next_step(goal, marked)
         if step.start or step.stop:
@@ -489,18 +496,18 @@ class ServiceController(Component):
         not let a new one start. With `in_place`, no instance is marked if any node can run the desired version.
         """
         spec = service.spec_of(service.version)
-        if spec is None or all(each.version == service.version for each in instances):
+        if spec is None or all(instance.version == service.version for instance in instances):
             return instances
         spec = self._as_placed(service.owner, spec)
         required = self._job_policy.constraints(spec, fx.now)
         anywhere = in_place and self._view.is_feasible(spec.request, required)
         return [
-            each
-            if each.version == service.version
+            instance
+            if instance.version == service.version
             or anywhere
-            or self._view.is_feasible_on(each.node, spec.request, required)
-            else dataclasses.replace(each, frees_capacity=False)
-            for each in instances
+            or self._view.is_feasible_on(instance.node, spec.request, required)
+            else dataclasses.replace(instance, frees_capacity=False)
+            for instance in instances
         ]
 
     def _start(
@@ -508,10 +515,12 @@ class ServiceController(Component):
     ) -> None:
         spec = service.spec_of(service.version)
         assert spec is not None
-        same = [each for each in existing if each.version == service.version and not each.leaving]
-        nodes = [each.node for each in same if each.node]
-        earlier_versions = {service.proven, *(each.version for each in existing)}
-        fits_in_place = any(fits_in_place_of(spec, service.spec_of(each)) for each in earlier_versions)
+        same = [instance for instance in existing if instance.version == service.version and not instance.leaving]
+        nodes = [instance.node for instance in same if instance.node]
+        earlier_versions = {service.proven, *(instance.version for instance in existing)}
+        fits_in_place = any(
+            fits_in_place_of(spec, service.spec_of(earlier_version)) for earlier_version in earlier_versions
+        )
         jobs = (self._jobs.get(instance.job) for instance in same)
         unplaced = next((job for job in jobs if job is not None and is_unplaced(job)), None)
         for number in range(len(same), len(same) + count):
@@ -560,12 +569,12 @@ class ServiceController(Component):
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:
         progress = self.progress(service.key)
-        remote = {each.job for each in chosen} - progress.jobs.keys()
-        for each in chosen:
-            if each.node:
-                progress.vacated_nodes.append(each.node)
-            if each.job not in remote:
-                self._jobs.cancel_unfinished(fx, each.job)
+        remote = {instance.job for instance in chosen} - progress.jobs.keys()
+        for instance in chosen:
+            if instance.node:
+                progress.vacated_nodes.append(instance.node)
+            if instance.job not in remote:
+                self._jobs.cancel_unfinished(fx, instance.job)
         reason = reason or f"its service now runs version {service.version}"
         # A job has two containers while it migrates, and keeps both if its home node fails meanwhile.
         for node, instance in self.table.of_service(service.key) if remote else ():
@@ -620,8 +629,8 @@ def _has_powered_off(job: Job) -> bool:
 
 def stops_first(service: Service, instances: Sequence[RolloutInstance]) -> bool:
     """Return whether a rollout involves a version that must never run beside its replacement, as in a rollback."""
-    specs = [service.spec_of(each) for each in {service.version, *(each.version for each in instances)}]
-    return len(specs) > 1 and any(each is not None and each.deploy.stop_first for each in specs)
+    specs = [service.spec_of(version) for version in {service.version, *(instance.version for instance in instances)}]
+    return len(specs) > 1 and any(spec is not None and spec.deploy.stop_first for spec in specs)
 
 
 def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:
@@ -630,8 +639,8 @@ def conflicting_versions(service: Service, instances: Sequence[RolloutInstance])
     # Instances that share a node already share their files. That no longer applies once only one instance is wanted.
     if spec is None or (service.replicas > 1 and not are_on_distinct_nodes(instances)):
         return set()
-    others = {each.version for each in instances if each.version != service.version}
-    return {each for each in others if share_files(spec, service.spec_of(each))}
+    others = {instance.version for instance in instances if instance.version != service.version}
+    return {version for version in others if share_files(spec, service.spec_of(version))}
 
 
 def emit_service_event(fx: Effects, service: Service, kind: NoticeKind, text: str, by: str = "") -> None:

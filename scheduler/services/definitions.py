@@ -97,7 +97,7 @@ class Definitions(ObjectTable[Any], Generic[V]):
         value = self.get(key)
         if value is None:
             owner, _, name = key.rpartition("/")
-            others = (each.key.rpartition("/")[2] for each in self.all(owner))
+            others = (definition.key.rpartition("/")[2] for definition in self.all(owner))
             raise self._kind.not_found_error(
                 f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not found.{did_you_mean(name, others)}"
             )
@@ -105,8 +105,8 @@ class Definitions(ObjectTable[Any], Generic[V]):
 
     def all(self, owner: str = "") -> list[V]:
         """Return the definitions of `owner`, or of all users if `owner` is empty."""
-        values = (each.value for each in self.map.entries() if each.value is not None)
-        return [each for each in values if owner in ("", each.owner)]
+        values = (entry.value for entry in self.map.entries() if entry.value is not None)
+        return [value for value in values if owner in ("", value.owner)]
 
     def peers(self) -> list[str]:
         """Return the other live nodes."""
@@ -177,7 +177,7 @@ class Definitions(ObjectTable[Any], Generic[V]):
             self.schedule_failover(fx, value)
 
     def _check_quota(self, owner: str) -> None:
-        owners = Counter(each.owner for each in self.all())
+        owners = Counter(definition.owner for definition in self.all())
         owned, total, limit, noun = owners[owner], owners.total(), self._kind.count_max, self._kind.name
         if total >= limit:
             raise Overloaded(

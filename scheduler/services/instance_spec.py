@@ -65,15 +65,18 @@ def instance_spec(
             service_label,
             *([f"{service_label}/{version}"] if is_counted else []),
         ),
-        apart=(*placement.apart, *(f"label:{service_label}/{each}" for each in sorted(apart)[-IMPLICIT_RULES:])),
+        apart=(
+            *placement.apart,
+            *(f"label:{service_label}/{other_version}" for other_version in sorted(apart)[-IMPLICIT_RULES:]),
+        ),
         prefer_apart=(*placement.prefer_apart, *siblings, f"label:{service_label}"),
         spread="",
         prefer_spread="",
     )
     life = spec.life
-    ports = [each.port for each in published if each.protocol is Protocol.TCP]
+    ports = [port.port for port in published if port.protocol is Protocol.TCP]
     if not spec.files.root_volume:  # A system container must run before its owner can install a server in it.
-        ports += [each.port for each in spec.deploy.ingress_rules]
+        ports += [rule.port for rule in spec.deploy.ingress_rules]
     port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))
@@ -125,8 +128,8 @@ def share_files(first: JobSpec, second: JobSpec | None) -> bool:
 
 def overlap(first: str, second: str) -> bool:
     """Return whether one of two directories in a volume contains the other."""
-    first_parts, second_parts = (each.split("/") if each else [] for each in (first, second))
-    return all(each == same for each, same in zip(first_parts, second_parts, strict=False))
+    first_parts, second_parts = (path.split("/") if path else [] for path in (first, second))
+    return all(part == same for part, same in zip(first_parts, second_parts, strict=False))
 
 
 def is_unplaced(instance: Job) -> bool:

@@ -83,7 +83,7 @@ class InstanceTable(Component):
         overdue_s = now - self.started_s - self._config.lost_grace_s
         if overdue_s >= SETTLE_MAX_S:
             return False
-        if overdue_s < 0 and any(each.membership is Membership.UNHEARD for each in self._view.nodes()):
+        if overdue_s < 0 and any(node.membership is Membership.UNHEARD for node in self._view.nodes()):
             return True
         peers = set(self._view.alive_nodes()) - {self._me}
         return not peers <= self._synced_nodes
@@ -108,11 +108,15 @@ class InstanceTable(Component):
             self.changed[announcement.service] = None
             if old is not None:
                 self._record_exits(fx, old, announcement)
-            known = {each.id for each in old.instances if each.state is InstanceState.READY} if old is not None else ()
-            for each in announcement.instances if self.settled else ():
-                if each.state is InstanceState.READY and not each.checked and each.id not in known:
-                    self._warming_up[each.id] = announcement.service
-                    self._timers.set(("instance_steady", each.id), fx.now + WARM_UP_S)
+            known = (
+                {instance.id for instance in old.instances if instance.state is InstanceState.READY}
+                if old is not None
+                else ()
+            )
+            for instance in announcement.instances if self.settled else ():
+                if instance.state is InstanceState.READY and not instance.checked and instance.id not in known:
+                    self._warming_up[instance.id] = announcement.service
+                    self._timers.set(("instance_steady", instance.id), fx.now + WARM_UP_S)
 
     def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
         former = {instance.id for instance in old.instances}
@@ -169,7 +173,7 @@ class InstanceTable(Component):
         for node, announced in self._announcements.get(key, {}).items():
             has_failed = node in self._failed_nodes or announced.boot_epoch == self._failed_boots.get(node)
             if not has_failed and self._view.membership(node) not in GONE:
-                yield from ((node, each) for each in announced.instances)
+                yield from ((node, instance) for instance in announced.instances)
 
     def is_stranded(self, node: str, instance: Instance, version: int) -> bool:
         """Return whether an instance of a version other than `version` cannot be stopped because its agent is
@@ -184,16 +188,16 @@ class InstanceTable(Component):
         ready ones, then those that are stopping. A ready instance is less preferred if its agent has left the cluster,
         or if its agent is unreachable and it does not run the desired `version`.
         """
-        instances = sorted(self.of_service(key), key=lambda each: each[1].id)
-        ready = [(node, each) for node, each in instances if each.state is InstanceState.READY]
+        instances = sorted(self.of_service(key), key=lambda pair: pair[1].id)
+        ready = [(node, instance) for node, instance in instances if instance.state is InstanceState.READY]
         best = [
-            (node, each)
-            for node, each in ready
-            if self._view.membership(node) is not Membership.LEFT and not self.is_stranded(node, each, version)
+            (node, instance)
+            for node, instance in ready
+            if self._view.membership(node) is not Membership.LEFT and not self.is_stranded(node, instance, version)
         ]
-        steady = [each for each in best if each[1].is_healthy and each[1].id not in self._warming_up]
-        leaving = [each for each in instances if each[1].state is InstanceState.LEAVING]
-        reported = [each for each in instances if each[1].reported]
+        steady = [pair for pair in best if pair[1].is_healthy and pair[1].id not in self._warming_up]
+        leaving = [pair for pair in instances if pair[1].state is InstanceState.LEAVING]
+        reported = [pair for pair in instances if pair[1].reported]
         # On a busy node, the checks of working instances time out. An instance that is starting may not listen yet.
-        started = [each for each in reported if each[1].reported is not HealthState.STARTING]
+        started = [pair for pair in reported if pair[1].reported is not HealthState.STARTING]
         return steady or best or ready or leaving or started or reported

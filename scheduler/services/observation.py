@@ -48,48 +48,52 @@ class ServiceObserver(Component):
         instances = [self._rollout_instance(job, ready, now) for job in jobs.values()]
         instances += (
             RolloutInstance(
-                each.id.job,
-                each.version,
-                each.id.job in ready,
+                instance.id.job,
+                instance.version,
+                instance.id.job in ready,
                 node,
-                why=each.why,
-                must_replace=self._needs_new_home(service, each),
+                why=instance.why,
+                must_replace=self._needs_new_home(service, instance),
             )
-            for node, each in self._remote_instances(announced, jobs, service)
+            for node, instance in self._remote_instances(announced, jobs, service)
         )
         if service.proven and (
             unhealthy_jobs := _unhealthy(announced)
         ):  # without a rollback target they continue, as in Docker
             instances = [
-                replace(each, failures=FAILURES_MAX) if each.job in unhealthy_jobs else each for each in instances
+                replace(instance, failures=FAILURES_MAX) if instance.job in unhealthy_jobs else instance
+                for instance in instances
             ]
-        staying = {each.job for each in instances}
-        leaving = {each.id.job: (node, each) for node, each in announced if each.id.job not in staying}
+        staying = {instance.job for instance in instances}
+        leaving = {instance.id.job: (node, instance) for node, instance in announced if instance.id.job not in staying}
         return [
             *instances,
-            *(RolloutInstance(job, each.version, False, node, leaving=True) for job, (node, each) in leaving.items()),
+            *(
+                RolloutInstance(job, instance.version, False, node, leaving=True)
+                for job, (node, instance) in leaving.items()
+            ),
         ]
 
     def views(self, service: Service, local: Iterable[Job], now: float) -> list[InstanceView]:
         announced = list(self._table.of_service(service.key))
         jobs = {job.id: job for job in local}
         views = [self._instance_view(job, announced, now) for job in jobs.values()]
-        for node, each in self._remote_instances(announced, jobs, service):
+        for node, instance in self._remote_instances(announced, jobs, service):
             views.append(
                 InstanceView(
-                    each.id.job,
-                    each.id.index,
+                    instance.id.job,
+                    instance.id.index,
                     node,
                     State.RUNNING,
-                    each.version,
-                    each.is_healthy,
-                    each.addresses,
-                    each.why,
+                    instance.version,
+                    instance.is_healthy,
+                    instance.addresses,
+                    instance.why,
                 )
             )
         unhealthy_jobs = _unhealthy(announced)
-        views = [structs.replace(each, unhealthy=each.job in unhealthy_jobs) for each in views]
-        return sorted(views, key=lambda each: each.job)
+        views = [structs.replace(view, unhealthy=view.job in unhealthy_jobs) for view in views]
+        return sorted(views, key=lambda view: view.job)
 
     def forget(self, job: int) -> None:
         self._ready_s = {id_: since_s for id_, since_s in self._ready_s.items() if id_.job != job}
@@ -114,13 +118,13 @@ class ServiceObserver(Component):
         over during an update would consider all old instances idle, and stop them at once.
         """
         ready = set()
-        for _, each in announced:
-            if each.state is InstanceState.READY:
-                since_s = self._ready_s.setdefault(each.id, now if each.version == version else -inf)
-                if each.is_healthy and (each.checked or now - since_s >= WARM_UP_S):
-                    ready.add(each.id.job)
+        for _, instance in announced:
+            if instance.state is InstanceState.READY:
+                since_s = self._ready_s.setdefault(instance.id, now if instance.version == version else -inf)
+                if instance.is_healthy and (instance.checked or now - since_s >= WARM_UP_S):
+                    ready.add(instance.id.job)
             else:
-                self._ready_s.pop(each.id, None)
+                self._ready_s.pop(instance.id, None)
         return ready
 
     def _rollout_instance(self, job: Job, ready: set[int], now: float) -> RolloutInstance:
@@ -137,7 +141,7 @@ class ServiceObserver(Component):
             # Omit the remaining seconds, which would count as a change each time.
             unfit = describe_unfit(job, inf) if job.waiting else []
             reason = self._describe_absence(job, inf) or "; ".join(unfit) or self._describe_status(job)
-        unhealthy = any(each.result is not None and bool(each.result.unhealthy) for each in task.previous)
+        unhealthy = any(attempt.result is not None and bool(attempt.result.unhealthy) for attempt in task.previous)
         failures = max(task.tries, FAILURES_MAX if unhealthy else 0)
         version = job.spec.service.version
         return RolloutInstance(
@@ -172,17 +176,17 @@ class ServiceObserver(Component):
         the node returns.
         """
         seen = set(local)
-        for node, each in announced:
-            has_job = each.home == self._me and self._jobs.get(each.id.job) is not None
-            counts = each.state is not InstanceState.LEAVING and not has_job and each.born == service.born
-            counts = counts and not self._table.is_stranded(node, each, service.version)
-            if counts and each.id.job not in seen:
-                seen.add(each.id.job)
-                yield node, each
+        for node, instance in announced:
+            has_job = instance.home == self._me and self._jobs.get(instance.id.job) is not None
+            counts = instance.state is not InstanceState.LEAVING and not has_job and instance.born == service.born
+            counts = counts and not self._table.is_stranded(node, instance, service.version)
+            if counts and instance.id.job not in seen:
+                seen.add(instance.id.job)
+                yield node, instance
 
     def _instance_view(self, job: Job, announced: Iterable[tuple[str, Instance]], now: float) -> InstanceView:
         assert job.spec.service is not None
-        healthy_jobs = {each.id.job for _, each in announced if each.is_healthy}
+        healthy_jobs = {instance.id.job for _, instance in announced if instance.is_healthy}
         seen, task = self._rollout_instance(job, healthy_jobs, now), job.task(0)
         endpoint = job.endpoints.get(0)
         addresses = endpoint.addresses if endpoint is not None else ()
@@ -225,4 +229,4 @@ class ServiceObserver(Component):
 
 def _unhealthy(announced: Iterable[tuple[str, Instance]]) -> set[int]:
     """Return the IDs of the jobs whose containers failed their health checks but continue to run."""
-    return {each.id.job for _, each in announced if each.reported is HealthState.UNHEALTHY}
+    return {instance.id.job for _, instance in announced if instance.reported is HealthState.UNHEALTHY}

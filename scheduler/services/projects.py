@@ -79,15 +79,15 @@ def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, p
     The project's own service takes precedence. A service of another project requires its qualified name, so that the
     name of a service that does not exist yet never resolves to another project.
     """
-    for each in (qualified_name(project, name), name):
-        service = get(each)
+    for candidate in (qualified_name(project, name), name):
+        service = get(candidate)
         if service is not None and (
             (service_project := project_of(service)) in (project, "")
-            or each.startswith(qualified_name(service_project, ""))
+            or candidate.startswith(qualified_name(service_project, ""))
         ):
-            return each
+            return candidate
     return next(
-        (each.name for each in services() if _has_legacy_name(each, name) or _has_alias(each, name, project)), ""
+        (other.name for other in services() if _has_legacy_name(other, name) or _has_alias(other, name, project)), ""
     )
 
 
@@ -113,9 +113,13 @@ def matching_names(services: ServiceLister, name: str, image: str = "") -> list[
 
     If `image` is given, only services that run that image, with any tag, are returned.
     """
-    named = {each.name: each.versions[-1].spec for each in services() if _is_short_for(name, each)}
-    named = named or {each.name: each.versions[-1].spec for each in services() if _has_legacy_name(each, name)}
-    return sorted(each for each, spec in named.items() if not image or untagged(image) == untagged(spec.image))
+    named = {service.name: service.versions[-1].spec for service in services() if _is_short_for(name, service)}
+    named = named or {
+        service.name: service.versions[-1].spec for service in services() if _has_legacy_name(service, name)
+    }
+    return sorted(
+        service_name for service_name, spec in named.items() if not image or untagged(image) == untagged(spec.image)
+    )
 
 
 def possible_names(service: Service, project: str) -> set[str]:
@@ -171,7 +175,7 @@ def _unmarked(spec: JobSpec) -> JobSpec:
 
 
 def project_of(service: Service) -> str:
-    return next((each.spec.project for each in reversed(service.versions) if each.spec.project), "")
+    return next((version.spec.project for version in reversed(service.versions) if version.spec.project), "")
 
 
 def untagged(image: str) -> str:
@@ -189,7 +193,7 @@ def _traits(spec: JobSpec) -> set[object]:
         untagged(spec.image),
         *([spec.words] if spec.words else []),
         *spec.env,
-        *((each.protocol, each.host_port or each.port) for each in spec.networking.publish),
-        *((each.name, each.folder, each.target) for each in spec.files.volumes),
-        *(each.target for each in spec.files.configs),
+        *((port.protocol, port.host_port or port.port) for port in spec.networking.publish),
+        *((volume.name, volume.folder, volume.target) for volume in spec.files.volumes),
+        *(config.target for config in spec.files.configs),
     }

@@ -129,7 +129,7 @@ class ServiceRequests(Component):
     def on_roll_back(self, fx: Effects, event: RollBackService) -> Proposal:
         old = self._definitions.require(event.key)
         version = event.version or old.previous
-        stored = ", ".join(str(each.number) for each in old.versions)
+        stored = ", ".join(str(stored.number) for stored in old.versions)
         if not version and len(old.versions) == 1:
             raise OperationNotAllowed(f"Cannot roll back {old.name}: version {stored} is its only version.")
         if not version:
@@ -166,8 +166,8 @@ class ServiceRequests(Component):
         service, controller = self._definitions.require(key), self._controller
         progress = controller.progress(key)
         instances = tuple(controller.observer.views(service, controller.local_jobs(key), now))
-        announced = [each for _, each in controller.table.of_service(key) if each.born == service.born]
-        leaving = len({each.id.job for each in announced} - {each.job for each in instances})
+        announced = [instance for _, instance in controller.table.of_service(key) if instance.born == service.born]
+        leaving = len({instance.id.job for instance in announced} - {instance.job for instance in instances})
         is_controller = service.keeper == self._me
         absence = UNAVAILABLE_REASONS.get(self._view.membership(service.keeper))
         activity = progress.activity if is_controller else ""
@@ -185,7 +185,7 @@ class ServiceRequests(Component):
 
     def views(self, owner: str, now: float) -> list[ServiceView]:
         """Return the status of `owner`'s services, or of all services if `owner` is empty, sorted by key."""
-        keys = sorted(each.key for each in self._definitions.all(owner))
+        keys = sorted(service.key for service in self._definitions.all(owner))
         return [self.view(key, now) for key in keys]
 
     def refused(self, unix_s: float) -> dict[str, str]:
@@ -234,7 +234,9 @@ class ServiceRequests(Component):
             self._quotas.check_unfinished(self._quotas.service_growth(old, new.owner, spec, new.replicas))
 
     def _is_serving(self, service: Service, now: float) -> bool:
-        return any(each.ready and each.version == service.version for each in self.view(service.key, now).instances)
+        return any(
+            instance.ready and instance.version == service.version for instance in self.view(service.key, now).instances
+        )
 
     def _propose(
         self, fx: Effects, old: Service | None, new: Service, by: str, warnings: tuple[str, ...] = (),
@@ -285,28 +287,31 @@ class ServiceRequests(Component):
             )
         present = old.spec_of(old.version)
         if differs_only_in_marks(present, event.spec):
-            marked = (replace(each, spec=event.spec) if each.number == old.version else each for each in old.versions)
+            marked = (
+                replace(version, spec=event.spec) if version.number == old.version else version
+                for version in old.versions
+            )
             return replace(old, versions=tuple(marked), replicas=replicas, at_once=at_once)
         if present == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
-        number = max(old.version, old.failed, *(each.number for each in old.versions)) + 1
-        needed = [each for each in old.versions if each.number in (old.version, old.proven, event.retained)]
-        others = [each for each in old.versions if each not in needed and each.spec != event.spec]
+        number = max(old.version, old.failed, *(version.number for version in old.versions)) + 1
+        needed = [version for version in old.versions if version.number in (old.version, old.proven, event.retained)]
+        others = [version for version in old.versions if version not in needed and version.spec != event.spec]
         free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
-        stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda each: each.number)
+        stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda version: version.number)
         versions = (*stored, ServiceVersion(number, event.spec))
         stored_bytes = sum(len(msgspec.msgpack.encode(version.spec)) for version in stored)
         check_total_size(event.spec, OBJECT_BYTES_MAX, "The stored versions of a service", stored_bytes)
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
     def _check_ports(self, key: str, event: DeployService) -> None:
-        wanted = {(each.protocol, each.host_port) for each in event.spec.networking.publish}
+        wanted = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
         for other in self._definitions.all():
             for version in other.versions if other.key != key else ():
-                for each in version.spec.networking.publish if version.number == other.version else ():
-                    if (each.protocol, each.host_port) in wanted:
+                for port in version.spec.networking.publish if version.number == other.version else ():
+                    if (port.protocol, port.host_port) in wanted:
                         raise OperationNotAllowed(
-                            f"Port {each.host_port}/{each.protocol.value} is already published by "
+                            f"Port {port.host_port}/{port.protocol.value} is already published by "
                             f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
                             "or under `ports` in a Compose file."
                         )
@@ -333,12 +338,12 @@ class ServiceRequests(Component):
         project = spec.project
         others = self._definitions.all(service.owner) if project else []
         return tuple(
-            f"{each.name} in project {other_project} uses the same files in a volume; give this project its own "
+            f"{other.name} in project {other_project} uses the same files in a volume; give this project its own "
             "directory, such "
             f"as {spec.files.volumes[0].name}/{project}"
-            for each in others
-            if (other_project := each.versions[-1].spec.project) not in ("", project)
-            and share_files(spec, each.versions[-1].spec)
+            for other in others
+            if (other_project := other.versions[-1].spec.project) not in ("", project)
+            and share_files(spec, other.versions[-1].spec)
         )[:WARNINGS_MAX]
 
     def _plan(self, old: Service | None, new: Service, now: float) -> ServiceView:
@@ -347,14 +352,14 @@ class ServiceRequests(Component):
             return ServiceView(new, ServiceState.UPDATING, (), starts=new.replicas)
         controller = self._controller
         seen = controller.observer.instances(old, controller.local_jobs(old.key), now)
-        unchanged = [each for each in seen if each.version == new.version and not each.leaving]
-        surplus = {each.job for each in pick_surplus(unchanged, len(unchanged) - new.replicas)}
-        others = [each.job for each in seen if each.version != new.version and not each.leaving]
+        unchanged = [instance for instance in seen if instance.version == new.version and not instance.leaving]
+        surplus = {instance.job for instance in pick_surplus(unchanged, len(unchanged) - new.replicas)}
+        others = [instance.job for instance in seen if instance.version != new.version and not instance.leaving]
         replaced = max(0, new.replicas - len(unchanged))
-        actions = {each.job: "stop" if each.job in surplus else "keep" for each in unchanged}
+        actions = {instance.job: "stop" if instance.job in surplus else "keep" for instance in unchanged}
         actions |= {job: "replace" if position < replaced else "stop" for position, job in enumerate(others)}
         existing = self.view(old.key, now).instances
-        planned = tuple(replace(each, action=actions.get(each.job, "stop")) for each in existing)
+        planned = tuple(replace(instance, action=actions.get(instance.job, "stop")) for instance in existing)
         starts = max(0, replaced - len(others))
         before, after = old.spec_of(old.version), new.spec_of(new.version)
         changes = tuple(
@@ -383,7 +388,7 @@ def _as_visible_to(event: DeployService, other: Service) -> str:
 def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceState:
     if not service.version:
         return ServiceState.FAILED
-    current = [each for each in instances if each.version == service.version]
+    current = [instance for instance in instances if instance.version == service.version]
     if service.version != service.proven or len(current) != len(instances):
         return ServiceState.UPDATING
     # A move adds an instance that is not ready yet. Once it is ready, the old one leaves.

@@ -57,7 +57,9 @@ def noting_replicas(old: Service | None, new: Service) -> Service:
     if old is None or old.version != old.proven or new.version == old.version:
         return new
     alone = old.replicas <= 1
-    versions = (replace(each, ran_alone=alone) if each.number == old.version else each for each in new.versions)
+    versions = (
+        replace(version, ran_alone=alone) if version.number == old.version else version for version in new.versions
+    )
     return replace(new, versions=tuple(versions))
 
 
@@ -66,7 +68,7 @@ def rolled_back(service: Service) -> Service:
     back = replace(service, version=service.proven, fallback_replicas=None)
     if service.fallback_replicas is not None:
         back = replace(back, replicas=min(service.replicas, service.fallback_replicas))
-    ran_alone = any(each.ran_alone for each in service.versions if each.number == service.proven)
+    ran_alone = any(version.ran_alone for version in service.versions if version.number == service.proven)
     return replace(back, replicas=1) if ran_alone and _shared(back) - _shared(service) else back
 
 
@@ -86,7 +88,7 @@ def _other_writers(old: Service | None, new: Service, services: Iterable[Service
         if other.name == new.name or (project and project == _project(other)):
             continue
         for path in sorted(added):
-            if any(overlap(path, each) for each in _written(other)):
+            if any(overlap(path, other_path) for other_path in _written(other)):
                 danger = (
                     f"The services {new.name} and {other.name} both write to the volume {path.partition('/')[0]}, "
                     "which corrupts the files of most databases."
@@ -103,9 +105,9 @@ def _written(service: Service | None) -> set[str]:
     """Return the directories in user volumes to which a service writes, unless it is stopped."""
     spec = service.spec_of(service.version or service.failed) if service and service.replicas else None
     mounts = spec.files.volumes if spec is not None else ()
-    return {each.folder for each in mounts if each.name == PERSONAL_VOLUMES_ROOT and not each.read_only}
+    return {volume.folder for volume in mounts if volume.name == PERSONAL_VOLUMES_ROOT and not volume.read_only}
 
 
 def _shared(service: Service | None) -> set[str]:
     """Return the user volumes to which several instances of a service write."""
-    return {each.partition("/")[0] for each in _written(service)} if service and service.replicas > 1 else set()
+    return {path.partition("/")[0] for path in _written(service)} if service and service.replicas > 1 else set()

@@ -65,7 +65,7 @@ def account_path(settings: ClusterSettings, name: str) -> dict[str, Account]:
 def association_path(settings: ClusterSettings, owner: str, account: str) -> dict[str, Association | Account]:
     """Return the settings that an association inherits from, by KIND/NAME, starting with its own."""
     own = settings.get(Association, f"{account}:{owner}")
-    above = {f"account/{name}": each for name, each in account_path(settings, account).items()}
+    above = {f"account/{name}": setting for name, setting in account_path(settings, account).items()}
     return {**({f"association/{account}:{owner}": own} if own is not None else {}), **above}
 
 
@@ -73,7 +73,7 @@ def association_path(settings: ClusterSettings, owner: str, account: str) -> dic
 def _accounts_with_members(settings: ClusterSettings) -> frozenset[str]:
     """Return the accounts that have an association, directly or in a sub-account."""
     accounts = {name.partition(":")[0] for name, _ in settings.of_kind(Association)}
-    return frozenset(each for name in accounts for each in account_path(settings, name))
+    return frozenset(ancestor for name in accounts for ancestor in account_path(settings, name))
 
 
 def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
@@ -115,9 +115,9 @@ def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: 
         return ""
     path = association_path(settings, owner, account).values()
     defined = {DEFAULT_QOS, *(name for name, _ in settings.of_kind(Qos))}
-    listed = next((each.qos for each in path if each.qos), (DEFAULT_QOS,))
+    listed = next((association.qos for association in path if association.qos), (DEFAULT_QOS,))
     allowed = sorted(defined.intersection(listed)) or [DEFAULT_QOS]
-    inherited = next((each.default_qos for each in path if each.default_qos in allowed), "")
+    inherited = next((association.default_qos for association in path if association.default_qos in allowed), "")
     name = (
         (requested if requested in defined else requested.lower())
         or inherited
@@ -170,14 +170,14 @@ def _chain_lengths(edges: list[tuple[str, str]]) -> dict[str, int]:
 def usage_reset_unix_s(settings: ClusterSettings, owner: str, account: str) -> int:
     """Return the time before which an association's usage no longer counts for budgets and fair share."""
     scopes = (user_setting(settings, owner), *association_path(settings, owner, account).values())
-    return max((each.usage_reset_unix_s for each in scopes if each is not None), default=0)
+    return max((scope.usage_reset_unix_s for scope in scopes if scope is not None), default=0)
 
 
 def check_references(settings: ClusterSettings, name: str, value: AnySetting | None) -> None:
     """Raise InvalidSpec if a change refers to a missing setting, or would break the account tree."""
     kind, _, short_name = name.partition("/")
     if value is None and kind == "account":
-        children = [each for each, account in settings.of_kind(Account) if account.parent == short_name]
+        children = [account_name for account_name, account in settings.of_kind(Account) if account.parent == short_name]
         require(not children, "name", name, f"Move or remove its sub-accounts first: {', '.join(children[:5])}.")
     if isinstance(value, Partition) and value.qos and value.open:
         require(
@@ -190,8 +190,8 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
         path = account_path(settings, value.parent)
         require(path, "parent", value.parent, "There is no such account.")
         require(short_name not in path, "parent", value.parent, "An account cannot be its own ancestor.")
-        paths = ([*account_path(settings, each)] for each, _ in settings.of_kind(Account))
-        below = max((each.index(short_name) for each in paths if short_name in each), default=0)
+        paths = ([*account_path(settings, account_name)] for account_name, _ in settings.of_kind(Account))
+        below = max((ancestry.index(short_name) for ancestry in paths if short_name in ancestry), default=0)
         expected = f"The account tree can have at most {ACCOUNT_DEPTH_MAX} levels."
         require(len(path) + below < ACCOUNT_DEPTH_MAX, "parent", value.parent, expected)
     if isinstance(value, Account | Association):

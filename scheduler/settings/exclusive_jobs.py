@@ -53,7 +53,7 @@ class ExclusiveJobs:
         for size, names in sizes.items():
             both = _maximum(largest, size)
             violations = exceeded_quotas(self._settings, owner, spec, _total(spec, both))
-            if any(not each.quota.startswith("licence/") for each in violations):
+            if any(not violation.quota.startswith("licence/") for violation in violations):
                 oversized += names
             else:
                 largest = both
@@ -82,7 +82,7 @@ class ExclusiveJobs:
             for node in self._view.nodes():
                 if node.usable and fits(spec.request, node.largest) and first_unmet(key[1], node.labels) is None:
                     sizes.setdefault(self._size_of(node.name), []).append(node.name)
-            self._sizes[key] = dict(sorted(sizes.items(), key=lambda each: list(each[0].items())))
+            self._sizes[key] = dict(sorted(sizes.items(), key=lambda entry: list(entry[0].items())))
         return self._sizes[key]
 
 

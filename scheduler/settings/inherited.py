@@ -49,7 +49,9 @@ def without_inherited(spec: JobSpec, inherited: Inherited) -> JobSpec:
     return replace(
         spec,
         priority=spec.priority - inherited.priority,
-        constraints=tuple(each for position, each in enumerate(spec.constraints) if position not in positions),
+        constraints=tuple(
+            constraint for position, constraint in enumerate(spec.constraints) if position not in positions
+        ),
         queueing=replace(spec.queueing, inherited=None),
     )
 

@@ -120,7 +120,7 @@ class JobPolicy:
         if queueing.exclusive:
             spec = msgspec.structs.replace(spec, request=spec.request + WHOLE)
         for licence in queueing.licences:
-            known = ", ".join(sorted(each for each, _ in self.settings.of_kind(Licence))) or "none"
+            known = ", ".join(sorted(licence_name for licence_name, _ in self.settings.of_kind(Licence))) or "none"
             require(
                 self.settings.get(Licence, licence),
                 "queueing.licences",
@@ -158,10 +158,10 @@ class JobPolicy:
     def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
         """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""
         names = (spec.queueing.qos or DEFAULT_QOS, partition_qos(self.settings, spec.queueing.partition))
-        if not any((qos := self.settings.get(Qos, each)) is not None and qos.deny_on_limit for each in names):
+        if not any((qos := self.settings.get(Qos, name)) is not None and qos.deny_on_limit for name in names):
             return []
         violations = exceeded_quotas(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
-        return [each for each in violations if not each.quota.startswith("licence/")]
+        return [violation for violation in violations if not violation.quota.startswith("licence/")]
 
     def _apply_default_time_limit(self, owner: str, spec: JobSpec, partition: Partition) -> JobSpec:
         """Give a batch job without a time limit the longest one that its limits, budgets and partition allow."""
@@ -222,7 +222,7 @@ class JobPolicy:
         pins = (
             volume_pin(node, (name for name in nodes if nodes[name] == node)) for node in dict.fromkeys(nodes.values())
         )
-        others = (each for each in spec.constraints if not pinned_volumes(each))
+        others = (constraint for constraint in spec.constraints if not pinned_volumes(constraint))
         return msgspec.structs.replace(spec, constraints=(*others, *pins))
 
     def check_count(self, owner: str, unfinished: int, incoming: int) -> None:
@@ -253,10 +253,10 @@ class JobPolicy:
             return name
         if is_member(self.settings, owner, name.lower()):  # Slurm ignores case, and sacctmgr creates lower-case names.
             return name.lower()
-        accounts = sorted(each for each, _ in self.settings.of_kind(Account))
+        accounts = sorted(account_name for account_name, _ in self.settings.of_kind(Account))
         if not accounts and (allow_label or not requested):
             return name
-        known = ", ".join(each for each in accounts if is_member(self.settings, owner, each))
+        known = ", ".join(account_name for account_name in accounts if is_member(self.settings, owner, account_name))
         raise InvalidSpec(
             "queueing.account",
             name,
@@ -270,8 +270,8 @@ class JobPolicy:
         partitions, requested = dict(self.settings.of_kind(Partition)), spec.queueing.partition
         if not requested or (requested == ALL_NODES and not partitions):
             is_service = spec.kind is JobKind.SERVICE
-            defaults = [name for name, each in partitions.items() if each.default_for_services and is_service]
-            defaults += [name for name, each in partitions.items() if each.default]
+            defaults = [name for name, partition in partitions.items() if partition.default_for_services and is_service]
+            defaults += [name for name, partition in partitions.items() if partition.default]
             return (defaults[0], partitions[defaults[0]]) if defaults else ("", None)
         known = ", ".join(sorted(partitions))
         expected = (
@@ -312,7 +312,7 @@ class JobPolicy:
     def _refusal(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> str:
         """Return the reason why a job may not use a partition, or ""."""
         path = association_path(self.settings, owner, account)
-        is_denied = any(f"account/{each}" in path for each in partition.denied_accounts)
+        is_denied = any(f"account/{denied_account}" in path for denied_account in partition.denied_accounts)
         if is_denied or ((partition.users or partition.accounts) and not self._admits(partition, owner, account)):
             return "Neither you nor your account may use this partition."
         if qos in partition.denied_qos or qos not in (partition.allowed_qos or (qos,)):
@@ -436,7 +436,7 @@ class JobPolicy:
         if owner in setting.users:
             return True
         return bool(account) and any(
-            each in setting.accounts for each in (account, *account_path(self.settings, account))
+            name in setting.accounts for name in (account, *account_path(self.settings, account))
         )
 
     def tier(self, spec: JobSpec) -> int:
@@ -510,7 +510,7 @@ class JobPolicy:
         reservation.
         """
         reserved: dict[str, str] = {}
-        for name, value in sorted(self._reserved(spec, now), key=lambda each: each[1].start_unix_s):
+        for name, value in sorted(self._reserved(spec, now), key=lambda pair: pair[1].start_unix_s):
             text = f"in reservation {describe_window(name, value)}"
             if (left_s := value.start_unix_s - self.wall.unix_s(now)) > 0:
                 text += f"; {self._describe_overlap(spec, left_s)}"

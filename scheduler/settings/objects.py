@@ -53,7 +53,7 @@ class ObjectTable(Component, Generic[E]):
 
     def on_stored(self, fx: Effects, values: Iterable[bytes]) -> None:
         """Merge encoded entries from the store. Raises msgspec.DecodeError, with nothing changed, for a bad one."""
-        self.merge(fx, [upgrade(self._decode(each)) for each in values])
+        self.merge(fx, [upgrade(self._decode(value)) for value in values])
 
     def on_timer(self, fx: Effects) -> None:
         """Discard the expired entries."""
@@ -69,7 +69,7 @@ class ObjectTable(Component, Generic[E]):
     def share(self, fx: Effects, entries: Iterable[E], *, announce: bool) -> None:
         """Merge entries, and pass the newer ones to the store."""
         if newer := self.merge(fx, list(entries)):
-            fx.act(ShareObjects(tuple(self.stored_form(fx, each) for each in newer), announce))
+            fx.act(ShareObjects(tuple(self.stored_form(fx, entry) for entry in newer), announce))
 
     def stored_form(self, fx: Effects, entry: E) -> StoredObject:
         key = f"{self.name}/{entry.name}"

@@ -138,7 +138,9 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     if kind == "qos" and "@" in group:
         of_accounts = settings.get(Qos, group.partition("@")[0]) or Qos()
         counts = {JOBS: of_accounts.account_running_jobs_max, SUBMITTED: of_accounts.account_submitted_jobs_max}
-        return {each: n for each, n in counts.items() if n is not None} | _scaled(of_accounts.account_resources_max)
+        return {dimension: n for dimension, n in counts.items() if n is not None} | _scaled(
+            of_accounts.account_resources_max
+        )
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
@@ -146,22 +148,26 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
     if (value := quota_setting(settings, name)) is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
-        limits |= {each + MINUTES: _budget_amount(each, minutes) for each, minutes in value.minutes_max.items()}
-        limits |= {each + RUN + MINUTES: _budget_amount(each, n) for each, n in value.run_minutes_max.items()}
+        limits |= {
+            dimension + MINUTES: _budget_amount(dimension, minutes) for dimension, minutes in value.minutes_max.items()
+        }
+        limits |= {
+            dimension + RUN + MINUTES: _budget_amount(dimension, n) for dimension, n in value.run_minutes_max.items()
+        }
         limits |= _scaled(value.resources_max)
     if isinstance(value, User | Account):
         totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
         limits |= {
-            each: total if (other := limits.get(each)) is None else min(total, other)
-            for each, total in totals.items()
+            dimension: total if (other := limits.get(dimension)) is None else min(total, other)
+            for dimension, total in totals.items()
             if total
         }
     return {dimension: maximum for dimension, maximum in limits.items() if maximum is not None}
 
 
 def _per_user_limits(path: Sequence[Group]) -> dict[str, int | None]:
-    running = (each.user_running_jobs_max for each in path if each.user_running_jobs_max is not None)
-    submitted = (each.user_submitted_jobs_max for each in path if each.user_submitted_jobs_max is not None)
+    running = (group.user_running_jobs_max for group in path if group.user_running_jobs_max is not None)
+    submitted = (group.user_submitted_jobs_max for group in path if group.user_submitted_jobs_max is not None)
     return {USER_JOBS: next(running, None), USER_SUBMITTED: next(submitted, None)}
 
 
@@ -190,7 +196,9 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
     of_partition = partition_qos(settings, partition)
     for name in _qos_quotas(of_partition, owner, account) if of_partition else ():
         # Usage is not recorded by partition, so a budget cannot apply.
-        quotas.setdefault(name, {each: n for each, n in quota_limits(settings, name).items() if not _is_budget(each)})
+        quotas.setdefault(
+            name, {dimension: n for dimension, n in quota_limits(settings, name).items() if not _is_budget(dimension)}
+        )
     return {name: limits for name, limits in quotas.items() if limits}
 
 
@@ -225,7 +233,11 @@ def _enforced_quotas(
     quotas, name = quotas_of(settings, owner, account, qos, partition), f"qos/{qos or DEFAULT_QOS}"
     replaced = {*quotas.get(name, ()), *({USER_JOBS, USER_SUBMITTED} & set(quotas.get(f"{name}:{owner}", ())))}
     return {
-        quota: {each: limits[each] for each in limits if each not in replaced or quota.startswith(("user/", "qos/"))}
+        quota: {
+            dimension: limits[dimension]
+            for dimension in limits
+            if dimension not in replaced or quota.startswith(("user/", "qos/"))
+        }
         for quota, limits in quotas.items()
     }
 
@@ -233,16 +245,20 @@ def _enforced_quotas(
 @derived
 def limits_submissions(settings: ClusterSettings) -> bool:
     """Return whether any setting limits the number of unfinished jobs."""
-    values = [each.value for each in settings.entries() if isinstance(each.value, Limited)]
-    per_user = (each.user_submitted_jobs_max for each in values if isinstance(each, Group))
-    per_account = (each.account_submitted_jobs_max for each in values if isinstance(each, Qos))
-    return any(each is not None for each in (*per_user, *per_account, *(each.submitted_jobs_max for each in values)))
+    values = [entry.value for entry in settings.entries() if isinstance(entry.value, Limited)]
+    per_user = (account.user_submitted_jobs_max for account in values if isinstance(account, Group))
+    per_account = (setting.account_submitted_jobs_max for setting in values if isinstance(setting, Qos))
+    return any(
+        limit is not None for limit in (*per_user, *per_account, *(account.submitted_jobs_max for account in values))
+    )
 
 
 @derived
 def has_budgets(settings: ClusterSettings) -> bool:
-    values = (each.value for each in settings.entries())
-    return any(isinstance(each, Limited) and (each.minutes_max or each.run_minutes_max) for each in values)
+    values = (entry.value for entry in settings.entries())
+    return any(
+        isinstance(partition, Limited) and (partition.minutes_max or partition.run_minutes_max) for partition in values
+    )
 
 
 # --- Amounts
@@ -316,7 +332,10 @@ def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, 
     # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
     holders = min(1, tasks) if shape.is_script else tasks
     licences = {f"licence/{name}": {TASKS: count * holders} for name, count in shape.licences}
-    chosen = ((name, {each: licences.get(name, amounts).get(each, 0) for each in quotas[name]}) for name in quotas)
+    chosen = (
+        (name, {dimension: licences.get(name, amounts).get(dimension, 0) for dimension in quotas[name]})
+        for name in quotas
+    )
     return tuple((name, as_resources(amount)) for name, amount in chosen if any(amount.values()))
 
 
@@ -351,9 +370,9 @@ def job_limit_violations(
 
 @derived
 def _limits_jobs(settings: ClusterSettings) -> bool:
-    values = (each.value for each in settings.entries())
+    values = (entry.value for entry in settings.entries())
     fields = ("job_time_max_s", "job_resources_max", "job_resources_min")
-    return any(getattr(each, field, None) for each in values if isinstance(each, Limited) for field in fields)
+    return any(getattr(account, field, None) for account in values if isinstance(account, Limited) for field in fields)
 
 
 def _qos_scopes(settings: ClusterSettings, shape: JobShape) -> dict[str, Qos | None]:
@@ -371,8 +390,8 @@ def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[st
         for name, value in scopes.items():
             if value is not None:
                 time = {"time": value.job_time_max_s} if value.job_time_max_s else {}
-                for each, maximum in (time | _scaled(value.job_resources_max)).items():
-                    nearest.setdefault(each, (name, f"job-{each}", maximum))
+                for dimension, maximum in (time | _scaled(value.job_resources_max)).items():
+                    nearest.setdefault(dimension, (name, f"job-{dimension}", maximum))
         yield from nearest.values()
 
 
@@ -385,7 +404,7 @@ def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[V
         if (need := needs.get(dimension.removeprefix("job-"), 0)) > maximum
     )
     scopes = ((name, qos.job_resources_min) for name, qos in _qos_scopes(settings, shape).items() if qos is not None)
-    return *excesses, *(each for name, minima in scopes for each in _shortfalls(name, minima, needs))
+    return *excesses, *(violation for name, minima in scopes for violation in _shortfalls(name, minima, needs))
 
 
 def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]:
@@ -394,10 +413,10 @@ def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]
 
 
 def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, float]) -> Iterator[Violation]:
-    for each, minimum in _scaled(minima).items():
-        if needs.get(each, 0) < minimum:
-            text = f"{name.replace('/', ' ')} requires at least {_format_quota_amount(each, minimum)} per job"
-            yield Violation(name, f"min-{each}", text)
+    for dimension, minimum in _scaled(minima).items():
+        if needs.get(dimension, 0) < minimum:
+            text = f"{name.replace('/', ' ')} requires at least {_format_quota_amount(dimension, minimum)} per job"
+            yield Violation(name, f"min-{dimension}", text)
 
 
 def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
@@ -406,10 +425,10 @@ def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -
     if partition is None or not (partition.job_resources_min or partition.job_resources_max):
         return
     needs = _job_amounts(settings, job_shape(owner, spec))
-    texts = [each.text for each in _shortfalls(name, partition.job_resources_min, needs)]
-    for each, maximum in _scaled(partition.job_resources_max).items():
-        if needs.get(each, 0) > maximum:
-            texts.append(_describe_excess(name, each, needs[each], maximum) + " per job")
+    texts = [violation.text for violation in _shortfalls(name, partition.job_resources_min, needs)]
+    for dimension, maximum in _scaled(partition.job_resources_max).items():
+        if needs.get(dimension, 0) > maximum:
+            texts.append(_describe_excess(name, dimension, needs[dimension], maximum) + " per job")
     if texts:
         raise LimitExceeded(f"Cannot accept the job: {texts[0]}.")
 
@@ -475,7 +494,7 @@ def describe_exceeded_quotas(
     settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
 ) -> Iterator[str]:
     """Yield a message for each limit that the job alone exceeds."""
-    return (each.text for each in exceeded_quotas(settings, owner, spec, total))
+    return (violation.text for violation in exceeded_quotas(settings, owner, spec, total))
 
 
 # --- Descriptions
@@ -494,7 +513,9 @@ def describe_limit(settings: ClusterSettings, name: str, dimension: str = "") ->
     limits = quota_limits(settings, name)
     if name.startswith("licence/"):
         return str(limits[TASKS])
-    return ", ".join(_format_quota_amount(each, limits[each]) for each in limits if dimension in ("", each))
+    return ", ".join(
+        _format_quota_amount(limit_name, limits[limit_name]) for limit_name in limits if dimension in ("", limit_name)
+    )
 
 
 def natural_amount(dimension: str, amount: float) -> float:

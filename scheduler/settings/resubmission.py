@@ -18,5 +18,7 @@ def as_submitted(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
     return replace(
         spec,
         priority=spec.priority + spec.queueing.nice,
-        request=replace(spec.request, extra=tuple(each for each in spec.request.extra if each[0] != WHOLE_NODE)),
+        request=replace(
+            spec.request, extra=tuple(resource for resource in spec.request.extra if resource[0] != WHOLE_NODE)
+        ),
     )

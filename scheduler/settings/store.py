@@ -125,7 +125,9 @@ def derived(function: Callable[Concatenate[ClusterSettings, P], R]) -> Callable[
 
 @derived
 def _of_kind(settings: ClusterSettings, kind: type) -> list[tuple[str, object]]:
-    return [(each.name.partition("/")[2], each.value) for each in settings.entries() if isinstance(each.value, kind)]
+    return [
+        (entry.name.partition("/")[2], entry.value) for entry in settings.entries() if isinstance(entry.value, kind)
+    ]
 
 
 def _forget_unix_s(value: AnySetting) -> float:

@@ -271,7 +271,7 @@ class SiteController(Component):
             self._sites.put(state)
             versions = (state.running_version, state.next_version, state.rejected_version)
             state.running_version, state.next_version, state.rejected_version = (
-                state.desired_version if each == former else each for each in versions
+                state.desired_version if version == former else version for version in versions
             )
             self._steps.write(fx, state)
             state.notify_changed(fx, everywhere=True)
@@ -312,7 +312,7 @@ class SiteController(Component):
         state = self._sites.get(event.key)
         if state is None or event.id not in state.probed:
             return
-        state.probed = tuple(each for each in state.probed if each != event.id)
+        state.probed = tuple(allocation_id for allocation_id in state.probed if allocation_id != event.id)
         job = self._jobs.running_job(event.id.job)
         if job is None or job.task(0).attempt != event.id.attempt:
             return
@@ -341,7 +341,7 @@ class SiteController(Component):
                 self._steps.step(fx, state, SiteStep.LOSE)
                 self._steps.probe(fx, state, state.job)
         elif event.id in state.probed:
-            state.probed = tuple(each for each in state.probed if each != event.id)
+            state.probed = tuple(allocation_id for allocation_id in state.probed if allocation_id != event.id)
             if event.id.job == state.next_job:
                 self._replacement.reject_successor(fx, state, event.reason)
                 self._steps.write(fx, state)

@@ -77,5 +77,5 @@ class LearnedSiteNeeds:
         if not samples:
             return None
         index = int(len(samples) * QUANTILE)
-        cpu, memory = sorted(each.cpu_milli for each in samples), sorted(each.memory_bytes for each in samples)
+        cpu, memory = sorted(sample.cpu_milli for sample in samples), sorted(sample.memory_bytes for sample in samples)
         return Resources(cpu[index], memory[index])

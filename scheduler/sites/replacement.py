@@ -58,7 +58,7 @@ class SiteReplacement(Component):
         If this raises an error, nothing has changed.
         """
         spec = self._needs.container_spec(site, state)
-        jobs = (self._jobs.get(each.next_job or each.job) for each in self._sites.sibling_instances(site))
+        jobs = (self._jobs.get(sibling.next_job or sibling.job) for sibling in self._sites.sibling_instances(site))
         if nodes := sorted({job.task(0).node for job in jobs if job is not None} - {""})[:AVOIDED_NODES_MAX]:
             apart = Constraint("node", Operator.NOT_IN, tuple(nodes), soft=True)
             spec = replace(spec, constraints=(*spec.constraints, apart))
@@ -173,7 +173,7 @@ class SiteReplacement(Component):
         self._timers.cancel(("site_drained", (state.site.key, job)))
         self._timers.cancel(("site_retire", (state.site.key, job)))
         self._by_job.pop(job, None)
-        state.retired = tuple(each for each in state.retired if each != job)
+        state.retired = tuple(job_id for job_id in state.retired if job_id != job)
         self._jobs.cancel_unfinished(fx, job)
 
     def stop_all(self, fx: Effects, state: SiteState) -> None:

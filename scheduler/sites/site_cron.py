@@ -62,7 +62,7 @@ class SiteCron(Component):
             name=f"cron-{spec.name.removeprefix('site-')}",
             argv=site.cron,
             kind=JobKind.BATCH,
-            env=tuple(each for each in spec.env if each[0] != APPLICATION_VARIABLE),
+            env=tuple(variable for variable in spec.env if variable[0] != APPLICATION_VARIABLE),
             attempts_max=1,
             time_limit_s=max(LIMIT_S, site.cron_s),
             life=Life(),

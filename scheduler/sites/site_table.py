@@ -73,7 +73,7 @@ class SiteTable(dict[str, SiteState]):
             )
 
     def check_wake_limit(self, site: Site) -> None:
-        up = sum(each.phase in UP_PHASES for each in self._by_owner.get(site.owner, {}).values())
+        up = sum(state.phase in UP_PHASES for state in self._by_owner.get(site.owner, {}).values())
         if up >= self._config.sites_up_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {self._config.sites_up_per_owner_max:,} running sites "

@@ -57,7 +57,7 @@ def _not_ready_reason(state: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool
         return f"its container exited {failed} times, most recently with: {task.reason}", False, True
     if job.waiting:
         explanation = jobs.explain(job.id)
-        never = max((each.never for each in explanation.short), default=0) + sum(
+        never = max((dimension.never for dimension in explanation.short), default=0) + sum(
             count for _, count in explanation.constraints
         )
         return explanation.summary, 0 < explanation.nodes <= never, False

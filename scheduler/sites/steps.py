@@ -119,7 +119,7 @@ class SiteSteps(Component):
         id_ = AllocationId(job_id, 0, job.task(0).attempt)
         if id_ in state.probed:
             return
-        state.probed = (*(each for each in state.probed if each.job != job_id), id_)
+        state.probed = (*(allocation_id for allocation_id in state.probed if allocation_id.job != job_id), id_)
         site = state.site
         address, port = address_of(job.endpoints[0], running_application(job, site)[1])
         fx.act(ProbeSite(site.key, id_, address, port, site.ready_path, site.ready_s))

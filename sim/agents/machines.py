@@ -166,8 +166,8 @@ class Machines:
         """Crash a host with all of its containers. Its disk is preserved for a restart."""
         self.stop_agent(host)
         host.ended.update(dict.fromkeys(host.running, LOST))
-        for each in (host.running, host.due_s, host.frozen_left_s):
-            each.clear()
+        for table in (host.running, host.due_s, host.frozen_left_s):
+            table.clear()
 
     def introduce(self, host: Host) -> None:
         """Send the current members and their published values to a host that has rejoined."""
@@ -238,15 +238,15 @@ class Machines:
             case RemoveContainer(id_):
                 host.ended.pop(id_, None)
             case ShareObjects(objects):
-                if newer := self._objects.merge((Record(*each) for each in objects), self.unix_s):
+                if newer := self._objects.merge((Record(*stored) for stored in objects), self.unix_s):
                     self.kernel.after(self.links.latency_s, self._deliver_objects, self.hosts.values(), newer)
             case Publish(key, value, load):
                 host.published[key] = value
                 self.publish(host, key, value, load)
 
     def _deliver_objects(self, hosts: Iterable[Host], records: Sequence[Record]) -> None:
-        for table in dict.fromkeys(each.kind for each in records):
-            event = ObjectsStored(table, tuple(each.value for each in records if each.kind == table))
+        for table in dict.fromkeys(record.kind for record in records):
+            event = ObjectsStored(table, tuple(record.value for record in records if record.kind == table))
             for host in hosts:
                 self.post(host, event)
 

@@ -122,7 +122,7 @@ class ManyHomes(Machines):
         """Write the cluster's settings to every host's disk before the agents start."""
         entries = [SettingEntry(name, 1, 1, value) for name, value in self.setting.settings]
         for host in self.hosts.values():
-            host.disk[SETTINGS] |= {each.name: msgspec.msgpack.encode(each) for each in entries}
+            host.disk[SETTINGS] |= {entry.name: msgspec.msgpack.encode(entry) for entry in entries}
         known = ClusterSettings()
         known.merge(entries, 0.0)
         self._shapes = JobShapes(self.setting.cluster or [Node("n", 1)] * self.setting.nodes, known)
@@ -138,14 +138,16 @@ class ManyHomes(Machines):
         self.kernel.at(TRACE_START_S + self.workload.submit_s[0] / self.setting.faster, self._submit, 0)
         nodes = list(self.hosts.values())
         for outage in self.setting.outages:
-            down_s, up_s = (TRACE_START_S + each / self.setting.faster for each in outage[1:])
+            down_s, up_s = (TRACE_START_S + time_s / self.setting.faster for time_s in outage[1:])
             self.kernel.at(down_s, self._fail, nodes[outage.node])
             if up_s < inf:
                 self.kernel.at(up_s, self._repair, nodes[outage.node])
         end_s = TRACE_START_S + self.workload.submit_s[-1] / self.setting.faster
         self.kernel.run_until(end_s)
         left = 0
-        last_s = max([TRACE_START_S + each.down_s / self.setting.faster for each in self.setting.outages], default=0.0)
+        last_s = max(
+            [TRACE_START_S + outage.down_s / self.setting.faster for outage in self.setting.outages], default=0.0
+        )
         while (self._has_unstarted_jobs() or self.kernel.now <= last_s) and left < 10_000:
             self._report_progress(len(self.workload))
             self.kernel.run_until(self.kernel.now + 3600 / self.setting.faster + 1)
@@ -326,11 +328,11 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     """
     nodes = len(setting.cluster) or processors
     if not 1 <= nodes <= NODE_NUMBER_MAX:
-        each = "" if setting.cluster else "Every processor is simulated as a node. "
+        hint = "" if setting.cluster else "Every processor is simulated as a node. "
         raise BadValue(
             "nodes" if setting.cluster else "processors",
             nodes,
-            f"{each}The number of nodes must be between 1 and {NODE_NUMBER_MAX}.",
+            f"{hint}The number of nodes must be between 1 and {NODE_NUMBER_MAX}.",
         )
     if not 1 <= setting.homes <= nodes:
         raise BadValue("homes", setting.homes, f"Use a value from 1 to {nodes}, the number of nodes.")
@@ -359,6 +361,6 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     ran = (
         []
         if setting.cluster
-        else [RunInterval(each.start_s * faster, each.end_s * faster, each.node) for each in run.ran]
+        else [RunInterval(interval.start_s * faster, interval.end_s * faster, interval.node) for interval in run.ran]
     )
     return Schedule(workload, processors, name, False, exact, until_s, complete, run.figures["events"], ran)

@@ -383,7 +383,7 @@ class Checkers:
         queueing = allocation.spec.queueing
         if (raw := self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))) is not None:
             queueing = _job.decode(raw).spec.queueing  # Only the home's record has the dependencies.
-        met = [self._is_satisfied(each, id_.index) for each in queueing.after]
+        met = [self._is_satisfied(dependency, id_.index) for dependency in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
             self.report_violation(
                 "dependencies are respected", f"{id_} starts on {node} before {queueing.after} is met: {met}"
@@ -437,7 +437,7 @@ class Checkers:
 
     def _starting_single(self, id_: AllocationId) -> None:
         home, world = self._homes.get(id_.job), self._world
-        isolated = [each for each in world.isolated_hosts if each.name != home]
+        isolated = [host for host in world.isolated_hosts if host.name != home]
         attempts = [Attempt(id_.attempt, world.kernel.now)]
         for host in (*world.hosts.values(), *isolated, *world.failovers.isolated.values()):
             for other, container in host.containers.items():
@@ -576,7 +576,7 @@ class Checkers:
             is_unclaimable = held.result is not None and held.allocation.id.job in self.lost
             if not is_unclaimable and not self._world.hosts[held.allocation.home].lost:
                 self.report_violation("no resources leak", f"allocation {key} is left in the ledger of {host.name}")
-        for work in (each.work for each in host.workers.ranges.values()):
+        for work in (task_range.work for task_range in host.workers.ranges.values()):
             if work.id.job not in self.lost and not self._world.hosts[work.home].lost:
                 self.report_violation("no resources leak", f"range {work.id} is left on {host.name}")
         for key in host.disk[META]:
@@ -616,7 +616,9 @@ class Checkers:
     def _has_orphans(self, node: str) -> bool:
         """Return whether the node runs containers of a lost home. Such containers may keep running."""
         containers = self._world.hosts[node].containers.values()
-        return any(each.result is None and self._world.hosts[each.allocation.home].lost for each in containers)
+        return any(
+            container.result is None and self._world.hosts[container.allocation.home].lost for container in containers
+        )
 
     def _check_job(self, job_id: int, node: str) -> None:
         host = self._world.hosts[node]

@@ -47,7 +47,7 @@ class CommitLog:
         """Undo a random number of the most recent unsynced commits, and return that number."""
         surviving = rng.randint(0, len(self._unsynced))
         lost, self._unsynced = self._unsynced[surviving:], []
-        for table, key, before in (each for commit in reversed(lost) for each in reversed(commit)):
+        for table, key, before in (change for commit in reversed(lost) for change in reversed(commit)):
             if before is None:
                 disk[table].pop(key, None)
             else:

@@ -36,8 +36,12 @@ def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) ->
         return
     new = Host(world, name, former.number, former.capacity, former.labels, former.skew_s, former.slow)
     new.boot_epoch = former.boot_epoch + 10  # Real boot epochs are timestamps.
-    in_ranges = (each.work.allocation(index).id for each in former.workers.ranges.values() for index in each.running)
-    for id_ in (*(id_ for id_, each in former.containers.items() if each.result is None), *in_ranges):
+    in_ranges = (
+        task_range.work.allocation(index).id
+        for task_range in former.workers.ranges.values()
+        for index in task_range.running
+    )
+    for id_ in (*(id_ for id_, container in former.containers.items() if container.result is None), *in_ranges):
         world.checks.container_ended(name, id_, None)
     world.hosts[name], copy = new, former.ledger.copy()
     isolated_world = _IsolatedWorld(world, former)
@@ -73,7 +77,7 @@ class _IsolatedWorld:
         self._world = world
         self._host = host
         self._is_connected = False
-        ranges = [each.work for each in host.workers.ranges.values()]
+        ranges = [task_range.work for task_range in host.workers.ranges.values()]
         self._earlier_allocations = {
             *host.containers,
             *(work.allocation(index).id for work in ranges for index in work.indices()),

@@ -144,8 +144,8 @@ class Host:
 
     def _new_store(self) -> SimulatedStore:
         def peers() -> dict[str, SimulatedStore]:
-            others = (each for each in self.world.hosts.values() if each is not self and each.agent is not None)
-            return {each.name: each.store for each in others if self.world.network.reachable(self.name, each.name)}
+            others = (host for host in self.world.hosts.values() if host is not self and host.agent is not None)
+            return {host.name: host.store for host in others if self.world.network.reachable(self.name, host.name)}
 
         return SimulatedStore(self.world.kernel, peers, self._send, self.post, self.unix)
 
@@ -219,7 +219,9 @@ class Host:
         self._arm_timer()
 
     def _recover(self) -> None:
-        known = [each for each in read_table(self.disk, ALLOCATIONS, AllocationRecord).values() if each.result is None]
+        known = [
+            record for record in read_table(self.disk, ALLOCATIONS, AllocationRecord).values() if record.result is None
+        ]
         for record in known:
             waits_for_lease = record.allocation.single and record.allocation.id not in self.world.checks.started
             if record.allocation.id not in self.containers and not waits_for_lease:

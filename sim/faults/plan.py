@@ -106,7 +106,7 @@ class FaultKinds:
     reservations: bool = False
 
     def names(self) -> list[str]:
-        return [each.name for each in fields(self) if getattr(self, each.name)]
+        return [field.name for field in fields(self) if getattr(self, field.name)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ def draw_plan(
     count = nodes or drawn_nodes
     names = tuple(f"n{number}" for number in range(1, count + 1))
     drawn = FaultKinds(
-        **{each.name: rng.random() < 0.4 for each in fields(FaultKinds) if each.name not in SEPARATELY_DRAWN}
+        **{field.name: rng.random() < 0.4 for field in fields(FaultKinds) if field.name not in SEPARATELY_DRAWN}
     )
     tiers_rng = random.Random(f"preemption {seed}")
     preemption = tiers_rng.random() < 0.3
@@ -257,7 +257,7 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
     The arrays are submitted just before a fault, and each gets a worker failure.
     """
     requests, faults = list(plan.requests), list(plan.faults)
-    specs = ((at, each.spec) for at, each in enumerate(requests) if each.spec is not None)
+    specs = ((at, request.spec) for at, request in enumerate(requests) if request.spec is not None)
     batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
     for at, spec in rng.sample(batch, min(len(batch), 3)):
         step, throttle = rng.choice((1, 1, 3)), rng.choice((0, 3)) if plan.features.throttles else 0
@@ -265,9 +265,11 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
         at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random()) if plan.faults else requests[at].at_s
         short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
         later_s, requests[at] = at_s - requests[at].at_s, replace(requests[at], spec=short, at_s=at_s)
-        requests = [replace(each, at_s=each.at_s + later_s) if each.of == at else each for each in requests]
+        requests = [
+            replace(request, at_s=request.at_s + later_s) if request.of == at else request for request in requests
+        ]
         faults.append(Fault(at_s + rng.random(), "worker death", (rng.choice(plan.nodes),)))
-    labels = tuple((*each, (RANGES, RANGES_FOR_ALL)) for each in plan.labels)
+    labels = tuple((*node_labels, (RANGES, RANGES_FOR_ALL)) for node_labels in plan.labels)
     return replace(plan, requests=tuple(requests), faults=_sorted_by_time(*faults), labels=labels)
 
 
@@ -432,17 +434,17 @@ def _client_requests(
     for number in range(jobs):
         at_s = rng.uniform(0.1, fault_phase_s * rng.choice((0.2, 0.9)))
         spec = _spec(rng, features, number)
-        earlier = [at for at, each in enumerate(requests) if each.spec is not None]
+        earlier = [at for at, request in enumerate(requests) if request.spec is not None]
         after = _after(rng, earlier) if features.dependencies and earlier and rng.random() < 0.6 else ()
         requests.append(ClientRequest(at_s, rng.choice(homes), spec, after=after))
         if features.holds and rng.random() < 0.4:
             requests.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=len(requests) - 1, act="hold"))
         if features.requeues and rng.random() < 0.4:
-            of = max(at for at, each in enumerate(requests) if each.spec is not None)
+            of = max(at for at, request in enumerate(requests) if request.spec is not None)
             requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=of, act="requeue"))
         if spec.kind is JobKind.SERVICE or (features.cancels and rng.random() < 0.3):
             later_s = fault_phase_s + 1 if spec.kind is JobKind.SERVICE else at_s + rng.choice((0.05, 1.0, 10.0))
-            of = max(at for at, each in enumerate(requests) if each.spec is not None)
+            of = max(at for at, request in enumerate(requests) if request.spec is not None)
             requests.append(ClientRequest(later_s, "", of=of))
     return tuple(requests)
 

@@ -37,7 +37,7 @@ class RuleCheckers(Checkers):
         is_reliable = not (
             features.loss or features.delays or features.duplicates or world.plan.slow or world.plan.gossip
         )
-        self._until_s = min((each.at_s for each in world.plan.faults), default=float("inf")) if is_reliable else 0.0
+        self._until_s = min((fault.at_s for fault in world.plan.faults), default=float("inf")) if is_reliable else 0.0
 
     def committing(self, node: str, change: Change, disk: Disk) -> None:
         super().committing(node, change, disk)
@@ -75,7 +75,7 @@ class RuleCheckers(Checkers):
         if job is None or job.finished:
             return False
         is_live = id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt
-        return is_live or any(id_.index in each.left for each in job.ranges.values())
+        return is_live or any(id_.index in bound.left for bound in job.ranges.values())
 
     def _check_reservations(self, node: str, allocation: Allocation) -> None:
         for name in conflicting_reservations(self._settings, allocation.spec, node, self._world.hosts[node].unix()):

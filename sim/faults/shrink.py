@@ -127,7 +127,7 @@ def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
         if request.of is None or request.of in new_of:
             new_of[old] = len(requests)
             of = None if request.of is None else new_of[request.of]
-            after = tuple((kind, new_of[each]) for kind, each in request.after if each in new_of)
+            after = tuple((kind, new_of[dependency]) for kind, dependency in request.after if dependency in new_of)
             requests.append(replace(request, of=of, after=after))
     return replace(plan, requests=tuple(requests))
 
@@ -210,7 +210,7 @@ def describe_step(step: Step, number: int) -> str:
 
 def _excerpt(result: WorldResult, guarantee: str) -> Iterator[str]:
     """Yield the trace up to the first violation of the guarantee. The middle of a long trace is omitted."""
-    first = next(each for each in result.violations if each.guarantee == guarantee)
+    first = next(violation for violation in result.violations if violation.guarantee == guarantee)
     lines = [line for line in result.trace if float(line.split(maxsplit=1)[0]) <= first.at_s]
     omitted = len(lines) - TRACE_SHOWN
     if omitted > 0:

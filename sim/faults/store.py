@@ -37,7 +37,7 @@ class SimulatedStore:
         self._is_stopped = True
 
     def share(self, action: ShareObjects) -> None:
-        if (newer := self.merge(Record(*each) for each in action.objects)) and action.announce:
+        if (newer := self.merge(Record(*stored) for stored in action.objects)) and action.announce:
             self.announce(newer)
 
     def announce(self, records: Iterable[Record]) -> None:

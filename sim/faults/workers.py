@@ -77,7 +77,7 @@ class Workers:
 
     def kill_one(self) -> None:
         """Kill one worker together with its task."""
-        range_ = next((each for each in self.ranges.values() if each.running), None)
+        range_ = next((task_range for task_range in self.ranges.values() if task_range.running), None)
         if range_ is not None:
             self._lose_task(range_, next(iter(range_.running)))
             self._close_slot(range_)
@@ -93,7 +93,7 @@ class Workers:
                 timer.cancel()
                 self._promote_task(range_, index)
             range_.reported = 0
-        return [self._take_progress(each) for each in self.ranges.values()]
+        return [self._take_progress(task_range) for task_range in self.ranges.values()]
 
     def lose_power(self) -> None:
         for range_ in self.ranges.values():
@@ -153,7 +153,7 @@ class Workers:
         entries, range_.reported = range_.journal[range_.reported :], len(range_.journal)
         ended = tuple((index, outcome) for index, outcome in entries if isinstance(outcome, Result))
         others = (
-            tuple(index for index, outcome in entries if outcome == each) for each in (LASTING, UNTOUCHED, UNKNOWN)
+            tuple(index for index, outcome in entries if outcome == kind) for kind in (LASTING, UNTOUCHED, UNKNOWN)
         )
         lasting, untouched, unknown = others
         progress = RangeProgress(range_.work.id, range_.slots, ended, lasting, untouched, unknown, range_.cause)

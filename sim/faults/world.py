@@ -160,13 +160,13 @@ class World:
             return False
         if able < nodes or (spec.queueing.singleton and not self._can_singleton_start(spec)):
             return False
-        return all(self._can_end(each.job) for each in spec.queueing.after)
+        return all(self._can_end(dependency.job) for dependency in spec.queueing.after)
 
     def _can_singleton_start(self, spec: JobSpec) -> bool:
         """Return whether all jobs with the same name can finish, which a singleton job waits for."""
         same = [job for job, other in self._specs.items() if other.name == spec.name]
         bare = [Queueing(licences=self._specs[job].queueing.licences) for job in same]
-        plain = [replace_fields(self._specs[job], queueing=each) for job, each in zip(same, bare, strict=True)]
+        plain = [replace_fields(self._specs[job], queueing=queueing) for job, queueing in zip(same, bare, strict=True)]
         homes = [self.hosts[self.checks.acknowledged[job]] for job in same]
         return not any(home.lost for home in homes) and all(map(self.is_runnable, plain))
 

@@ -191,13 +191,13 @@ class _Run:
         watches = [watch for watch in self.watches if watch.kind == kind]
         for watch in watches:
             watch.waiting -= self.failures.keys()
-        each = [time_s for watch in watches for time_s in watch.times_s]
+        times_s = [time_s for watch in watches for time_s in watch.times_s]
         last = [max(watch.times_s) for watch in watches if watch.times_s and not watch.waiting]
         return PropagationTimes(
             events=len(watches),
             missed=sum(len(watch.waiting) for watch in watches),
-            each_p50_s=_percentile(each, 0.5),
-            each_p99_s=_percentile(each, 0.99),
+            each_p50_s=_percentile(times_s, 0.5),
+            each_p99_s=_percentile(times_s, 0.99),
             last_p50_s=_percentile(last, 0.5),
             last_p99_s=_percentile(last, 0.99),
             last_max_s=max(last, default=0.0),

@@ -97,25 +97,25 @@ class Cluster(NamedTuple):
 
     @property
     def specs(self) -> list[NodeSpec]:
-        return [spec for each in self.types for spec in each.specs()]
+        return [spec for node_type in self.types for spec in node_type.specs()]
 
     @property
     def node_count(self) -> int:
-        return sum(each.count for each in self.types)
+        return sum(node_type.count for node_type in self.types)
 
     @property
     def processors(self) -> int:
         """The total number of whole cores."""
-        return sum(each.cpu_milli // 1000 * each.count for each in self.types)
+        return sum(node_type.cpu_milli // 1000 * node_type.count for node_type in self.types)
 
     @property
     def price(self) -> float:
         """The total price of all nodes."""
-        return sum(each.price * each.count for each in self.types)
+        return sum(node_type.price * node_type.count for node_type in self.types)
 
     def scaled(self, share: float) -> Cluster:
         """Return a cluster in which the count of each node type is multiplied by `share`."""
-        return Cluster(tuple(each.with_count(round(each.count * share)) for each in self.types))
+        return Cluster(tuple(node_type.with_count(round(node_type.count * share)) for node_type in self.types))
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -143,13 +143,13 @@ def read_cluster_and_rules(path: str | Path, said: Findings | None = None) -> tu
     try:
         file = msgspec.convert(parse_toml(text), _File)
         for entry in file.node:
-            types.append(_node_type(entry, {each.name for each in types}))
+            types.append(_node_type(entry, {node_type.name for node_type in types}))
     except msgspec.ValidationError as error:
         reason = ": ".join(describe_field_error(error))
         raise BadTrace(str(path), f"{reason}; define each node type in a [[node]] table") from None
     except ValueError as error:
         raise BadTrace(str(path), str(error)) from None
-    if not 1 <= sum(each.count for each in types) <= NODES_MAX:
+    if not 1 <= sum(node_type.count for node_type in types) <= NODES_MAX:
         raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
     if said is not None:
         warn_about_node_sizes(types, said)
@@ -217,15 +217,15 @@ def _describe_error(error: msgspec.ValidationError) -> str:
 
 def warn_about_node_sizes(types: Iterable[NodeType], findings: Findings) -> None:
     """Warn about implausible CPU and memory amounts, which usually lack a unit."""
-    for each in types:
-        if each.memory_bytes < MIB:
+    for node_type in types:
+        if node_type.memory_bytes < MIB:
             findings.assume(
-                f"node {each.name}: memory: {each.memory_bytes} bytes is implausibly small (did you omit a unit, as in "
+                f"node {node_type.name}: memory: {node_type.memory_bytes} bytes is implausibly small (did you omit a unit, as in "
                 "256G?)"
             )
-        if each.cpu_milli > CORES_MAX * 1000:
+        if node_type.cpu_milli > CORES_MAX * 1000:
             findings.assume(
-                f"node {each.name}: cpu: {each.cpu_milli // 1000} cores is implausibly large (did you mean millicores, "
+                f"node {node_type.name}: cpu: {node_type.cpu_milli // 1000} cores is implausibly large (did you mean millicores, "
                 "as in 64000m?)"
             )
 

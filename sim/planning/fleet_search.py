@@ -98,9 +98,11 @@ class FleetSearch:
             self._try(steps)
             fleet = max(steps, key=lambda step, now=fleet: self._gain(now, step))  # type: ignore[misc]
         candidates = list(islice(self._maximal(self._nothing, budget + ROUNDING), CANDIDATES_MAX))
-        while (untried := [each for each in candidates if each not in self.scores]) and self._may_continue():
+        while (
+            untried := [candidate for candidate in candidates if candidate not in self.scores]
+        ) and self._may_continue():
             best = self._affordable(budget)
-            self._try(sorted(untried, key=lambda each: self._distance(each, best))[:BATCH])
+            self._try(sorted(untried, key=lambda candidate: self._distance(candidate, best))[:BATCH])
         self.exhaustive = not untried and len(candidates) < CANDIDATES_MAX
         best = self._affordable(budget)
         goal = self.scores[best]
@@ -136,9 +138,9 @@ class FleetSearch:
     def _fewest(self, fleet: Fleet, kind: int, accept: Callable[[Score], bool]) -> int:
         """Return the lowest acceptable count of one type. `fleet` itself must be acceptable."""
         high = fleet[kind]
-        failed = (each for each, score in self.scores.items() if not accept(score))
+        failed = (other for other, score in self.scores.items() if not accept(score))
         low = max(
-            (each[kind] for each in failed if each[kind] < high and covers(each, with_count(fleet, kind, 0))),
+            (other[kind] for other in failed if other[kind] < high and covers(other, with_count(fleet, kind, 0))),
             default=-1,
         )
         while high - low > 1:
@@ -155,7 +157,7 @@ class FleetSearch:
     def _exchange(self) -> None:
         divisor = 1
         while self._may_continue() and divisor <= 2 * max(best := self._best()):
-            swaps = [each for each in self._swaps(best, divisor) if self._is_open(each)]
+            swaps = [fleet for fleet in self._swaps(best, divisor) if self._is_open(fleet)]
             self._try(swaps[:BATCH])
             if self._best() != best:
                 self._shrink(self._best())
@@ -184,7 +186,7 @@ class FleetSearch:
         while self._may_continue():
             best = self._best()
             cheaper = list(islice(self._maximal(lowest, self.cost(best) * (1 - ROUNDING)), CANDIDATES_MAX))
-            candidates = sorted(filter(self._is_open, cheaper), key=lambda each: self._distance(each, best))
+            candidates = sorted(filter(self._is_open, cheaper), key=lambda fleet: self._distance(fleet, best))
             if not candidates:
                 self.exhaustive = len(cheaper) < CANDIDATES_MAX
                 return
@@ -210,24 +212,24 @@ class FleetSearch:
     # --- Bookkeeping
 
     def _try(self, fleets: Iterable[Fleet]) -> None:
-        if new := [each for each in dict.fromkeys(fleets) if each not in self.scores]:
+        if new := [fleet for fleet in dict.fromkeys(fleets) if fleet not in self.scores]:
             self.scores.update(zip(new, self._evaluate(new), strict=True))
 
     def _may_continue(self) -> bool:
         return len(self.scores) < self._replays_max
 
     def _best(self) -> Fleet:
-        sufficient = (each for each, score in self.scores.items() if score.met)
-        return min(sufficient, key=lambda each: (self.cost(each), self.scores[each]))
+        sufficient = (fleet for fleet, score in self.scores.items() if score.met)
+        return min(sufficient, key=lambda fleet: (self.cost(fleet), self.scores[fleet]))
 
     def _affordable(self, budget: float) -> Fleet:
-        affordable = (each for each in self.scores if self.cost(each) <= budget + ROUNDING)
-        return min(affordable, key=lambda each: (self.scores[each], self.cost(each)))
+        affordable = (fleet for fleet in self.scores if self.cost(fleet) <= budget + ROUNDING)
+        return min(affordable, key=lambda fleet: (self.scores[fleet], self.cost(fleet)))
 
     def _is_open(self, fleet: Fleet) -> bool:
         """Return whether the fleet is untried, and is not contained in a fleet that missed the targets."""
-        failed = (each for each, score in self.scores.items() if not score.met)
-        return fleet not in self.scores and not any(covers(each, fleet) for each in failed)
+        failed = (other for other, score in self.scores.items() if not score.met)
+        return fleet not in self.scores and not any(covers(other, fleet) for other in failed)
 
     def _distance(self, one: Fleet, other: Fleet) -> float:
         return sum(abs(a - b) * cost for a, b, cost in zip(one, other, self._costs, strict=True))
@@ -240,7 +242,9 @@ class FleetSearch:
                 yield from self._maximal(with_count(lowest, kind, lowest[kind] + added), limit, kind + 1)
             return
         fleet = with_count(lowest, kind, lowest[kind] + count)
-        if self.cost(fleet) <= limit and not any(self._affordable_count(fleet, each, limit) for each in range(kind)):
+        if self.cost(fleet) <= limit and not any(
+            self._affordable_count(fleet, other_kind, limit) for other_kind in range(kind)
+        ):
             yield fleet
 
 

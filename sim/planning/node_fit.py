@@ -12,14 +12,16 @@ def _shortages(source: BatchTrace, job: int, sizes: Sequence[tuple[int, int, int
     """Describe the job's requests per node that the closest of the (cores, MiB, GPUs) sizes cannot satisfy."""
     details = source.workload.details_of(job)
     nodes = max(1, details.nodes)
-    cores, mib, gpus = (-(-each // nodes) for each in (source.workload.needs[job], details.memory_mib, details.gpus))
+    cores, mib, gpus = (
+        -(-amount // nodes) for amount in (source.workload.needs[job], details.memory_mib, details.gpus)
+    )
     lacking = [[index for index, need in enumerate((cores, mib, gpus)) if need > size[index]] for size in sizes]
     texts = f"{cores} cores", f"{mib / 1024:.4g}G of memory", f"{gpus} GPU{'s'[: gpus != 1]}"
     return [texts[index] for index in min(lacking, key=len)]
 
 
 def _sizes(types: Sequence[NodeType]) -> list[tuple[int, int, int]]:
-    return [(each.cpu_milli // 1000, each.memory_bytes // MIB, each.gpus) for each in types]
+    return [(node_type.cpu_milli // 1000, node_type.memory_bytes // MIB, node_type.gpus) for node_type in types]
 
 
 def oversized_jobs(source: BatchTrace, types: Sequence[NodeType]) -> list[int]:
@@ -37,7 +39,7 @@ def needs_larger_nodes(source: BatchTrace, types: Sequence[NodeType]) -> bool:
 
 def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
-    work, gpus = source.workload, any(each.gpus for each in types)
+    work, gpus = source.workload, any(node_type.gpus for node_type in types)
     for job in oversized_jobs(source, types):
         details = work.details_of(job)
         if details.nodes == 1 or (details.gpus and not gpus):  # Other jobs can be split.

@@ -127,8 +127,8 @@ class Scenario(Record):
         if self.policy != AGENTS:
             return replay_jobs(work, self.processors, self.policy, self.clairvoyant, watch)
         types = self.cluster.types if self.cluster is not None else ()
-        if any(each.speed != 1 for each in types):
-            speeds = {spec.name: each.speed for each in types for spec in each.specs()}
+        if any(node_type.speed != 1 for node_type in types):
+            speeds = {spec.name: node_type.speed for node_type in types for spec in node_type.specs()}
             work, on_start = _with_speeds(work, speeds, on_start)
         return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, self._replay_queue(on_start))
 
@@ -151,7 +151,7 @@ def _processors_only(details: Callable[[int], Details]) -> Callable[[int], Detai
 
 def default_policy(source: BatchTrace, *, on_nodes: bool) -> str:
     """Return the fastest policy that counts every resource that both the trace and the nodes describe."""
-    detailed = any(each.memory_mib or each.gpus or each.cpu_milli for each in source.workload.details)
+    detailed = any(details.memory_mib or details.gpus or details.cpu_milli for details in source.workload.details)
     return AGENTS if on_nodes and detailed else "easy"
 
 
@@ -161,7 +161,7 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
     Hosts have memory only if the trace records the memory of its jobs. GPUs without a model can run jobs for any model.
     """
     knows_memory = source.knows_memory
-    models = tuple(sorted({each.model.lower() for each in cluster.types if each.model}))
+    models = tuple(sorted({node_type.model.lower() for node_type in cluster.types if node_type.model}))
     return [
         Host(
             spec.name,
@@ -180,8 +180,8 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
 def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
     """Return settings in which a partition that lists nodes of a type also includes the added nodes of that type."""
     for kind in cluster.types:
-        if kind.names and (added := [each.name for each in kind.specs()[len(kind.names) :]]):
-            settings = [(name, _with_nodes(each, kind, added)) for name, each in settings]
+        if kind.names and (added := [spec.name for spec in kind.specs()[len(kind.names) :]]):
+            settings = [(name, _with_nodes(partition, kind, added)) for name, partition in settings]
     return settings
 
 
@@ -189,9 +189,9 @@ def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> An
     if not isinstance(setting, Partition):
         return setting
     constraints = tuple(
-        replace(each, values=(*each.values, *added))
-        if (each.label, each.operator) == (NODE, Operator.IN) and set(kind.names) & set(each.values)
-        else each
-        for each in setting.constraints
+        replace(constraint, values=(*constraint.values, *added))
+        if (constraint.label, constraint.operator) == (NODE, Operator.IN) and set(kind.names) & set(constraint.values)
+        else constraint
+        for constraint in setting.constraints
     )
     return replace(setting, constraints=constraints)

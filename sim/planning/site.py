@@ -42,9 +42,11 @@ def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings)
     """Yield the unchanged site, followed by the alternative scenarios."""
     now = Scenario(source, cluster, settings)
     yield Alternative(BASELINE, "", now)
-    largest = sorted(cluster.types, key=lambda each: -each.cpu_milli * each.count)[:MORE_TYPES_MAX]
+    largest = sorted(cluster.types, key=lambda node_type: -node_type.cpu_milli * node_type.count)[:MORE_TYPES_MAX]
     for kind in largest:
-        types = tuple(each.with_count(each.count + 1) if each is kind else each for each in cluster.types)
+        types = tuple(
+            node_type.with_count(node_type.count + 1) if node_type is kind else node_type for node_type in cluster.types
+        )
         question = f"What if there were one more node like {kind.name}?"
         yield Alternative(f"1 more {kind.name}", question, now.with_size(Cluster(types)))
     yield from _outage_scenario(source, now)
@@ -59,7 +61,7 @@ def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Alternative]
     begin_s = source.begin_unix_s
     first, last = int(begin_s // DAY_S), int((begin_s + source.workload.submit_s[-1]) // DAY_S)
     days = range(first + 1, last + 1) or range(first, first + 1)
-    day = next((each for each in days if _weekday(each) == TUESDAY), days[0])
+    day = next((day for day in days if _weekday(day) == TUESDAY), days[0])
     down_s = max(0.0, day * DAY_S - begin_s)
     nodes = range(0, len(now.hosts), 3)
     outages = [Outage(node, down_s, (day + 1) * DAY_S - begin_s) for node in nodes]
@@ -123,7 +125,9 @@ def replay_all(changes: Sequence[Alternative]) -> Iterator[Schedule]:
 def answers_of(changes: Sequence[Alternative], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
     """Return a (question, answer) pair for each alternative scenario."""
     return [
-        (each.question, describe_change(columns[BASELINE], columns[each.name])) for each in changes if each.question
+        (alternative.question, describe_change(columns[BASELINE], columns[alternative.name]))
+        for alternative in changes
+        if alternative.question
     ]
 
 

@@ -76,7 +76,7 @@ def size(
     if len(types) > 1 and (unfit or not any(singles)):
         singles.append(search.cheapest_mix(start))
     large_enough = [fleet for fleet in singles if fleet is not None]
-    needs = " and ".join(each.text for each in targets if not each.limits_size)
+    needs = " and ".join(target.text for target in targets if not target.limits_size)
     needs = f"runs the workload and meets {needs}" if needs else "runs the workload"
     if not large_enough and search.saturated:
         raise TargetsNotMet(
@@ -85,15 +85,17 @@ def size(
         )
     if not large_enough:
         raise TargetsNotMet(f"No cluster of up to a million nodes {needs}. Relax the targets or use larger nodes.")
-    if len(types) > 1 and not unfit and any(each.price for each in types):
+    if len(types) > 1 and not unfit and any(node_type.price for node_type in types):
         large_enough += search.mixes(min(large_enough, key=search.cost))
     sufficient = list(filter(search.meets_targets, large_enough)) or [
         larger for fleet in large_enough for larger in _larger(fleet) if search.meets_targets(larger)
     ]
     if not sufficient:
-        limits = " and ".join(each.text for each in targets if each.limits_size)
+        limits = " and ".join(target.text for target in targets if target.limits_size)
         smallest = search.trial(min(large_enough, key=search.cost))
-        values = ", ".join(f"{each.figure} {smallest.figures[each.figure]:.3g}" for each in targets if each.limits_size)
+        values = ", ".join(
+            f"{target.figure} {smallest.figures[target.figure]:.3g}" for target in targets if target.limits_size
+        )
         raise TargetsNotMet(
             f"No size was found that meets all targets. The smallest cluster that {needs} is too large for {limits}. "
             f"It has {sum(smallest.counts)} nodes, and {values} on the trace. "
@@ -136,7 +138,7 @@ class _Search:
         return list(self._trials.values())
 
     def price(self, fleet: Fleet) -> float:
-        return sum(each.price * count for each, count in zip(self._types, fleet, strict=True))
+        return sum(node_type.price * count for node_type, count in zip(self._types, fleet, strict=True))
 
     def cost(self, fleet: Fleet) -> tuple[float, int]:
         return self.price(fleet), sum(fleet)
@@ -146,10 +148,13 @@ class _Search:
         if known is None:
             runs = self._judge(fleet) if any(fleet) else None
             share = _share_met(runs or (), self._targets)
-            if _share_met(runs or (), [each for each in self._targets if not each.limits_size]) >= self._confidence:
+            if (
+                _share_met(runs or (), [target for target in self._targets if not target.limits_size])
+                >= self._confidence
+            ):
                 self._large_enough.add(fleet)
             if runs and "mean_wait_s" in runs[0]:
-                waits_s = self._mean_waits_s[fleet] = [each["mean_wait_s"] for each in runs]
+                waits_s = self._mean_waits_s[fleet] = [run["mean_wait_s"] for run in runs]
                 half = tuple(count // 2 for count in fleet)
                 if not any(count % 2 for count in fleet) and self._mean_waits_s.get(half) == waits_s:
                     self.saturated.add(fleet)
@@ -192,12 +197,12 @@ class _Search:
 
         def score(fleet: Fleet) -> Score:
             # Metrics differ between kinds of trace, so an insufficient fleet is always worth enlarging.
-            hopeless = not self._large_enough and any(all(each) for each in self.saturated)
+            hopeless = not self._large_enough and any(all(flags) for flags in self.saturated)
             met = not hopeless and self.is_large_enough(fleet)
             return Score(int(not met), 0.0, 0.0, met)
 
-        costs = [each.price or 1.0 for each in self._types]
-        search = FleetSearch(costs, lambda fleets: [score(each) for each in fleets], MIX_TRIALS_MAX)
+        costs = [node_type.price or 1.0 for node_type in self._types]
+        search = FleetSearch(costs, lambda fleets: [score(fleet) for fleet in fleets], MIX_TRIALS_MAX)
         return search.cheapest((max(1, start),) * len(costs))
 
     def mixes(self, best: Fleet) -> list[Fleet]:

@@ -112,7 +112,7 @@ def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processe
     """Apply `work` to the items in parallel, and return the results in order. Only the results are pickled."""
     runs = [{"index": index} for index in range(len(items))]
     done = sweep(runs, lambda run: {"result": work(items[run["index"]])}, processes)
-    return [each["result"] for _, each in sorted(done, key=lambda pair: pair[0]["index"])]
+    return [record["result"] for _, record in sorted(done, key=lambda pair: pair[0]["index"])]
 
 
 def _init_worker() -> None:

@@ -49,7 +49,7 @@ def parse_target(text: str, figures: Collection[str]) -> Target:
     name = name.replace("utilization", "utilisation")
     figure = name if name in figures else f"{name}_s"
     if figure not in figures:
-        known = ", ".join(sorted(each.removesuffix("_s") for each in figures))
+        known = ", ".join(sorted(metric.removesuffix("_s") for metric in figures))
         raise BadValue("target", repr(text), f"There is no metric {name!r}. Use one of {known}.")
     if unit and unit != "%" and not figure.endswith("_s"):
         raise BadValue("target", repr(text), f"The metric {name} is not a duration, so it cannot have a time unit.")

@@ -82,7 +82,7 @@ class NodeInputs:
 
     def never_placed(self, specs: Sequence[NodeSpec], policy: str) -> int:
         """Count the tasks that fit on none of the nodes, even if the nodes are empty."""
-        demands = Counter(each.demand for each in self.visits)
+        demands = Counter(visit.demand for visit in self.visits)
         return sum(count for demand, count in demands.items() if visit(specs, [Visit(0, 1, demand)], policy).refused)
 
     def run(

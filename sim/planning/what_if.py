@@ -196,7 +196,7 @@ def check_changes(live: Live, changes: Changes) -> None:
     for name, ratio in (("cpu ratio", changes.cpu_ratio), ("memory ratio", changes.memory_ratio)):
         if ratio is not None and not 0.001 <= ratio <= 100:
             raise BadValue(name, ratio, "Use a value from 0.001 to 100.")
-    added = sum(each.number for each in changes.add)
+    added = sum(addition.number for addition in changes.add)
     if added + len(known) > NODE_NUMBER_MAX:
         raise BadValue(
             "add", added, f"A cluster can have at most {NODE_NUMBER_MAX} nodes, and this one already has {len(known)}."
@@ -431,9 +431,9 @@ class _Forecast(Machines):
     # --- Results
 
     def future(self, complete: bool) -> Future:
-        known = sorted((job.record for _, job in self._jobs.values()), key=lambda each: each.submitted_unix_s)
-        waits = [self._wait(each.id, each.owner, each.spec) for each in known]
-        waits = [each for each in waits if each.waiting]
+        known = sorted((job.record for _, job in self._jobs.values()), key=lambda record: record.submitted_unix_s)
+        waits = [self._wait(record.id, record.owner, record.spec) for record in known]
+        waits = [wait for wait in waits if wait.waiting]
         new = [self._wait(job, self._changes.owner, spec) for job, spec in self._new]
         now_s = self.kernel.now
         loads = [self._loads[name].summary(now_s) for name in self.hosts if name not in self._changes.remove]

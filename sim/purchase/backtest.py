@@ -83,9 +83,9 @@ def summarize(predictions: Sequence[Prediction]) -> dict[str, Any]:
     """Return the number of periods, how many the interval covered, and the median width and error."""
     return {
         "periods": len(predictions),
-        "covered": sum(each.covered for each in predictions),
-        "width": median(each.width for each in predictions) if predictions else None,
-        "error": median(each.error for each in predictions) if predictions else None,
+        "covered": sum(prediction.covered for prediction in predictions),
+        "width": median(prediction.width for prediction in predictions) if predictions else None,
+        "error": median(prediction.error for prediction in predictions) if predictions else None,
     }
 
 
@@ -103,7 +103,7 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
     history: dict[str, list[float]] = {name: [] for name in starts_s}
     levels: list[float] = []
     predictions, unchanged = [], []
-    for index, period in enumerate(split(work, [first_s + span_s * each / count for each in range(count)])):
+    for index, period in enumerate(split(work, [first_s + span_s * index / count for index in range(count)])):
         jobs = [job for job in period if is_known[job]]
         if len(jobs) < PERIOD_JOBS_MIN:
             continue

@@ -56,7 +56,9 @@ class WaitModel(NamedTuple):
         order = sorted(range(len(work)), key=ready_s.__getitem__)
         adjusted = work.select(order)
         adjusted.submit_s = [ready_s[job] * factor for job in order]
-        outages = [each._replace(down_s=each.down_s * factor, up_s=each.up_s * factor) for each in scenario.outages]
+        outages = [
+            outage._replace(down_s=outage.down_s * factor, up_s=outage.up_s * factor) for outage in scenario.outages
+        ]
         replayed = _starts(scenario.with_workload(adjusted)._replace(outages=outages))
         starts: list[float | None] = [None] * len(work)
         for job, start_s in zip(order, replayed, strict=True):
@@ -158,10 +160,10 @@ def recorded_delays(scenario: Scenario) -> list[float]:
             job: work.submit_s[job] + wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None
         }
         free_since = {job: work.submit_s[job] for job in starts}
-        resources = [(work.needs, sum(each.processors for each in hosts))]
+        resources = [(work.needs, sum(host.processors for host in hosts))]
         if work.details:
-            resources.append(([each.memory_mib for each in work.details], sum(each.memory_mib for each in hosts)))
-            resources.append(([each.gpus for each in work.details], sum(each.gpus for each in hosts)))
+            resources.append(([details.memory_mib for details in work.details], sum(host.memory_mib for host in hosts)))
+            resources.append(([details.gpus for details in work.details], sum(host.gpus for host in hosts)))
         for amounts, capacity in resources:
             for job, full_s in _last_shortages(work, starts, amounts, capacity) if capacity else ():
                 free_since[job] = max(free_since[job], full_s)
@@ -182,7 +184,7 @@ def independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
     groups: list[tuple[list[int], set[Host]]] = []
     for partition, jobs in by_partition.items():
         hosts = set(shapes.hosts_in(partition))
-        for overlapping in [each for each in groups if each[1] & hosts]:
+        for overlapping in [group for group in groups if group[1] & hosts]:
             groups.remove(overlapping)
             jobs.extend(overlapping[0])
             hosts |= overlapping[1]

@@ -58,7 +58,7 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     if (unlimited := without_limits(scenario)).settings != list(scenario.settings):
         yield "Remove the limits on users, accounts and licences", unlimited
     partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
-    if len({each.constraints for each in partitions}) > 1:
+    if len({partition.constraints for partition in partitions}) > 1:
         shared = [
             (name, replace(v, constraints=()) if isinstance(v, Partition) else v) for name, v in scenario.settings
         ]
@@ -67,10 +67,10 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     if work.estimate_s != work.run_s:
         yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
     types, safe = scenario.cluster.types, f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
-    cpu = tuple(replace(each, cpu=f"{int(each.cpu_milli * OVERCOMMIT)}m") for each in types)
+    cpu = tuple(replace(node_type, cpu=f"{int(node_type.cpu_milli * OVERCOMMIT)}m") for node_type in types)
     yield f"Overcommit CPU by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(cpu))
     if scenario.source.knows_memory:
-        memory = tuple(replace(each, memory=int(each.memory_bytes * OVERCOMMIT)) for each in types)
+        memory = tuple(replace(node_type, memory=int(node_type.memory_bytes * OVERCOMMIT)) for node_type in types)
         yield f"Overcommit memory by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(memory))
 
 
@@ -168,8 +168,8 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     free: dict[int, list[int]] = {}
     cores: dict[int, int] = {}
     for jobs, hosts in independent_groups(scenario):
-        totals = [sum(getattr(each, name) for each in hosts) for name in ("processors", "memory_mib", "gpus")]
-        shared = [each or sys.maxsize for each in totals]  # An unknown capacity is never short.
+        totals = [sum(getattr(host, name) for host in hosts) for name in ("processors", "memory_mib", "gpus")]
+        shared = [total or sys.maxsize for total in totals]  # An unknown capacity is never short.
         free |= dict.fromkeys(jobs, shared)
         cores |= dict.fromkeys(jobs, totals[0])
     events = [(time_s, 0, job) for time_s, job in samples]
@@ -185,7 +185,7 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
         owners = [f"user {details.user}", *[f"account {details.account}"] * bool(details.account)]
         if not change:
             short = [name for name, need, left in zip(RESOURCES, amounts, free[job], strict=True) if need > left]
-            observed.append((job, short, {each: running.get(each, (0, 0)) for each in owners}))
+            observed.append((job, short, {owner: running.get(owner, (0, 0)) for owner in owners}))
             continue
         free[job][:] = [left - change * need for left, need in zip(free[job], amounts, strict=True)]
         for owner in owners:
@@ -257,9 +257,9 @@ class _Sweep:
         free = [self._free[host.name] for host in suitable]
         cpu, memory, gpus = _amounts(request)
         for cause, index, amount in ((GPUS, 2, gpus), (CPU, 0, cpu), (MEMORY, 1, memory)):
-            if sum(each[index] for each in free) < amount * nodes:
+            if sum(node_free[index] for node_free in free) < amount * nodes:
                 return cause
-        apart_from_memory = [each for each in free if each[0] >= cpu and each[2] >= gpus]
+        apart_from_memory = [node_free for node_free in free if node_free[0] >= cpu and node_free[2] >= gpus]
         if len(apart_from_memory) < nodes:
             return FRAGMENTATION
-        return MEMORY if sum(each[1] >= memory for each in apart_from_memory) < nodes else RESERVATIONS
+        return MEMORY if sum(node_free[1] >= memory for node_free in apart_from_memory) < nodes else RESERVATIONS

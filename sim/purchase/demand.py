@@ -91,7 +91,7 @@ class Demand:
         """
         assert scenario.cluster is not None
         speeds = {spec.name: kind.speed for kind in scenario.cluster.types for spec in kind.specs()}
-        hosts = {each.name: each for each in scenario.hosts}
+        hosts = {host.name: host for host in scenario.hosts}
         members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
         used = sorted({partition for partition, _ in self._rates if partition in members})
         loads = []
@@ -125,10 +125,10 @@ class Demand:
 def service_loads(scenario: Scenario, unplaced: Sequence[Resources]) -> Iterator[Load]:
     """Yield the share of each resource that services request, including the replicas for which no node has room."""
     assert scenario.cluster is not None
-    placed = sum((each.request for each in scenario.services), Resources())
+    placed = sum((replica.request for replica in scenario.services), Resources())
     wanted, capacity = sum(unplaced, placed), placed
-    for each in scenario.cluster.specs:
-        capacity += Resources(each.cpu_milli, each.memory_mib * MIB, ((GPU, each.gpus),))
+    for spec in scenario.cluster.specs:
+        capacity += Resources(spec.cpu_milli, spec.memory_mib * MIB, ((GPU, spec.gpus),))
     for resource, demand, total in (
         (CPU, wanted.cpu_milli, capacity.cpu_milli),
         (MEMORY, wanted.memory_bytes, capacity.memory_bytes),
@@ -142,7 +142,7 @@ def unknown_jobs(source: BatchTrace) -> int:
     """Return the number of jobs that never started and that cannot be replayed, because their requests are unknown."""
     if source.unserved is None:
         return sum(source.left_out.get(reason, 0) for reason in NOT_STARTED)
-    return sum(each.count_of_jobs for each in source.unserved if not each.need)
+    return sum(job.count_of_jobs for job in source.unserved if not job.need)
 
 
 def with_unserved(source: BatchTrace) -> Workload:
@@ -153,27 +153,27 @@ def with_unserved(source: BatchTrace) -> Workload:
     history began is carried over to that time, because the export lacks the other jobs of those earlier weeks.
     """
     ran = source.workload
-    unserved = [each for each in source.unserved or () if each.need]
+    unserved = [job for job in source.unserved or () if job.need]
     if not unserved or not len(ran):
         return ran
-    if (count := sum(each.count_of_jobs for each in unserved)) > UNSERVED_MAX:
+    if (count := sum(job.count_of_jobs for job in unserved)) > UNSERVED_MAX:
         remedy = f"A plan can add at most {UNSERVED_MAX:,}. Remove the largest pending arrays from the history."
         raise BadValue("trace", f"a history with {count:,} jobs that never started", remedy)
     used_share, typical_s = sum(ran.run_s) / sum(ran.estimate_s), median(ran.run_s)
     users = {ran.details_of(job).user: number for job, number in enumerate(ran.users)}
     work, knows_memory = ran.select(range(len(ran))), source.knows_memory
-    end_s = max(ran.submit_s[-1], *(each.submit_s for each in unserved))
-    for each in unserved:
-        run_s = ceil(each.limit_s * used_share) or typical_s
-        user = users.setdefault(each.details.user, len(ran) + len(users))
-        details = each.details if knows_memory else each.details._replace(memory_mib=0)
-        submit_s = each.submit_s
+    end_s = max(ran.submit_s[-1], *(job.submit_s for job in unserved))
+    for job in unserved:
+        run_s = ceil(job.limit_s * used_share) or typical_s
+        user = users.setdefault(job.details.user, len(ran) + len(users))
+        details = job.details if knows_memory else job.details._replace(memory_mib=0)
+        submit_s = job.submit_s
         if submit_s < ran.submit_s[0] - DAY_S:
             submit_s = ran.submit_s[0]
             details = details._replace(carried=True)
-        for _ in range(each.count_of_jobs):
-            work.append(Job(0, submit_s, run_s, max(each.limit_s, run_s), each.need, user))
+        for _ in range(job.count_of_jobs):
+            work.append(Job(0, submit_s, run_s, max(job.limit_s, run_s), job.need, user))
             work.details += [details] * bool(ran.details)
-            work.recorded_waits_s += [each.waited_s or end_s - submit_s] * bool(ran.recorded_waits_s)
+            work.recorded_waits_s += [job.waited_s or end_s - submit_s] * bool(ran.recorded_waits_s)
     work.sort()
     return work

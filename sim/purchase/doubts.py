@@ -153,7 +153,7 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
         return
     replay = cache(demand.replay)
     for metric in metrics:
-        waits_s, of_ran_s = (_of_jobs(each, each.recorded_waits_s, metric) for each in (work, ran))
+        waits_s, of_ran_s = (_of_jobs(workload, workload.recorded_waits_s, metric) for workload in (work, ran))
         count, bound_s = len(waits_s) - len(of_ran_s), max(NEGLIGIBLE_S, metric.target.bound)
         if count and metric.statistic(waits_s) < bound_s and _core_s(work) > (1 + ESTIMATED_MAX) * _core_s(ran):
             simulated_s = _paired_waits(work, replay().starts_s, metric)[1]
@@ -180,13 +180,15 @@ def _core_s(work: Workload) -> float:
 
 
 def _of_jobs(work: Workload, values: Sequence[float | None], metric: WaitTarget) -> list[float]:
-    return [each for job, each in enumerate(values) if each is not None and metric.applies(work, job)]
+    return [value for job, value in enumerate(values) if value is not None and metric.applies(work, job)]
 
 
 def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
     """Yield a doubt for each partition with a target in which no job can run, even with all offered node types."""
     work = ample.source.workload
-    for metric in {each.partition: each for each in metrics if each.partition and ample.policy == AGENTS}.values():
+    for metric in {
+        target.partition: target for target in metrics if target.partition and ample.policy == AGENTS
+    }.values():
         jobs = work.select([job for job in range(len(work)) if metric.applies(work, job)])
         if ample.with_workload(jobs).queue().refusals(jobs).total() == len(jobs):
             yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])
@@ -209,10 +211,10 @@ def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:
 
     A replay gives each job its recorded cores, so it would run several such jobs on a larger node.
     """
-    members, sizes = partition_members(today), {each.name: each.processors for each in today.hosts}
+    members, sizes = partition_members(today), {host.name: host.processors for host in today.hosts}
     for offer in bought:
         for name in sorted(today.source.whole_nodes):
-            existing = {sizes[each] for each in members.get(name, sizes)}
+            existing = {sizes[node] for node in members.get(name, sizes)}
             if (name in offer.partitions or name not in members) and offer.node.cpu_milli // 1000 not in existing:
                 reason = (
                     f"Jobs{f' in partition {name}' if name else ''} receive whole nodes, and the history does not show "
@@ -231,16 +233,16 @@ def _paired_waits(
         for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
         if recorded_s is not None and start_s is not None and metric.applies(work, job)
     ]
-    return [each[0] for each in pairs], [each[1] for each in pairs]
+    return [pair[0] for pair in pairs], [pair[1] for pair in pairs]
 
 
 def _lacks_gpu_requests(scenario: Scenario, quantifier: Callable[[Iterable[bool]], bool] = all) -> bool:
     """Return whether no job requests a GPU, although all (or any) nodes of a partition with jobs have GPUs."""
     work = scenario.source.workload
-    if not len(work) or any(each.gpus for each in work.details):
+    if not len(work) or any(details.gpus for details in work.details):
         return False
-    has_gpus = {each.name: bool(each.gpus) for each in scenario.hosts}
+    has_gpus = {host.name: bool(host.gpus) for host in scenario.hosts}
     members = partition_members(scenario) or {"": list(has_gpus)}
-    used = {"", *(each.partition for each in work.details)}
+    used = {"", *(details.partition for details in work.details)}
     groups = [nodes for name, nodes in members.items() if nodes and name in used]
     return any(quantifier(has_gpus[node] for node in nodes) for nodes in groups)

@@ -36,18 +36,18 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     share = months / request.months
     growth = {account: growth_factor(request.growth, account, share) - 1 for account in request.growth}
     retired = retired_nodes(today, request.retire) if request.retire and share >= 1 else set()
-    factor, counts = (1 + request.service_growth) ** share, Counter(each.service for each in today.services)
+    factor, counts = (1 + request.service_growth) ** share, Counter(replica.service for replica in today.services)
     # A service with one replica gets a larger one, because a second replica would double even a slow growth.
     requests = [
-        each.request
-        for name, each in {each.service: each for each in today.services}.items()
+        replica.request
+        for name, replica in {instance.service: instance for instance in today.services}.items()
         for _ in range(ceil(counts[name] * (factor - 1) - ROUNDING) if counts[name] > 1 else 0)
     ]
     moving = []
-    for each in today.services:
-        wanted = _scaled(each.request, factor) if counts[each.service] == 1 else each.request
-        if wanted != each.request or not each.node or each.node in retired:
-            moving.append(each)
+    for replica in today.services:
+        wanted = _scaled(replica.request, factor) if counts[replica.service] == 1 else replica.request
+        if wanted != replica.request or not replica.node or replica.node in retired:
+            moving.append(replica)
             requests.append(wanted)
     scenario = _released(today, moving)
     return Future(_without_nodes(scenario, retired) if retired else scenario, _largest_first(requests), growth)
@@ -59,7 +59,7 @@ def _scaled(request: Resources, factor: float) -> Resources:
 
 
 def _largest_first(requests: Iterable[Resources]) -> list[Resources]:
-    return sorted(requests, key=lambda each: (-each.get(GPU), -each.cpu_milli, -each.memory_bytes))
+    return sorted(requests, key=lambda request: (-request.get(GPU), -request.cpu_milli, -request.memory_bytes))
 
 
 def _released(scenario: Scenario, replicas: Sequence[Replica]) -> Scenario:
@@ -67,8 +67,8 @@ def _released(scenario: Scenario, replicas: Sequence[Replica]) -> Scenario:
     if not replicas:
         return scenario
     kinds, sizes = _kinds(scenario), dict[str, Resources]()
-    for each in (each for each in replicas if each.node in kinds):
-        sizes[each.node] = sizes.get(each.node, _size(kinds[each.node])) + each.request
+    for replica in (replica for replica in replicas if replica.node in kinds):
+        sizes[replica.node] = sizes.get(replica.node, _size(kinds[replica.node])) + replica.request
     remaining = Counter(scenario.services) - Counter(replicas)
     return _with_sizes(scenario, sizes)._replace(services=list(remaining.elements()))
 
@@ -82,16 +82,16 @@ def displaced_by_failures(scenario: Scenario, down_share: float, confidence: flo
         {name: _size(kind) for name, kind in _kinds(scenario).items()},
         defaultdict[str, list[Resources]](list),
     )
-    for each in scenario.services:
-        hosted[each.node].append(each.request)
+    for replica in scenario.services:
+        hosted[replica.node].append(replica.request)
     totals = {name: sum(hosted[name], size) for name, size in free.items()}
     names = sorted(totals, key=lambda name: (totals[name].cpu_milli, totals[name].memory_bytes), reverse=True)
     mean = len(names) * down_share
     count = max(1, round(mean + NormalDist().inv_cdf(max(0.5, confidence)) * sqrt(mean * (1 - down_share))))
-    for name in {(free[each], *_largest_first(hosted[each])): each for each in names[count - 1 :]}.values():
+    for name in {(free[node], *_largest_first(hosted[node])): node for node in names[count - 1 :]}.values():
         down = {name, *names[: count - 1]}
-        requests = _largest_first(request for each in down for request in hosted[each])
-        if unplaced := _best_fit({each: size for each, size in free.items() if each not in down}, requests)[2]:
+        requests = _largest_first(request for node in down for request in hosted[node])
+        if unplaced := _best_fit({node: size for node, size in free.items() if node not in down}, requests)[2]:
             return len(unplaced)
     return 0 if count <= len(names) else len(scenario.services)
 
@@ -99,8 +99,11 @@ def displaced_by_failures(scenario: Scenario, down_share: float, confidence: flo
 def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
     """Return the nodes that have one of the names, or whose type has. Raises BadValue for an unknown name."""
     assert scenario.cluster is not None
-    groups = {kind.name: [each.name for each in kind.specs()] for kind in scenario.cluster.types}
-    nodes = [*(each.name for each in scenario.cluster.specs), *(each.node for each in scenario.services if each.node)]
+    groups = {kind.name: [spec.name for spec in kind.specs()] for kind in scenario.cluster.types}
+    nodes = [
+        *(spec.name for spec in scenario.cluster.specs),
+        *(replica.node for replica in scenario.services if replica.node),
+    ]
     # A type that comes from a live cluster is named after its first node, and the name then means that node.
     groups |= {name: [name] for name in nodes}
     if unknown := [name for name in names if name not in groups]:
@@ -111,7 +114,7 @@ def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
 
 def _without_nodes(scenario: Scenario, nodes: set[str]) -> Scenario:
     assert scenario.cluster is not None
-    kept = ((kind, [each.name for each in kind.specs() if each.name not in nodes]) for kind in scenario.cluster.types)
+    kept = ((kind, [spec.name for spec in kind.specs() if spec.name not in nodes]) for kind in scenario.cluster.types)
     types = tuple(replace(kind, count=len(names), names=tuple(names)) for kind, names in kept if names)
     return scenario._replace(cluster=Cluster(types), settings=scenario.effective_settings)
 
@@ -134,8 +137,8 @@ def _best_fit(
     placed, unplaced, left = [], [], {}
     for request in requests:
         request = replace(request, extra=tuple(pair for pair in request.extra if pair[0] == GPU))
-        candidates = (each for each in by_size if fits(request, each))
-        size = min(candidates, key=lambda each: (each.get(GPU), each.cpu_milli, each.memory_bytes), default=None)
+        candidates = (size for size in by_size if fits(request, size))
+        size = min(candidates, key=lambda size: (size.get(GPU), size.cpu_milli, size.memory_bytes), default=None)
         if size is None:
             unplaced.append(request)
             continue

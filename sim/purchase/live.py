@@ -42,32 +42,32 @@ def batch_capacity(
     """
     changes = changes or Changes()
     added = list(added_nodes(live, changes))
-    nodes = [each for each in (*live.nodes, *added) if each.node not in (*changes.drain, *changes.remove)]
-    reports = {each.node: _overcommitted(each.report, changes) for each in nodes if each.report is not None}
-    if any(each.cpu_ratio_permille > 1000 or each.memory_ratio_permille > 1000 for each in reports.values()):
+    nodes = [snapshot for snapshot in (*live.nodes, *added) if snapshot.node not in (*changes.drain, *changes.remove)]
+    reports = {node.node: _overcommitted(node.report, changes) for node in nodes if node.report is not None}
+    if any(report.cpu_ratio_permille > 1000 or report.memory_ratio_permille > 1000 for report in reports.values()):
         findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
-    replicas = [each for each in service_replicas(live, moved) if each.node in reports]
+    replicas = [replica for replica in service_replicas(live, moved) if replica.node in reports]
     for node, request, _ in replicas:
         reports[node] = replace(reports[node], allocatable=reports[node].allocatable - request)
     if replicas:
-        cores = sum(each.request.cpu_milli for each in replicas) / 1000
+        cores = sum(replica.request.cpu_milli for replica in replicas) / 1000
         findings.assume(f"{len(replicas)} service replicas keep their {cores:g} cores and their memory")
     for name, report in reports.items():  # A node that was overcommitted earlier can hold more than its size.
         size = report.allocatable
         size = replace(size, cpu_milli=max(0, size.cpu_milli), memory_bytes=max(0, size.memory_bytes))
         reports[name] = replace(report, allocatable=size)
-    usable = tuple(replace(each, report=reports[each.node]) for each in nodes if each.node in reports)
-    sizes = [each.allocatable for each in reports.values()]
-    if has_jobs and not any(each.cpu_milli >= 1000 and each.memory_bytes for each in sizes):
+    usable = tuple(replace(node, report=reports[node.node]) for node in nodes if node.node in reports)
+    sizes = [report.allocatable for report in reports.values()]
+    if has_jobs and not any(capacity.cpu_milli >= 1000 and capacity.memory_bytes for capacity in sizes):
         raise BadValue("cluster", "a cluster in which no node has a whole core for batch jobs", "Keep or add a node.")
-    settings = {name: value for each in live.nodes for name, value in each.settings}
-    states = live.states | {each.node: "alive" for each in added}
+    settings = {name: value for node in live.nodes for name, value in node.settings}
+    states = live.states | {snapshot.node: "alive" for snapshot in added}
     return to_cluster(replace(live, nodes=usable, states=states)), list(settings.items())
 
 
 def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
     """Return the instances of services that are running or waiting for a node."""
-    destinations = {each.task: each.now for each in moved}
+    destinations = {move.task: move.now for move in moved}
     replicas = []
     for _, job in live.jobs():
         record, spec = job.record, job.record.spec
@@ -117,9 +117,9 @@ def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confid
     The result is that of CPU or of memory, whichever grows more.
     """
     runs = [
-        (each.submitted_unix_s, each.ended_unix_s, each.cpu_milli, each.memory_bytes)
-        for each in finished
-        if each.kind == "service" and each.started_unix_s
+        (task.submitted_unix_s, task.ended_unix_s, task.cpu_milli, task.memory_bytes)
+        for task in finished
+        if task.kind == "service" and task.started_unix_s
     ]
     for _, job in live.jobs():
         request = job.record.spec.request
@@ -127,7 +127,7 @@ def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confid
             running = sum(task.state is State.RUNNING for _, task in job.tasks)
             runs += [(job.record.submitted_unix_s, inf, request.cpu_milli, request.memory_bytes)] * running
     days = min(
-        TREND_DAYS_MAX, int((live.taken_unix_s - min((each[0] for each in runs), default=inf)) / DAY_S) if runs else 0
+        TREND_DAYS_MAX, int((live.taken_unix_s - min((run[0] for run in runs), default=inf)) / DAY_S) if runs else 0
     )
     if days < TREND_DAYS_MIN:
         return None

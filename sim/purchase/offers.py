@@ -59,7 +59,9 @@ def partition_members(scenario: Scenario) -> dict[str, list[str]]:
     """Return the names of the nodes in each partition."""
     labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
     return {
-        name.partition("/")[2]: [each[NODE] for each in labels if first_unmet(value.constraints, each) is None]
+        name.partition("/")[2]: [
+            node_labels[NODE] for node_labels in labels if first_unmet(value.constraints, node_labels) is None
+        ]
         for name, value in scenario.effective_settings
         if isinstance(value, Partition)
     }
@@ -75,7 +77,7 @@ class Expansion:
         assert scenario.cluster is not None
         self._types = scenario.cluster.types
         self._members = partition_members(scenario)
-        self.offers = [each._replace(partitions=self._partitions_of(each)) for each in offers]
+        self.offers = [offer._replace(partitions=self._partitions_of(offer)) for offer in offers]
 
     def apply(self, scenario: Scenario, counts: Sequence[int]) -> Scenario:
         """Return the scenario with the given number of nodes of each offer, after the existing nodes."""
@@ -83,13 +85,13 @@ class Expansion:
             return scenario
         assert scenario.cluster is not None
         added = [
-            replace(each.node, name=f"new.{each.node.name}", count=count)
-            for each, count in zip(self.offers, counts, strict=True)
+            replace(offer.node, name=f"new.{offer.node.name}", count=count)
+            for offer, count in zip(self.offers, counts, strict=True)
         ]
         members = {name: list(nodes) for name, nodes in self._members.items()}
         for offer, kind in zip(self.offers, added, strict=True):
             for partition in offer.partitions:
-                members[partition] += [each.name for each in kind.specs()]
+                members[partition] += [spec.name for spec in kind.specs()]
         settings = [
             (name, replace(value, constraints=(Constraint(NODE, Operator.IN, tuple(members[name.partition("/")[2]])),)))
             if isinstance(value, Partition)
@@ -105,11 +107,16 @@ class Expansion:
         if offer.partitions:
             return offer.partitions
         in_use = {name for nodes in self._members.values() for name in nodes}
-        types = [each for each in self._types if in_use.intersection(spec.name for spec in each.specs())]
+        types = [node_type for node_type in self._types if in_use.intersection(spec.name for spec in node_type.specs())]
         if not types:
             return tuple(self._members)
-        nearest = min(_difference(offer.node, each) for each in types)
-        alike = {spec.name for each in types if _difference(offer.node, each) == nearest for spec in each.specs()}
+        nearest = min(_difference(offer.node, node_type) for node_type in types)
+        alike = {
+            spec.name
+            for node_type in types
+            if _difference(offer.node, node_type) == nearest
+            for spec in node_type.specs()
+        }
         return tuple(name for name, nodes in self._members.items() if name == offer.node.name or alike & set(nodes))
 
 

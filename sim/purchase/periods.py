@@ -98,5 +98,5 @@ def _quiet_start(work: Workload) -> int:
 
 def split(work: Workload, edges_s: Sequence[float]) -> list[range]:
     """Return the jobs that are submitted from each edge to the next. The last part has all remaining jobs."""
-    cuts = [*(bisect_left(work.submit_s, each) for each in edges_s), len(work)]
+    cuts = [*(bisect_left(work.submit_s, edge_s) for edge_s in edges_s), len(work)]
     return [range(cuts[index], cuts[index + 1]) for index in range(len(edges_s))]

@@ -399,10 +399,12 @@ class _Planner(Study):
         bought = self.forecaster.bought(self.future, fleet)[0].with_workload(work)
         left_out = bought.resolver().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
         assert self.today.cluster is not None
-        nodes = {each.name for each in self.today.cluster.specs} | {each.node for each in services if each.node}
+        nodes = {spec.name for spec in self.today.cluster.specs} | {
+            replica.node for replica in services if replica.node
+        }
         return Basis(
             len(self.recorded.source.workload), work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
-            len(nodes), self.today.processors, sum(each.gpus for each in hosts), left_out, self.failures,
+            len(nodes), self.today.processors, sum(host.gpus for host in hosts), left_out, self.failures,
             len(work) - len(self.recorded.source.workload), unknown_jobs(self.recorded.source), len(services),
             len(retired_nodes(self.today, self.request.retire)), self.today.source.knows_memory,
             describe_oversized(bought.source, bought.cluster.types) if left_out and bought.cluster else "",
@@ -447,10 +449,10 @@ class _Planner(Study):
                 notes.append("The history's days differ by more than chance, so its busy days grow in proportion.")
         notes += [f"{line} The forecasts assume that this continues." for line in self.method.rules.describe()]
         notes += [
-            f"New {each.node.name} nodes join the partition{'s'[: len(each.partitions) > 1]} "
-            f"{', '.join(each.partitions)}."
-            for each in request.offers
-            if each.partitions
+            f"New {offer.node.name} nodes join the partition{'s'[: len(offer.partitions) > 1]} "
+            f"{', '.join(offer.partitions)}."
+            for offer in request.offers
+            if offer.partitions
         ]
         queues = {details.partition for details in self.today.source.workload.details}
         if len(queues) > 1 and not partition_members(self.today):

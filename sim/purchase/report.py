@@ -37,7 +37,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         f"Capacity plan for {title}",
         about,
         parts,
-        [*plan.assumptions, *(each.removeprefix("assumed: ") for each in notes)],
+        [*plan.assumptions, *(note.removeprefix("assumed: ") for note in notes)],
     )
 
 
@@ -51,7 +51,7 @@ def _order(plan: PurchasePlan) -> list[Part]:
     rows: list[list[Any]] = [
         [node.name, count, node.cpu_milli // 1000, f"{node.memory_bytes / 2**30:,.0f} GiB", node.gpus,
          money(node.price), money(node.price * count)]
-        for node in (each.node for each in plan.request.offers)
+        for node in (offer.node for offer in plan.request.offers)
         if (count := plan.recommendation.add.get(node.name))
     ]  # fmt: skip
     columns = ["nodes", "cores each", "memory each", "GPUs each", "price each", "price"]
@@ -59,7 +59,7 @@ def _order(plan: PurchasePlan) -> list[Part]:
     if best.cost > best.price:
         years = plan.request.years
         columns += ["running cost per year", f"cost over {years:g} years"]
-        bought = [(each, best.add[each.node.name]) for each in plan.request.offers if each.node.name in best.add]
+        bought = [(offer, best.add[offer.node.name]) for offer in plan.request.offers if offer.node.name in best.add]
         for row, (offer, number) in zip(rows, bought, strict=True):
             row += [money(offer.running * number), money(offer.cost(years) * number)]
         total += [money(sum(offer.running * number for offer, number in bought)), money(best.cost)]
@@ -96,7 +96,9 @@ def _cost_chart(plan: PurchasePlan) -> list[Part]:
         caption = f"From the errors of forecasts on {table.logs} public logs, measured up to {table.chances[-1]:.0%}."
         # A budget between two purchases buys the cheaper one.
         return [_chart("Chance of success", caption, "cost", "share", series) | {"steps": True}]
-    points = [(each.cost, each.forecast.waits_s[0]) for each in plan.frontier if each.cost <= 2 * best.cost]
+    points = [
+        (purchase.cost, purchase.forecast.waits_s[0]) for purchase in plan.frontier if purchase.cost <= 2 * best.cost
+    ]
     if len(points) < 2 or not plan.basis.jobs or plan.verdict == CANNOT_TELL:
         return []
     series = [

@@ -107,7 +107,7 @@ class PurchaseRequest(Record):
 
     def check(self, work: Workload) -> None:
         """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""
-        names = [each.node.name for each in self.offers]
+        names = [offer.node.name for offer in self.offers]
         if not names or len(set(names)) < len(names):
             raise BadValue("node-type", names, f"Give one or more types with different names, such as {EXAMPLE}.")
         if not self.targets and self.budget is None and len(work):
@@ -125,9 +125,9 @@ class PurchaseRequest(Record):
         for growth in self.growth.values():
             if not -1 < growth <= GROWTH_MAX:
                 raise BadValue("growth", f"{growth:.0%}", f"Use more than -100% and at most {GROWTH_MAX:.0%}.")
-        _check_names("growth", "account", list(self.growth), {each.account for each in work.details})
-        partitions = {each.partition for each in work.details}
-        _check_names("target", "partition", [each.partition for each in self.targets], partitions)
+        _check_names("growth", "account", list(self.growth), {details.account for details in work.details})
+        partitions = {details.partition for details in work.details}
+        _check_names("target", "partition", [target.partition for target in self.targets], partitions)
 
 
 def _check_names(option: str, kind: str, names: Sequence[str], known: set[str]) -> None:

@@ -207,7 +207,7 @@ class PurchasePlan(Record):
     @property
     def demand(self) -> WeeklyDemand | None:
         """The demand for the most loaded resource, or None if the history is too short for a chart."""
-        return next((each for each in self.demands if len(each.amounts) > 1 and any(each.amounts)), None)
+        return next((demand for demand in self.demands if len(demand.amounts) > 1 and any(demand.amounts)), None)
 
     def meets(self, waits_s: Sequence[float]) -> bool:
         """Return whether one value for each metric meets all targets."""
@@ -284,13 +284,13 @@ class PurchasePlan(Record):
         if (cause := max(shares, key=shares.__getitem__)) != CPU:
             return cause
         loads = self.loads[0 if self.causes_are_recorded else 1]
-        is_high = any(each.share >= HIGH_LOAD for each in loads if (each.kind, each.resource) == (BATCH, CPU))
+        is_high = any(load.share >= HIGH_LOAD for load in loads if (load.kind, load.resource) == (BATCH, CPU))
         return OVERLOAD if is_high else BURSTS
 
     @property
     def first_miss_month(self) -> int | None:
         """The first month in which today's cluster misses a target, or None if it does not in the simulated months."""
-        missed = (month for month, each in self.by_month.items() if not each.score.met)
+        missed = (month for month, forecast in self.by_month.items() if not forecast.score.met)
         return min(missed, default=None) if self.has_goal else None
 
     @property
@@ -298,39 +298,39 @@ class PurchasePlan(Record):
         """The three loads of each kind of work, partition and resource. A load is None if there is no capacity."""
         table: dict[tuple[str, str, str], list[float | None]] = {}
         for column, loads in enumerate(self.loads):
-            for each in loads:
-                table.setdefault(each[:3], [None] * len(self.loads))[column] = each.share
+            for load in loads:
+                table.setdefault(load[:3], [None] * len(self.loads))[column] = load.share
         return table
 
     @property
     def cost_range(self) -> tuple[float, float]:
         """The lowest and highest cost of meeting the targets, over the models and the periods of the history."""
-        purchases = [self.recommendation, *self.by_period, *(each.cheapest for each in self.models.values())]
-        costs = [each.cost for each in purchases if each is not None]
+        purchases = [self.recommendation, *self.by_period, *(model.cheapest for model in self.models.values())]
+        costs = [purchase.cost for purchase in purchases if purchase is not None]
         return min(costs), max(costs)
 
     @property
     def models_without_solution(self) -> list[str]:
         """The wait models in which the search found no purchase that meets the targets. `cost_range` omits them."""
-        return [name for name, each in self.models.items() if each.searched and each.cheapest is None]
+        return [name for name, model in self.models.items() if model.searched and model.cheapest is None]
 
     @property
     def frontier(self) -> list[Purchase]:
         """The purchases that were tried and that improve on every cheaper one, in order of cost."""
         best: list[Purchase] = []
-        for each in sorted(self.tried, key=lambda each: (each.cost, each.forecast.score)):
-            score = each.forecast.score
+        for purchase in sorted(self.tried, key=lambda purchase: (purchase.cost, purchase.forecast.score)):
+            score = purchase.forecast.score
             if not score.unrunnable and (not best or score.excess < best[-1].forecast.score.excess):
-                best.append(each)
+                best.append(purchase)
         return best
 
     def document(self) -> dict[str, Any]:
         """Return the plan as a JSON-compatible dictionary."""
         fitted = self.calibration
-        keys = [each.key for each in self.metrics]
+        keys = [target.key for target in self.metrics]
         return {
             "verdict": self.verdict,
-            "doubts": [{"reason": each.reason, "missing": list(each.missing)} for each in self.doubts],
+            "doubts": [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in self.doubts],
             "recommendation": {
                 **self._purchase(self.recommendation),
                 "meets_targets": self.meets_targets if self.has_goal else None,
@@ -347,7 +347,7 @@ class PurchasePlan(Record):
                 "models_without_solution": self.models_without_solution,
                 "model": self.model,
                 "exhaustive": self.exhaustive,
-                "partitions": {each.node.name: list(each.partitions) for each in self.request.offers},
+                "partitions": {offer.node.name: list(offer.partitions) for offer in self.request.offers},
                 "variations": {"met": self.variations[0], "tried": self.variations[1]},
             },
             "recorded": self.recorded and self._recorded(self.recorded),
@@ -360,12 +360,12 @@ class PurchasePlan(Record):
             "calibration": fitted
             and {
                 "delay_share": fitted.delay_share,
-                "capacity_factors": {each.name: each.capacity for each in fitted.models},
-                "held_out": {name: each.document() for name, each in fitted.held_out.items()},
+                "capacity_factors": {model.name: model.capacity for model in fitted.models},
+                "held_out": {name: validation.document() for name, validation in fitted.held_out.items()},
             },
             "models": {
-                name: {**self._forecast(each.forecast), "cheapest": each.cheapest and self._purchase(each.cheapest)}
-                for name, each in self.models.items()
+                name: {**self._forecast(model.forecast), "cheapest": model.cheapest and self._purchase(model.cheapest)}
+                for name, model in self.models.items()
             },
             "today": self._forecast(self.today),
             "without_purchase": self._forecast(self.unchanged),
@@ -380,13 +380,15 @@ class PurchasePlan(Record):
                 )
                 for key, shares in self.load_table.items()
             ],
-            "periods": [each and {"add": each.add, "cost": each.cost} for each in self.by_period],
-            "backtest": {key: each.document() for key, each in zip(keys, self.backtests, strict=False)},
+            "periods": [purchase and {"add": purchase.add, "cost": purchase.cost} for purchase in self.by_period],
+            "backtest": {key: backtest.document() for key, backtest in zip(keys, self.backtests, strict=False)},
             "causes": self.causes,
             "causes_of": "recorded" if self.causes_are_recorded else "forecast",
             "main_cause": self.main_cause,
-            "alternatives": [{"change": name, **self._forecast(each)} for name, each in self.alternatives.items()],
-            "frontier": [self._purchase(each) for each in self.frontier],
+            "alternatives": [
+                {"change": name, **self._forecast(forecast)} for name, forecast in self.alternatives.items()
+            ],
+            "frontier": [self._purchase(purchase) for purchase in self.frontier],
             "warnings": self.warnings,
             "assumed": self.assumptions,
         }
@@ -431,7 +433,7 @@ class PurchasePlan(Record):
         }
 
     def _forecast(self, forecast: Forecast) -> dict[str, Any]:
-        waits = {each.key: wait_s for each, wait_s in zip(self.metrics, forecast.waits_s, strict=True)}
+        waits = {target.key: wait_s for target, wait_s in zip(self.metrics, forecast.waits_s, strict=True)}
         return {
             "waits": waits,
             "meets_targets": forecast.score.met if self.has_goal else None,

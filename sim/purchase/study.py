@@ -121,10 +121,10 @@ class Study:
 
     def purchase(self, trial: Trial, fleet: Fleet) -> Purchase:
         request = self.request
-        bought = [(each, count + request.spare) for each, count in zip(request.offers, fleet, strict=True) if count]
+        bought = [(offer, count + request.spare) for offer, count in zip(request.offers, fleet, strict=True) if count]
         return Purchase(
-            {each.node.name: count for each, count in bought},
-            sum(each.node.price * count for each, count in bought),
+            {offer.node.name: count for offer, count in bought},
+            sum(offer.node.price * count for offer, count in bought),
             request.cost(fleet),
             self.forecaster.get(trial, fleet).forecast,
         )
@@ -196,7 +196,7 @@ def _prepare(scenario: Scenario, request: PurchaseRequest) -> Scenario:
         remedy = "No service is running. Plan the live cluster or a snapshot of it, or remove the option."
         raise BadValue("service-growth", f"{request.service_growth:.0%}", remedy)
     scenario = scenario._replace(source=latest_weeks(scenario.source))
-    if any(each.node.speed != 1 for each in request.offers):
+    if any(offer.node.speed != 1 for offer in request.offers):
         scenario = scenario._replace(policy=AGENTS)
     jobs = len(scenario.source.workload)
     if jobs >= FAST_JOBS_MIN and not request.exact:

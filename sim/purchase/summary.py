@@ -106,11 +106,11 @@ def _shortage(plan: PurchasePlan) -> list[str]:
 
 def _recommendation(plan: PurchasePlan) -> list[str]:
     if plan.verdict == CANNOT_TELL:
-        remedies = dict.fromkeys(MISSING_INPUTS[name] for each in plan.doubts for name in each.missing)
+        remedies = dict.fromkeys(MISSING_INPUTS[name] for doubt in plan.doubts for name in doubt.missing)
         override = ["To plan nevertheless, choose an assumption about the waits with --model."]
         if MISSING_INPUTS["offers"] in remedies:
             override = []  # No model of waiting helps jobs that cannot run.
-        reasons = [each.reason for each in plan.doubts]
+        reasons = [doubt.reason for doubt in plan.doubts]
         headline = _finding(plan) or "Cannot tell whether a purchase would help."
         return [headline, *reasons, *remedies, *override, *_cautions(plan)]
     best, request, lines = plan.recommendation, plan.request, _headline(plan)
@@ -130,13 +130,13 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
             lines.append(f"The remaining {money(unspent)} buys no node that clearly helps to meet the targets.")
         lines += _other_budget(plan)
     elif not plan.is_feasible:
-        closest = min(plan.tried, key=lambda each: (each.forecast.score, not each.add, each.cost))
+        closest = min(plan.tried, key=lambda purchase: (purchase.forecast.score, not purchase.add, purchase.cost))
         lines += [f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}."] * bool(closest.add)
-        offered = {"", *(name for each in request.offers for name in each.partitions)}
+        offered = {"", *(name for offer in request.offers for name in offer.partitions)}
         lines += dict.fromkeys(
-            f"Partition {each.partition} is overloaded, and no offered node type joins it."
-            for each in plan.loads[1]
-            if each.share >= 1 and each.partition not in offered
+            f"Partition {load.partition} is overloaded, and no offered node type joins it."
+            for load in plan.loads[1]
+            if load.share >= 1 and load.partition not in offered
         )
         if plan.limits_prevent_targets:
             lines.append(
@@ -145,7 +145,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
             )
     lines += _shortage(plan)
     lines += _free_changes(plan)
-    lines += [f"Caution: {each.reason}" for each in plan.doubts]
+    lines += [f"Caution: {doubt.reason}" for doubt in plan.doubts]
     return [*lines, *_cautions(plan)]
 
 
@@ -244,9 +244,9 @@ def _verdicts(plan: PurchasePlan) -> list[str]:
     """Return one sentence for the targets that the recommendation meets, and one for those that it misses."""
     forecast = plan.recommendation.forecast
     goals: dict[str, list[str]] = {"meets": [], "misses": []}
-    for each, value in zip(plan.request.targets, forecast.waits_s, strict=False):
-        met = each.is_met(value) and not (forecast.score.unrunnable or forecast.unstable)
-        goals["meets" if met else "misses"].append(each.describe())
+    for target, value in zip(plan.request.targets, forecast.waits_s, strict=False):
+        met = target.is_met(value) and not (forecast.score.unrunnable or forecast.unstable)
+        goals["meets" if met else "misses"].append(target.describe())
     lines = [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
     if plan.verdict == LOW_CONFIDENCE:
         return []
@@ -264,11 +264,11 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
             return []
         outcome = f"give an {LIKELY:.0%} chance" if plan.chances else "meet all targets"
         return [f"A budget of {money(needed.cost)} would {outcome}, with {describe_nodes(needed)}."]
-    equal = (each for each in plan.frontier if each.forecast.waits_s <= best.forecast.waits_s)
+    equal = (purchase for purchase in plan.frontier if purchase.forecast.waits_s <= best.forecast.waits_s)
     cheaper = next(equal, best)
     if cheaper.cost >= best.cost:
         return []
-    before, after = (format_wait(each.forecast.score.mean_wait_s) for each in (cheaper, best))
+    before, after = (format_wait(purchase.forecast.score.mean_wait_s) for purchase in (cheaper, best))
     return [
         f"Buying {describe_nodes(cheaper)} gives the same {plan.metrics[0].label} at a cost of {money(cheaper.cost)}. "
         f"The additional nodes lower the mean wait from {before} to {after}."
@@ -277,9 +277,9 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
 
 def _unit_cautions(plan: PurchasePlan) -> list[str]:
     return [
-        f"Caution: the target {each.text} has no unit, so it is in seconds. Add m, h or d for another unit."
-        for each in plan.request.targets
-        if each.text[-1].isdigit() and 0 < each.target.bound < UNLIKELY_TARGET_S
+        f"Caution: the target {target.text} has no unit, so it is in seconds. Add m, h or d for another unit."
+        for target in plan.request.targets
+        if target.text[-1].isdigit() and 0 < target.target.bound < UNLIKELY_TARGET_S
     ]
 
 
@@ -299,25 +299,27 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {plural(basis.jobs_unknown, 'job')} that never started.")
-    if basis.jobs_unserved and not any(each.kind == BATCH for each in plan.loads[0]):
+    if basis.jobs_unserved and not any(load.kind == BATCH for load in plan.loads[0]):
         lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
     if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
         lines.append(
             "Caution: this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
             "memory, it can be too optimistic. Export the jobs' memory, which is in AllocTRES in Slurm."
         )
-    if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
+    if risen := [load.share for load in plan.loads[0] if load.has_risen and load.share >= HIGH_LOAD]:
         lines.append(
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
             "the quieter time before. If the rise is permanent, include it in --growth."
         )
-    load = max((each.share for each in plan.loads[-1] if each.kind == BATCH), default=1.0)
+    load = max((load.share for load in plan.loads[-1] if load.kind == BATCH), default=1.0)
     if basis.jobs_unserved and plan.recommendation.add and load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
         lines.append(
             f"Caution: the load with the purchase is only {load:.0%}. It may be sized for one large submission among "
             "the jobs that never started. Compare a plan without that submission."
         )
-    overloaded = [each.partition for each in plan.loads[-1] if each.kind == BATCH and each.share >= 1]
+    overloaded = [
+        final_load.partition for final_load in plan.loads[-1] if final_load.kind == BATCH and final_load.share >= 1
+    ]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
         queue = f"the queue of partition {where}" if where else "the queue"
@@ -351,7 +353,7 @@ def _basis(plan: PurchasePlan) -> list[str]:
     if plan.basis.failures is not None:
         every, repair = map(format_wait, plan.basis.failures)
         lines.append(f"In the forecasts, each node fails every {every} on average, and a repair takes {repair}.")
-    if any(each.running for each in plan.request.offers):
+    if any(offer.running for offer in plan.request.offers):
         lines.append(f"Each cost is the purchase price plus {plan.request.years:g} years of running costs.")
     return lines
 
@@ -376,9 +378,9 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
             f"{format_wait(plan.validation.recorded_mean_wait_s)}."
         )
     lines += [
-        f"In partition {name}, the accuracy of the plain replay is {each.verdict}."
-        for name, each in plan.validation.partitions
-        if each.verdict != plan.validation.verdict
+        f"In partition {name}, the accuracy of the plain replay is {validation.verdict}."
+        for name, validation in plan.validation.partitions
+        if validation.verdict != plan.validation.verdict
     ]
     if plan.recommendation.add and not plan.exhaustive and plan.verdict != CANNOT_TELL:
         lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")

@@ -34,7 +34,9 @@ def ample_cluster(today: Scenario, expansion: Expansion) -> Scenario:
 def _ample_count(today: Scenario, cpu_milli: int) -> int:
     """Return a number of nodes on which even the largest job fits."""
     work = today.source.workload
-    return max(AMPLE_MIN, ceil(max(work.needs, default=0) * 1000 / cpu_milli), *(each.nodes for each in work.details))
+    return max(
+        AMPLE_MIN, ceil(max(work.needs, default=0) * 1000 / cpu_milli), *(details.nodes for details in work.details)
+    )
 
 
 def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: Offer) -> str:
@@ -50,7 +52,7 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
     jobs = [
         job for job, _ in enumerate(work.ids) if not offer.partitions or work.details_of(job).partition in partitions
     ]
-    one_node = [int(each is offer) for each in expansion.offers]
+    one_node = [int(other is offer) for other in expansion.offers]
     hosts = expansion.apply(today, one_node).hosts
     other_models = {model for host in hosts if host.gpus for model in host.gpu_models} - set(hosts[-1].gpu_models)
     example = ""
@@ -77,8 +79,8 @@ def _check_offers(future: Future, expansion: Expansion, warnings: list[str]) -> 
     """Raise BadValue if no offer is of use, or if no number of nodes can hold the services."""
     requests = future.requests
     scenario = expansion.apply(future.scenario, [len(requests)] * len(expansion.offers))
-    for each in place_services(scenario, requests)[1]:
-        size = f"{format_amount('cpu', each.cpu_milli)} and {format_amount('memory', each.memory_bytes)}"
+    for request in place_services(scenario, requests)[1]:
+        size = f"{format_amount('cpu', request.cpu_milli)} and {format_amount('memory', request.memory_bytes)}"
         raise BadValue("node-type", "the list of types", f"No type can hold a service replica that needs {size}.")
     if not expansion.offers:
         raise BadValue("node-type", "the list of types", " ".join(warnings))

@@ -73,7 +73,7 @@ class AgentsQueue(JobResolver):
         self.failures = 0
         self._hosts = hosts
         settings = self.policy.settings
-        self._has_reservations = any(isinstance(each, Reservation) for _, each in rules.settings)
+        self._has_reservations = any(isinstance(partition, Reservation) for _, partition in rules.settings)
         self._view = _view_of(hosts, self.config)
         self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
@@ -306,7 +306,9 @@ class AgentsQueue(JobResolver):
         if has_budgets(self.policy.settings):
             part = run_s / (resolved.spec.time_limit_s or UNTIMED_S)
             for name, amount in resolved.held:
-                spent = tuple((each, round(count * part)) for each, count in amount.extra if each.endswith(MINUTES))
+                spent = tuple(
+                    (dimension, round(count * part)) for dimension, count in amount.extra if dimension.endswith(MINUTES)
+                )
                 self._draw(((name, Resources(extra=spent)),), 1)
 
     def _set_wake(self) -> None:
@@ -354,8 +356,8 @@ class _OutageChange(NamedTuple):
 
 def _changes_of(outages: Iterable[Outage]) -> list[_OutageChange]:
     """Return the starts and ends of the outages, sorted so that the earliest is last."""
-    changes = [_OutageChange(each.down_s, 1, each.node) for each in outages]
-    changes += [_OutageChange(each.up_s, -1, each.node) for each in outages if each.up_s < inf]
+    changes = [_OutageChange(outage.down_s, 1, outage.node) for outage in outages]
+    changes += [_OutageChange(outage.up_s, -1, outage.node) for outage in outages if outage.up_s < inf]
     return sorted(changes, reverse=True)
 
 

@@ -163,7 +163,7 @@ class Profile:
             return
         free, times = self._free, self._times
         first, last = self._split_at(start_s), self._split_at(end_s)
-        free[first:last] = [each - amount for each in free[first:last]]
+        free[first:last] = [available - amount for available in free[first:last]]
         for edge in (last, first):
             if 0 < edge < len(free) and free[edge] == free[edge - 1]:
                 del free[edge], times[edge]

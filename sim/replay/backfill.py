@@ -210,10 +210,10 @@ class Easy(Fcfs):
         candidates = self._candidates
         if candidates.has_job_within(self.free):
             shadow_s = self._plan()
-            for each in candidates.pick(now_s, self.free, shadow_s, self._extra):
-                del self._behind[each.job]
-                self._start_backfilled(now_s, each)
-                started.append(each.job)
+            for waiting in candidates.pick(now_s, self.free, shadow_s, self._extra):
+                del self._behind[waiting.job]
+                self._start_backfilled(now_s, waiting)
+                started.append(waiting.job)
         return started
 
     def _try_backfill(self, now_s: float, arrival: WaitingJob) -> bool:

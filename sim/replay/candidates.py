@@ -31,8 +31,8 @@ class _Block:
     def __init__(self, keys: list[Key], jobs: list[WaitingJob]) -> None:
         self.keys = keys
         self.jobs = jobs
-        self.needs = [each.need for each in jobs]
-        self.estimates = [each.estimate_s for each in jobs]
+        self.needs = [job.need for job in jobs]
+        self.estimates = [job.estimate_s for job in jobs]
         self.summarise()
 
     def summarise(self) -> None:

@@ -38,8 +38,8 @@ class Charges:
         self._reported_before_noon = morning_s > 0
         weight = self._decay_factor(max(0.0, morning_s))
         charges = [
-            (*each, self._earlier.get(each, 0.0) + self._today.get(each, 0.0) * weight)
-            for each in dict.fromkeys((*owners, *self._changed))
+            (*owner, self._earlier.get(owner, 0.0) + self._today.get(owner, 0.0) * weight)
+            for owner in dict.fromkeys((*owners, *self._changed))
         ]
         self._changed.clear()
         return charges

@@ -81,8 +81,8 @@ class _Run:
         self._running: dict[int, _Start] = {}
         self._ends: list[tuple[float, int, int]] = []
         self._due: deque[int] = deque()
-        self._changes = [(each.down_s, 1, each.node) for each in outages]
-        self._changes += [(each.up_s, -1, each.node) for each in outages if each.up_s < inf]
+        self._changes = [(outage.down_s, 1, outage.node) for outage in outages]
+        self._changes += [(outage.up_s, -1, outage.node) for outage in outages if outage.up_s < inf]
         heapify(self._changes)
         self._submitted = self._started = 0
         self.starts: list[float | None] = [None] * len(workload)
@@ -173,7 +173,7 @@ class _Run:
         _, sign, node = heappop(self._changes)
         if sign > 0:
             self.failures += 1
-            victim = next((each.job for each in self._running.values() if node in each.nodes), None)
+            victim = next((start.job for start in self._running.values() if node in start.nodes), None)
             if victim is not None:
                 self._vacate(victim)
                 del self._running[victim]
@@ -185,8 +185,8 @@ class _Run:
         """Create a new planner, submit the running jobs and all waiting jobs that fit, and then let it start jobs."""
         now_s, up, needs = self.now_s, self._nodes.up, self._work.needs
         self._planner = planner = PLANNERS[self._policy](max(1, up))
-        for each in self._running.values():
-            planner.submitted(now_s, each.job, needs[each.job], each.planned_end_s - now_s)
+        for start in self._running.values():
+            planner.submitted(now_s, start.job, needs[start.job], start.planned_end_s - now_s)
         free = self._nodes.free
         if free:
             planner.submitted(now_s, BLOCKER, free, 1.0)

@@ -368,8 +368,8 @@ class FastQueue(JobResolver):
         Return True if a head has started, so that its successor must be planned first.
         """
         free, candidates = self._nodes.free, {shape for shape in joined if shape.entries}
-        for each in {free[index] & ~self._nodes.index_mask for index in grown}:
-            candidates.update([s for s in self._queued_shapes if (each - s.amount) & s.mask == s.mask])
+        for node_free in {free[index] & ~self._nodes.index_mask for index in grown}:
+            candidates.update([s for s in self._queued_shapes if (node_free - s.amount) & s.mask == s.mask])
         heap = [shape.entries[0] for shape in candidates]
         heapify(heap)
         while heap:

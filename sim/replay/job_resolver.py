@@ -79,7 +79,7 @@ class JobResolver:
     def refusals(self, work: Workload) -> Counter[str]:
         """Count the jobs that would be rejected at submission, by reason, without running the replay."""
         jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
-        return Counter(reason for each in jobs if isinstance(reason := self.resolve(0.0, *each), str))
+        return Counter(reason for job in jobs if isinstance(reason := self.resolve(0.0, *job), str))
 
     def request_of(self, work: Workload, job: int) -> tuple[Resources, int]:
         """Return the resources per node and the node count of a job that is not rejected."""
@@ -123,7 +123,7 @@ class JobResolver:
 def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
     policy = JobPolicy(config, ClusterSettings(len(rules.settings)), WallClock())
     policy.wall.sync(0.0, rules.begin_unix_s)
-    entries = [SettingEntry(name, 1, 1, each) for name, each in rules.settings]
+    entries = [SettingEntry(name, 1, 1, partition) for name, partition in rules.settings]
     if len(policy.settings.merge(entries, rules.begin_unix_s)) < len(entries):
         raise BadValue(
             "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."

@@ -59,7 +59,7 @@ class JobShapes:
         self._has_memory_data = all(host.memory_mib for host in hosts)
         self._models = {model for host in hosts if host.gpus for model in host.gpu_models}
         self._partitions = dict(settings.of_kind(Partition))
-        self._default = next((name for name, each in self._partitions.items() if each.default), "")
+        self._default = next((name for name, partition in self._partitions.items() if partition.default), "")
         self._shares: dict[Hashable, tuple[int, Resources]] = {}
         self._members: dict[str, list[Host]] = {}
         self._capacities: dict[str, Counter[Resources]] = {}

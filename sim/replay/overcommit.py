@@ -55,7 +55,7 @@ class Ratios(NamedTuple):
     memory: Amount = 1.0
 
     def __str__(self) -> str:
-        return ":".join(each if isinstance(each, str) else f"{each:g}" for each in self)
+        return ":".join(ratio if isinstance(ratio, str) else f"{ratio:g}" for ratio in self)
 
 
 NO_OVERCOMMIT = Ratios()

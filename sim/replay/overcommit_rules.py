@@ -97,7 +97,7 @@ class Sigmas:
             common = min(map(len, old.values()))
             sums = [sum(last[-back] for last in old.values()) for back in range(1, common + 1)]
             mean = sum(sums) / common
-            self.base = mean + self._count * sqrt(sum((each - mean) ** 2 for each in sums) / common)
+            self.base = mean + self._count * sqrt(sum((total - mean) ** 2 for total in sums) / common)
 
     def share(self, task: int, request: float) -> float:
         return 0.0 if task in self._old else request

@@ -33,7 +33,7 @@ class PackedNodes:
     def __init__(self, hosts: Sequence[Host], partitions: Mapping[str, Iterable[Host]]) -> None:
         capacities = [host.capacity for host in hosts]
         bits: dict[str, int] = {}
-        for name, amount in (each for capacity in dict.fromkeys(capacities) for each in capacity.items()):
+        for name, amount in (pair for capacity in dict.fromkeys(capacities) for pair in capacity.items()):
             bits[name] = max(bits.get(name, 0), amount.bit_length())
         position = len(hosts).bit_length()
         self.index_mask = (1 << position) - 1
@@ -47,7 +47,9 @@ class PackedNodes:
             self._units[name] += 1 << position + len(partitions) + LEVEL_BITS - width
         indexes = {host.name: index for index, host in enumerate(hosts)}
         self.members = {name: [indexes[host.name] for host in members] for name, members in partitions.items()}
-        self.free = [self._pack(each) + sum(self._guards.values()) + index for index, each in enumerate(capacities)]
+        self.free = [
+            self._pack(capacity) + sum(self._guards.values()) + index for index, capacity in enumerate(capacities)
+        ]
         for name, members in self.members.items():
             for index in members:
                 self.free[index] += self._flags[name]

@@ -176,8 +176,8 @@ def fullest_devices(node: Node, demand: Demand) -> list[int]:
 def mix_of(demands: Iterable[Demand]) -> Fragmentation:
     """Return the fragmentation measure for a workload, weighting each kind of task by its frequency."""
     counts: dict[tuple[int, int, int], int] = {}
-    for each in demands:
-        key = (each.cpu_milli, each.gpus, each.gpu_milli)
+    for demand in demands:
+        key = (demand.cpu_milli, demand.gpus, demand.gpu_milli)
         counts[key] = counts.get(key, 0) + 1
     return Fragmentation(TaskKind(count, *key) for key, count in counts.items())
 

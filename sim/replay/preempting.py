@@ -143,17 +143,17 @@ class InstantPreemption(PreemptionPlanner):
         rule = self._settings.preemption
         if not self.is_enabled:
             return
-        for job, each in self._running.items():
-            old_enough = each.since_s + rule.run_min_s <= now_s
-            is_allowed = each.is_preemptible and may_preempt(queued, each.tier, (each.qos,))
+        for job, running in self._running.items():
+            old_enough = running.since_s + rule.run_min_s <= now_s
+            is_allowed = running.is_preemptible and may_preempt(queued, running.tier, (running.qos,))
             if is_allowed and old_enough and self._preempted.get(job, 0) < rule.times_max:
-                yield _Victim(each.tier, -each.since_s, job), each.nodes
+                yield _Victim(running.tier, -running.since_s, job), running.nodes
 
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:
         free = node.free + node.claimed
-        for each in sorted(self._ready.get(node.name, ())):
-            free = free + self._running[each.job].share
-            yield PreemptibleCapacity(each.tier, free)
+        for victim in sorted(self._ready.get(node.name, ())):
+            free = free + self._running[victim.job].share
+            yield PreemptibleCapacity(victim.tier, free)
 
 
 Preempted = Counter[int]

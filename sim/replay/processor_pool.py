@@ -40,13 +40,13 @@ class PoolOrders(InstantOrders):
         estimate_s: float,
         tags: tuple[str, ...] = (),
     ) -> int:
-        self.releases.add(fx.now + estimate_s, sum(each.cpu_milli for each in requests.values()))
+        self.releases.add(fx.now + estimate_s, sum(request.cpu_milli for request in requests.values()))
         return super().issue(fx, job, units, requests, placements, estimate_s, tags)
 
     def expire(self, number: int) -> Directive | None:
         order = super().expire(number)
         if order is not None:
-            self.releases.remove(order.end_s, sum(each.cpu_milli for each in order.requests.values()))
+            self.releases.remove(order.end_s, sum(request.cpu_milli for request in order.requests.values()))
         return order
 
 
@@ -83,9 +83,9 @@ class PoolPlan(BackfillPlan):
         for node in self.free_nodes.values():
             available = node.free.cpu_milli
             held = 0
-            for each in self.holds.get(node.name, ()):
-                if each.rank < queued.rank and each.job != queued.job:
-                    held += each.amount.cpu_milli
+            for reservation in self.holds.get(node.name, ()):
+                if reservation.rank < queued.rank and reservation.job != queued.job:
+                    held += reservation.amount.cpu_milli
                     shadow_s, surplus = self._pool.after(node, held)
                     available = min(available, surplus) if end_s > shadow_s else available
             if amount.cpu_milli <= available and fits(amount, node.free):

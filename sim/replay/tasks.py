@@ -173,7 +173,7 @@ def visit(
 
     `visits` must be sorted by arrival. The other parameters are as for `place`.
     """
-    run = _Run(specs, [each.demand for each in visits], policy, seed, timed=True)
+    run = _Run(specs, [visit.demand for visit in visits], policy, seed, timed=True)
     return _play(run, visits, watch, landed)
 
 
@@ -292,7 +292,7 @@ def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> f
         free = sum(node.cpu_milli for node in nodes)
         lost = 0.0
         for (cpu_milli, memory_mib), count in Counter((node.cpu_milli, node.memory_mib) for node in nodes).items():
-            misfits = sum(w for each, w in shapes if each.cpu_milli > cpu_milli or each.memory_mib > memory_mib)
+            misfits = sum(w for demand, w in shapes if demand.cpu_milli > cpu_milli or demand.memory_mib > memory_mib)
             lost += count * cpu_milli * misfits / total
     return lost / free if free else 0.0
 

@@ -164,8 +164,8 @@ def lublin(jobs: int, processors: int, seed: int, load: float = 0.8, users: int 
     work.ids = list(range(1, jobs + 1))
     work.needs = needs
     work.run_s = list(run_s)
-    work.submit_s = [int(each * stretch) for each in submit_s]
-    work.estimate_s = [_estimate_s(estimates, each) for each in run_s]
+    work.submit_s = [int(time_s * stretch) for time_s in submit_s]
+    work.estimate_s = [_estimate_s(estimates, duration_s) for duration_s in run_s]
     work.users = [min(int(owners.paretovariate(1.0)), users) for _ in range(jobs)]
     return work
 
@@ -219,7 +219,7 @@ def day_weights() -> list[float]:
     for index in range(DAY_START, DAY_START + BUCKETS_PER_DAY):
         weights[index % BUCKETS_PER_DAY] = (index + 0.5) ** (shape - 1) * math.exp(-(index + 0.5) / scale)
     mean = sum(weights) / BUCKETS_PER_DAY
-    return [each / mean for each in weights]
+    return [weight / mean for weight in weights]
 
 
 def _estimate_s(rng: random.Random, run_s: int) -> int:

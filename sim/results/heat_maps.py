@@ -38,7 +38,7 @@ class Grid(NamedTuple):
 
 def busy_nodes(ran: Iterable[RunInterval], count: int) -> Grid | None:
     """Return the utilisation grid of `count` single-processor nodes, or None if nothing ran."""
-    return _grid([(each.start_s, each.end_s, [(each.node, each.node + 1)]) for each in ran], count)
+    return _grid([(interval.start_s, interval.end_s, [(interval.node, interval.node + 1)]) for interval in ran], count)
 
 
 def busy_processors(jobs: Sequence[Outcome], processors: int) -> Grid | None:
@@ -97,7 +97,7 @@ class _Pool:
 def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: int) -> Grid | None:
     if not assignments:
         return None
-    start_s, end_s = min(each[0] for each in assignments), max(each[1] for each in assignments)
+    start_s, end_s = min(assignment[0] for assignment in assignments), max(assignment[1] for assignment in assignments)
     if end_s <= start_s:
         return None
     rows, width_s = min(count, ROWS_MAX), (end_s - start_s) / COLUMNS
@@ -111,7 +111,7 @@ def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: in
                 area = areas[row]
                 for column, part in overlaps:
                     area[column] += share * part
-    shares = [[round(min(1.0, each), 2) for each in area] for area in areas]
+    shares = [[round(min(1.0, cell), 2) for cell in area] for area in areas]
     return Grid(start_s, end_s, edges, shares)
 
 

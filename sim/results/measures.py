@@ -82,9 +82,9 @@ def outcomes(schedule: Schedule) -> Iterator[Outcome]:
     work, starts_s = schedule.workload, schedule.starts_s
     until_s = inf if schedule.complete else schedule.until_s
     columns = (work.ids, work.users, work.needs, work.submit_s, starts_s, work.run_s, work.estimate_s)
-    for each in map(Outcome._make, zip(*columns, strict=True)):
-        if each.start_s is not None and each.start_s + each.run_s <= until_s:
-            yield each
+    for outcome in map(Outcome._make, zip(*columns, strict=True)):
+        if outcome.start_s is not None and outcome.start_s + outcome.run_s <= until_s:
+            yield outcome
 
 
 def summarise(schedule: Schedule) -> Summary:
@@ -155,22 +155,22 @@ def _fairness(owners: Sequence[int], slowdowns: list[float]) -> tuple[int, float
     by_user: dict[int, list[float]] = {}
     for user, slowdown in zip(owners, slowdowns, strict=True):
         by_user.setdefault(user, []).append(slowdown)
-    means = [mean(each) for each in by_user.values()]
+    means = [mean(values) for values in by_user.values()]
     return len(means), jain(means)
 
 
 def jain(values: Sequence[float]) -> float:
     """Return Jain's fairness index of positive values, or 1 for an empty sequence."""
-    return fsum(values) ** 2 / (len(values) * fsum([each * each for each in values])) if values else 1.0
+    return fsum(values) ** 2 / (len(values) * fsum([value * value for value in values])) if values else 1.0
 
 
 def write_csv(out: IO[str], schedule: Schedule) -> None:
     """Write one CSV row per finished job."""
     out.write("job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown\n")
-    for each in outcomes(schedule):
+    for outcome in outcomes(schedule):
         out.write(
-            f"{each.id},{each.user},{each.need},{each.submit_s},{each.start_s},{each.end_s},{each.wait_s},"
-            f"{each.run_s},{each.estimate_s},{each.bounded_slowdown:.6f}\n"
+            f"{outcome.id},{outcome.user},{outcome.need},{outcome.submit_s},{outcome.start_s},{outcome.end_s},{outcome.wait_s},"
+            f"{outcome.run_s},{outcome.estimate_s},{outcome.bounded_slowdown:.6f}\n"
         )
 
 
@@ -185,8 +185,8 @@ class OccupancyStep(NamedTuple):
 def timeline(schedule: Schedule, steps_max: int = 800) -> list[OccupancyStep]:
     """Return the busy processors and waiting jobs over time, averaged over at most `steps_max` equal intervals."""
     changes: list[tuple[float, int, int]] = []
-    for each in outcomes(schedule):
-        changes += ((each.submit_s, 0, 1), (each.start_s, each.need, -1), (each.end_s, -each.need, 0))
+    for outcome in outcomes(schedule):
+        changes += ((outcome.submit_s, 0, 1), (outcome.start_s, outcome.need, -1), (outcome.end_s, -outcome.need, 0))
     if not changes:
         return []
     changes.sort()

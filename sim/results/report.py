@@ -73,15 +73,15 @@ def batch_report(
     `answers` holds (question, answer) pairs that replace the default summary of wait times. If it is given,
     per-processor charts are shown only for the first schedule. `waits` holds tables that follow the summary.
     """
-    names = [_name(each) for each in schedules]
+    names = [_name(schedule) for schedule in schedules]
     processors = schedules[0].processors
-    summaries = [summarise(each) for each in schedules]
+    summaries = [summarise(schedule) for schedule in schedules]
     about = f"{len(schedules[0].workload):,} jobs on {processors:,} processors; {', '.join(names)}"
-    timelines = [timeline(each) for each in schedules]
-    busy = [[(step.time_s, step.busy / each.processors) for step in steps]
-            for each, steps in zip(schedules, timelines, strict=True)]  # fmt: skip
+    timelines = [timeline(schedule) for schedule in schedules]
+    busy = [[(step.time_s, step.busy / schedule.processors) for step in steps]
+            for schedule, steps in zip(schedules, timelines, strict=True)]  # fmt: skip
     queue = [[(step.time_s, step.waiting) for step in steps] for steps in timelines]
-    ended = [list(outcomes(each)) for each in schedules]
+    ended = [list(outcomes(schedule)) for schedule in schedules]
     waited = [_quantiles([job.wait_s for job in jobs]) for jobs in ended]
     slowdowns = [_quantiles([job.bounded_slowdown for job in jobs]) for jobs in ended]
     shown = 1 if answers else len(names)
@@ -108,10 +108,10 @@ def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
     """Return the report's opening summary of wait times."""
     jobs = f"{summaries[0].jobs:,} jobs wait on {summaries[0].processors:,} processors"
     lines = [
-        f"{name}: mean wait {format_wait(each.mean_wait_s)}, 95th percentile {format_wait(each.p95_wait_s)}, "
+        f"{name}: mean wait {format_wait(summary.mean_wait_s)}, 95th percentile {format_wait(summary.p95_wait_s)}, "
         "utilisation "
-        f"{each.utilisation:.0%}."
-        for name, each in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
+        f"{summary.utilisation:.0%}."
+        for name, summary in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
     ]
     question = f"How long do {jobs}?" if len(names) == 1 else f"Under which policy do {jobs} least?"
     return {"kind": "answers", "pairs": [[question, "\n".join(lines)]]}
@@ -184,7 +184,7 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
     heats = [
         _heat_map(
             f"Mean memory usage per node ({name})",
-            [(_use_text(each), each.memory_used) for each in run.nodes],
+            [(_use_text(node), node.memory_used) for node in run.nodes],
         )
         for name, run in zip(names, runs, strict=True)
     ]

@@ -52,7 +52,7 @@ class Validation(NamedTuple):
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary. Waits are null if none were recorded."""
         waits = {name: getattr(self, name) if self.jobs else None for name in self._fields if name.endswith("_s")}
-        partitions = {name: each.document() for name, each in self.partitions}
+        partitions = {name: validation.document() for name, validation in self.partitions}
         return {"jobs": self.jobs, **waits, "verdict": self.verdict, "partitions": partitions}
 
     def describe(self) -> str:
@@ -68,9 +68,9 @@ class Validation(NamedTuple):
     def lines(self) -> list[str]:
         """Return the verdict and one line per partition, or nothing if the trace records no waits."""
         partitions = [
-            f"validation: partition {name}: {each.verdict} (recorded {format_wait(each.recorded_mean_wait_s)}, "
-            f"replayed {format_wait(each.replayed_mean_wait_s)})"
-            for name, each in self.partitions[:PARTITIONS_SHOWN]
+            f"validation: partition {name}: {validation.verdict} (recorded {format_wait(validation.recorded_mean_wait_s)}, "
+            f"replayed {format_wait(validation.replayed_mean_wait_s)})"
+            for name, validation in self.partitions[:PARTITIONS_SHOWN]
             if len(self.partitions) > 1
         ]
         return [f"validation: {self.verdict}. {self.describe()}", *partitions] if self.jobs else []

@@ -47,7 +47,7 @@ def waits_columns(schedules: Sequence[Schedule]) -> dict[str, Groups]:
     jobs = _finished(schedules[0]) if work.recorded_waits_s else ()
     recorded = [(work.details_of(job), wait_s) for job, _ in jobs if (wait_s := work.recorded_waits_s[job]) is not None]
     actual = {"in fact": _grouped(recorded)} if recorded else {}
-    return {**actual, **{each.policy: waits_of(each) for each in schedules}}
+    return {**actual, **{schedule.policy: waits_of(schedule) for schedule in schedules}}
 
 
 def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
@@ -58,14 +58,16 @@ def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
             names.append(f"partition {details.partition}")
         for name in names:
             groups.setdefault(name, []).append(wait_s)
-    return {name: Waits(len(each), mean(each), percentile(sorted(each), 95)) for name, each in groups.items()}
+    return {
+        name: Waits(len(waits_s), mean(waits_s), percentile(sorted(waits_s), 95)) for name, waits_s in groups.items()
+    }
 
 
 def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
     """Warn if time averages include a long period after the last submission, in which the cluster only drains."""
     work = schedule.workload
     submission_span_s = work.submit_s[-1] - work.submit_s[0]
-    span_s = max((each.end_s for each in outcomes(schedule)), default=0.0) - work.submit_s[0]
+    span_s = max((outcome.end_s for outcome in outcomes(schedule)), default=0.0) - work.submit_s[0]
     if span_s - submission_span_s > max(DAY_S, NOTABLE * span_s):
         over = (
             f"{format_wait(span_s)}, until the last job finishes, but submissions span only "
@@ -82,7 +84,7 @@ def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
         [
             name,
             baseline[name].jobs,
-            *(format_wait(each[name].mean_s) if name in each else "" for each in columns.values()),
+            *(format_wait(column[name].mean_s) if name in column else "" for column in columns.values()),
         ]
         for name in (ALL, *partitions[:GROUPS_SHOWN], *users[:GROUPS_SHOWN])
     ]
@@ -101,9 +103,9 @@ def describe_change(now: Groups, then: Groups) -> str:
         return "No job would run."
     sentence = f"On average, jobs would wait {_compare_waits(all_now, all_then)}"
     differences = {
-        name: abs(then[name].mean_s - each.mean_s)
-        for name, each in now.items()
-        if name.startswith("partition ") and name in then and not _is_same(each, then[name])
+        name: abs(then[name].mean_s - waits.mean_s)
+        for name, waits in now.items()
+        if name.startswith("partition ") and name in then and not _is_same(waits, then[name])
     }
     if differences and len([name for name in now if name.startswith("partition ")]) > 1:
         most_affected = max(differences, key=lambda name: differences[name])

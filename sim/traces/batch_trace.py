@@ -64,12 +64,12 @@ class BatchTrace(NamedTuple):
     @property
     def knows_memory(self) -> bool:
         """Whether the trace records the memory of its jobs."""
-        return any(each.memory_mib for each in self.workload.details)
+        return any(details.memory_mib for details in self.workload.details)
 
     def without_memory(self) -> BatchTrace:
         """Return a copy of the trace without memory data."""
         work = self.workload.select(range(len(self.workload)))
-        work.details = [each._replace(memory_mib=0) for each in work.details]
+        work.details = [details._replace(memory_mib=0) for details in work.details]
         return self._replace(workload=work)
 
 
@@ -262,8 +262,10 @@ def batch_trace(
     workload.sort()
     if unserved is not None:
         unserved = [
-            each._replace(submit_s=max(0, each.submit_s - first_s), details=_normalize_names(each.details))
-            for each in sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))
+            unserved_job._replace(
+                submit_s=max(0, unserved_job.submit_s - first_s), details=_normalize_names(unserved_job.details)
+            )
+            for unserved_job in sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))
         ]
     begin_unix_s = first_s if first_s > SECONDS_SINCE_1970 else 0.0
     return BatchTrace(workload, processors, findings, findings.left_out, begin_unix_s, unserved)

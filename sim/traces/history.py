@@ -100,8 +100,8 @@ def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[f
 
     Times are relative to the first submission. Raises BadTrace if no batch job ran.
     """
-    ran = [each for each in tasks if _is_batch(each) and _run_s(each) > 0]
-    ran.sort(key=lambda each: (each.submitted_unix_s, each.job, each.index))
+    ran = [task for task in tasks if _is_batch(task) and _run_s(task) > 0]
+    ran.sort(key=lambda task: (task.submitted_unix_s, task.job, task.index))
     if not ran:
         raise BadTrace(name, "no batch task has run")
     first_s = ran[0].submitted_unix_s

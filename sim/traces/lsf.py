@@ -75,7 +75,7 @@ def _limit_and_requirement(fields: Sequence[str]) -> tuple[int, str]:
     Older LSF versions have neither, and the preceding fields vary by version. In real logs, the limit is three fields
     before the requirement, although the manual documents two.
     """
-    index = max((index for index, each in enumerate(fields) if "select[" in each), default=0)
+    index = max((index for index, field in enumerate(fields) if "select[" in field), default=0)
     if index < 3:
         return 0, ""
     limit_s = int(fields[index - 3]) if fields[index - 3].isdecimal() else 0

@@ -223,8 +223,8 @@ def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tup
     visits = read_with_format_detection(findings, read) or findings.refuse("no tasks found")
     visits.sort(key=attrgetter("arrive_s"))
     findings.hear_last(visits[-1].arrive_s)
-    warn_about_demand_units((each.demand for each in visits), findings)
-    if mapping.memory is not None and not any(each.demand.memory_mib for each in visits):
+    warn_about_demand_units((visit.demand for visit in visits), findings)
+    if mapping.memory is not None and not any(visit.demand.memory_mib for visit in visits):
         findings.assume("no task has as much as 1 MiB of memory (is the unit correct?)")
     return visits, findings
 
@@ -269,7 +269,7 @@ def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldR
     if mapping.header:
         names = {str(column): (str(column),) for column in wanted}
         optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition, mapping.qos
-        optional = [str(each.column) for each in optional_columns if each is not None]
+        optional = [str(column.column) for column in optional_columns if column is not None]
         optional += map(str, [*mapping.alike, *(mapping.id if mapping.event is None else ())])
         with open_table(findings, names, optional, mapping.delimiter) as table:
             yield table, _FieldReaders(mapping, table.columns, findings, table.separator)
@@ -306,7 +306,9 @@ class _FieldReaders:
         )
         self.cpu, self.memory, self.gpus = reader_for("cpu"), reader_for("memory"), reader_for("gpus")
         self.cpu_used, self.memory_used = reader_for("cpu_used"), reader_for("memory_used")
-        self.units = {name: each.unit for name in ("cpu_used", "memory_used") if (each := getattr(mapping, name))}
+        self.units = {
+            name: trace_column.unit for name in ("cpu_used", "memory_used") if (trace_column := getattr(mapping, name))
+        }
         self.submit, self.start, self.run, self.estimate = (
             reader_for("submit"),
             reader_for("start"),
@@ -317,9 +319,11 @@ class _FieldReaders:
         self.processors, self.nodes = reader_for("processors"), reader_for("nodes")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
         groups = mapping.account, mapping.partition, mapping.qos
-        self.account, self.partition, self.qos = (columns_by_name[str(each.column)] if each else -1 for each in groups)
-        self.id = [columns_by_name[str(each)] for each in mapping.id]
-        self._alike = [columns_by_name[str(each)] for each in mapping.alike]
+        self.account, self.partition, self.qos = (
+            columns_by_name[str(group.column)] if group else -1 for group in groups
+        )
+        self.id = [columns_by_name[str(column)] for column in mapping.id]
+        self._alike = [columns_by_name[str(column)] for column in mapping.alike]
         self._relatives: dict[tuple[str, ...], Relatives] = {}
         self.event = columns_by_name[str(mapping.event.column)] if mapping.event else None
         self._keep = (columns_by_name[str(mapping.keep.column)], mapping.keep) if mapping.keep else None

@@ -38,7 +38,7 @@ def read_nodes(path: str | Path, strict: bool = False) -> tuple[list[NodeSpec], 
     findings = Findings(path, strict)
     nodes = _read(findings, NODE_COLUMNS, lambda: lambda row: _node(row, findings))
     warn_about_units(
-        "node", max(each.cpu_milli for each in nodes), max(each.memory_mib for each in nodes), findings.assume
+        "node", max(node.cpu_milli for node in nodes), max(node.memory_mib for node in nodes), findings.assume
     )
     return nodes, findings
 
@@ -63,7 +63,7 @@ def read_visits(path: str | Path, strict: bool = False) -> tuple[list[Visit], Fi
     visits = _read(findings, (*POD_COLUMNS, *TIME_COLUMNS), lambda: _PodParser(findings).visit)
     visits.sort(key=itemgetter(0))
     findings.hear_last(visits[-1].arrive_s)
-    warn_about_demand_units((each.demand for each in visits), findings)
+    warn_about_demand_units((visit.demand for visit in visits), findings)
     return visits, findings
 
 
@@ -71,7 +71,7 @@ def warn_about_demand_units(demands: Iterable[Demand], findings: Findings) -> No
     """Warn about demands that appear to be in the wrong unit."""
     shapes = set(demands)
     warn_about_units(
-        "task", max(each.cpu_milli for each in shapes), max(each.memory_mib for each in shapes), findings.assume
+        "task", max(demand.cpu_milli for demand in shapes), max(demand.memory_mib for demand in shapes), findings.assume
     )
 
 

@@ -101,9 +101,9 @@ def _slots(hosts: str) -> int:
     count = 0
     for part in filter(None, hosts.split("+")):
         _, _, slots = part.partition("/")
-        index, times, each = slots.partition("*")
+        index, times, slot_count = slots.partition("*")
         if times:
-            count += int(each)
+            count += int(slot_count)
             continue
         for span in index.split(","):
             first, dash, last = span.partition("-")

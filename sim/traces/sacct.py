@@ -113,9 +113,7 @@ def matches_format(head: Sequence[str]) -> bool:
     jobs = set(COLUMNS["job"])
     lines = [line for line in head if line[:1] not in ";#"]
     cells = (re.split(separator, line) for line in lines for separator in (r"[|,;\t]", r"\s+"))
-    return any(
-        jobs & names and SIGNATURE_COLUMNS & names for names in (set(map(normalize_name, each)) for each in cells)
-    )
+    return any(jobs & names and SIGNATURE_COLUMNS & names for names in (set(map(normalize_name, row)) for row in cells))
 
 
 def read_sacct(

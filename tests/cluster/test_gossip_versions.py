@@ -25,7 +25,7 @@ def start(seed=1, **configs):
 
 
 def names(world, node):
-    return {each.name for each in world.nodes[node].machine.members() if each.state <= Status.SUSPECT}
+    return {member.name for member in world.nodes[node].machine.members() if member.state <= Status.SUSPECT}
 
 
 def apply(world, name, method, argument):

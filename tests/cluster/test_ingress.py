@@ -32,7 +32,7 @@ def test_domains_apply_to_whole_labels_and_have_a_default():
     settings = IngressSettings(domains={"ana": ("a.example",), "*": ()})
     assert (allowed_domains(settings, "ana"), allowed_domains(settings, "bob")) == (("a.example",), ())
     assert allowed_domains(IngressSettings(), "ana") is None
-    assert [is_within(each, ["a.example"]) for each in ("a.example", "x.a.example", "xa.example")] == [
+    assert [is_within(host, ["a.example"]) for host in ("a.example", "x.a.example", "xa.example")] == [
         True,
         True,
         False,

@@ -36,7 +36,7 @@ def test_name_inquiry_returns_record_without_changing_membership(inquiry: Inquir
     known = {name: inquiry.read_record(*_query_name(inquiry, member, name), name) for name in ("n1", "n2", "n3")}
     assert known["n3"] is None
     assert [known[name].alive.boot_epoch for name in ("n1", "n2")] == [5, 7]
-    assert [each.name for each in member.members()] == ["n1", "n2"]
+    assert [peer.name for peer in member.members()] == ["n1", "n2"]
 
 
 def _query_name(inquiry: Inquiry, member: Gossip, name: str) -> tuple[bytes, bytes]:

@@ -70,7 +70,7 @@ class Cluster:
                 self.holding = set() if self.holding else {name}
 
     def synchronize(self, name):
-        self.gossip[name] = {each: self.agents[each] for each in self.running}
+        self.gossip[name] = {node: self.agents[node] for node in self.running}
 
     def consents(self, name):
         return name in self.running and self.agents[name] != OLD and name not in self.holding

@@ -184,7 +184,7 @@ class Agents:
                 views = [node.get("/v1/nodes") for node in self.nodes.values()]
             except OSError:
                 return False
-            return all(len([each for each in view if is_usable(each)]) == len(self.nodes) for view in views)
+            return all(len([node for node in view if is_usable(node)]) == len(self.nodes) for view in views)
 
         eventually("all agents see each other", has_converged, START_TIMEOUT_S)
 
@@ -205,9 +205,9 @@ class Agents:
         def query(node: AgentProcess, path: str, *keys: str) -> str:
             try:
                 response = node.get(path)
-                return json.dumps([{key: each[key] for key in keys} for each in response] if keys else response)[
-                    :MAX_OUTPUT_CHARS
-                ]
+                return json.dumps(
+                    [{key: document[key] for key in keys} for document in response] if keys else response
+                )[:MAX_OUTPUT_CHARS]
             except OSError as error:
                 return str(error)
 

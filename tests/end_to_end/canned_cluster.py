@@ -94,7 +94,7 @@ class _CannedResponses:
         jobs[-1]["unschedulable"] = "the job requests 128 cores, and the largest node has 64"
         for number, (name, state, needs) in enumerate(STEPS):
             jobs.append(self._job(WORKFLOW + number, name, state, {state: 1}))
-            jobs[-1]["asked"] |= {"workflow": "a1", "after": [f"afterok:{WORKFLOW + each}" for each in needs]}
+            jobs[-1]["asked"] |= {"workflow": "a1", "after": [f"afterok:{WORKFLOW + offset}" for offset in needs]}
         free = {node["name"]: node["committed"]["cpu_milli"] for node in self.nodes if node["state"] == "alive"}
         for number in range(20, 60):
             jobs.append(self._job(number * 1000 + 1, f"simulate-{number}", "running", {"running": 1}))
@@ -134,7 +134,7 @@ class _CannedResponses:
         self.requests.append(path)
         self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
-            return next(each for each in self.workloads["services"] if each["name"] == words[1])
+            return next(service for service in self.workloads["services"] if service["name"] == words[1])
         if words[0] == "trends":
             return self._trends(query)
         if words[0] == "nodes" and len(words) > 1:

@@ -56,11 +56,11 @@ class Node:
     def __init__(self, lab: CommandLine, name: str = "n1") -> None:
         self.lab = lab
         records = json.loads(Path(f"/run/fofoca-lab-{lab.lab}/lab.json").read_text())["nodes"]
-        record = next(each for each in records if each["name"] == name)
+        record = next(record for record in records if record["name"] == name)
         self.init_pid: int = record["keeper_pid"]
         self.data = Path(record["data"])
         self.netns: str = record["netns"]
-        self.groups = [each.mount / f"fofoca-lab-{lab.lab}" / name for each in cgroups.detect().hierarchies]
+        self.groups = [hierarchy.mount / f"fofoca-lab-{lab.lab}" / name for hierarchy in cgroups.detect().hierarchies]
 
     def resources_in_use(self) -> Counter[str]:
         """Return a description of each host resource that the node uses, with a count for identical descriptions."""
@@ -106,8 +106,8 @@ class Node:
                 yield f"mount {mount_point}"
 
     def interfaces(self) -> Iterator[str]:
-        for each in json.loads(self.output("ip", "-j", "link")):
-            yield f"interface {each['ifname']}"
+        for load in json.loads(self.output("ip", "-j", "link")):
+            yield f"interface {load['ifname']}"
 
     def files(self) -> Iterator[str]:
         """Yield the node's files, except those with a size limit of their own: output, spare directories, user programs
@@ -277,7 +277,7 @@ class Storm:
         self.node.lab("cancel", *self.jobs)  # some may have finished
         self.node.lab("wait", *self.jobs, "--timeout", f"{QUIET_TIMEOUT_S:g}s", timeout_s=2 * QUIET_TIMEOUT_S)
         for job in self.jobs:
-            assert all(each in FINAL for each in self.states(job) or ["unknown"]), self.states(job)
+            assert all(state in FINAL for state in self.states(job) or ["unknown"]), self.states(job)
         self.jobs.clear()
 
 

@@ -79,7 +79,7 @@ class CommandLine:
                 command, capture_output=True, text=True, env=self.full_environment(), check=False
             ).stdout
 
-        names = [each["name"] for each in json.loads(output("lab", "status", "--json") or "{}").get("nodes", ())]
+        names = [node["name"] for node in json.loads(output("lab", "status", "--json") or "{}").get("nodes", ())]
         logs = [f"--- {name}\n{output('lab', 'log', name, '--lines', '20')}" for name in names[:5]]
         return "".join([*logs, "--- events\n", output("events", "--limit", "30")]) if logs else ""
 

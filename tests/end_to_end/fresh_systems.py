@@ -85,12 +85,12 @@ def fix_errors(machine: BootedCopy) -> set[str]:
     """Run the fixes that `fofoca node check` suggests until it reports no errors, and return the errors' names."""
     fixed: set[str] = set()
     while errors := [
-        each for each in json.loads(machine("fofoca node check --json").text) if each["severity"] == "error"
+        load for load in json.loads(machine("fofoca node check --json").text) if load["severity"] == "error"
     ]:
-        for each in errors:
-            assert each["name"] not in fixed, each
-            assert machine(each["fix"]).code == 0, each
-            fixed.add(each["name"])
+        for error in errors:
+            assert error["name"] not in fixed, error
+            assert machine(error["fix"]).code == 0, error
+            fixed.add(error["name"])
     return fixed
 
 

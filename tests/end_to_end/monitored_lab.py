@@ -102,7 +102,7 @@ class MonitoredLab:
     def fired(self, within_s: float) -> set[str]:
         """Return the alerts that fired in the last `within_s` seconds."""
         query = quote(f'last_over_time(ALERTS{{alertstate="firing"}}[{math.ceil(within_s)}s])')
-        alerts = [each["metric"] for each in self._query(f"query?query={query}").get("result", [])]
+        alerts = [series["metric"] for series in self._query(f"query?query={query}").get("result", [])]
         return {" ".join(filter(None, (alert["alertname"], alert.get("instance")))) for alert in alerts}
 
     def _query(self, path: str) -> dict[str, Any]:

@@ -41,7 +41,7 @@ class SmallDisk:
     def __init__(self, lab: CommandLine, node: str = "n1", *, can_fill: bool = True) -> None:
         directory = Path("/run") / f"fofoca-lab-{lab.lab}"
         records = json.loads((directory / "lab.json").read_text())["nodes"]
-        (record,) = (each for each in records if each["name"] == node)
+        (record,) = (record for record in records if record["name"] == node)
         self._init_pid, self._data = record["keeper_pid"], record["data"]
         probe_command = ("nodes", "--node-api", f"http://{record['loopback']}:{record['api_port']}")
         self.data = Path(f"/proc/{self._init_pid}/root{self._data}")

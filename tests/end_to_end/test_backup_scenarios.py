@@ -74,7 +74,7 @@ def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
 
 
 def node_of(lab: CommandLine, volume: str) -> str:
-    return str(next(each["node"] for each in lab.ok("volume", "ls", "--json").json if each["name"] == volume))
+    return str(next(row["node"] for row in lab.ok("volume", "ls", "--json").json if row["name"] == volume))
 
 
 @pytest.mark.skipif(not POSTGRES.path.exists(), reason=POSTGRES.skip_reason)

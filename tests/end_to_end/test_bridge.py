@@ -21,8 +21,8 @@ LOWEST = "02:00:00:00:00:01"
 def name() -> Iterator[str]:
     name = f"ffb{os.getpid()}"
     yield name
-    for each in (f"{name}p", name):
-        remove_interface(each)
+    for interface in (f"{name}p", name):
+        remove_interface(interface)
 
 
 def ip(*words: str) -> None:

@@ -48,7 +48,7 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
     compose = ("compose", "-f", file)
 
     def volumes() -> dict[str, str]:
-        return {each["name"]: each["node"] for each in lab.ok("volume", "ls", "--json").json}
+        return {volume["name"]: volume["node"] for volume in lab.ok("volume", "ls", "--json").json}
 
     file.write_text(SHOP.replace("backup: {", "backup: {image: absent, "))
     refused = lab(*compose, "up")
@@ -72,7 +72,9 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
     assert (once.code, once.out) == (3, "red b\n")
 
     lab.ok(*compose, "stop", "db")
-    states = {each["service"]: each["replicas"] for each in lab.ok("compose", "-p", "shop", "ps", "--json").json}
+    states = {
+        service["service"]: service["replicas"] for service in lab.ok("compose", "-p", "shop", "ps", "--json").json
+    }
     assert states == {"db": 0, "app": 1, "backup": 1}
     lab.ok(*compose, "start")
     assert lab.ok(*compose, "exec", "backup", "cat", "/d/rows").out == "row\nrow\n"
@@ -129,7 +131,7 @@ def test_project_owns_its_directories_and_networks_and_rolls_back(lab: CommandLi
         lab.ok("compose", "-p", "apart", "rollback")
         planned = lab.ok(*compose, "up", "--plan", "--force-recreate", "--no-deps", "near").out
         assert "replace" in planned
-        assert [lab.ok(*compose, "exec", "-T", each, "ls", "/srv").out for each in ("db", "app")] == ["old\n"] * 2
+        assert [lab.ok(*compose, "exec", "-T", service, "ls", "/srv").out for service in ("db", "app")] == ["old\n"] * 2
     finally:
         lab(*compose, "down")
 

@@ -27,4 +27,4 @@ def test_no_view_violates_wcag(pytestconfig: pytest.Config) -> None:
         assert browser.console_errors == []
         assert {variant: problems for variant, problems in violations.items() if problems} == {}
         browser.run("document.querySelector('h1').style.color = '#333'")  # too little contrast on black
-        assert any("color-contrast" in each for each in axe.violations(browser)), "axe would not see it"
+        assert any("color-contrast" in violation for violation in axe.violations(browser)), "axe would not see it"

@@ -33,7 +33,7 @@ def browser(n1: AgentProcess) -> Iterator[Browser]:
     with Browser() as browser:
         browser.open(f"{n1.url}/console/")
         yield browser
-        assert [each for each in browser.console_errors if "Failed to load resource" not in each] == []
+        assert [error for error in browser.console_errors if "Failed to load resource" not in error] == []
 
 
 def put(node: AgentProcess, path: str, **body: Any) -> None:

@@ -43,7 +43,7 @@ def act(lab):
 
         browser.until_text("Cluster", "h1")
         yield click
-        assert [each for each in browser.console_errors if "Failed to load resource" not in each] == []
+        assert [error for error in browser.console_errors if "Failed to load resource" not in error] == []
 
 
 def listed_by(lab, noun: str) -> list:
@@ -126,7 +126,7 @@ def test_job_and_schedule_actions(lab, act):
 
 def test_site_actions(lab, act):
     headers = ("Host: a.example", "X-User: ana", "X-Backend: b:u:ana:1", "X-Application: demo;port=8080")
-    request = f"curl -sf {' '.join(f'-H {each!r}' for each in headers)} $FOFOCA_DOOR/"
+    request = f"curl -sf {' '.join(f'-H {header!r}' for header in headers)} $FOFOCA_DOOR/"
     lab.ok("lab", "exec", "n1", "--", "sh", "-c", request)
     (first,) = listed_by(lab, "site")
     act("sites", "restart")

@@ -102,7 +102,9 @@ def last_count(fofoca: CommandLine, job_id: int) -> int:
 def test_all_nodes_see_each_other(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     for node in lab["nodes"]:
         seen = fofoca.nodes(node["api"])
-        assert {name: each["state"] for name, each in seen.items()} == dict.fromkeys(("n1", "n2", "n3"), "alive")
+        assert {name: document["state"] for name, document in seen.items()} == dict.fromkeys(
+            ("n1", "n2", "n3"), "alive"
+        )
 
 
 def test_nodes_report_capacity_and_usage(fofoca: CommandLine) -> None:
@@ -213,7 +215,7 @@ def test_tar_archive_imports_with_same_digest_as_directory(fofoca: CommandLine, 
     with tarfile.open(tar, "w:gz") as archive:
         archive.add(rootfs, arcname=".", filter=owned_by_root)
     fofoca.ok("image", "import", "from-tar:1", tar)
-    listed = {f"{each['name']}:{each['tag']}": each for each in fofoca.ok("image", "ls", "--json").json}
+    listed = {f"{image['name']}:{image['tag']}": image for image in fofoca.ok("image", "ls", "--json").json}
     assert re.fullmatch(r"sha256:[0-9a-f]{64}", listed["from-tar:1"]["digest"])
     assert listed["from-tar:1"]["digest"] == listed["busybox:latest"]["digest"], "the same content has the same digest"
     job_id = fofoca.submit("--cpu", "100m", "--memory", "32M", "--image", "from-tar:1", "--", "echo", "from a tar")
@@ -226,7 +228,7 @@ def test_exported_image_can_be_imported(fofoca: CommandLine, tmp_path: Path) -> 
     out = tmp_path / "busybox.tar"
     fofoca.ok("image", "export", "busybox", "-o", out)
     fofoca.ok("image", "import", "again", out)
-    digests = {each["name"]: each["digest"] for each in fofoca.ok("image", "ls", "--json").json}
+    digests = {image["name"]: image["digest"] for image in fofoca.ok("image", "ls", "--json").json}
     assert digests["again"] == digests["busybox"]
     fofoca.ok("image", "rm", "again")
 

@@ -122,17 +122,17 @@ async def test_flood_from_one_owner_does_not_block_dns_for_others(
 ) -> None:
     monkeypatch.setattr(server, "STREAM_TIMEOUT_S", 2.0)
     crowd = [f"127.53.1.{number}" for number in range(1, 13)]
-    requesters = {CLIENT: Requester("ann", 7001), **{each: Requester("bob", 8001) for each in crowd}}
+    requesters = {CLIENT: Requester("ann", 7001), **{address: Requester("bob", 8001) for address in crowd}}
     with trio.fail_after(40):
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
             resolver = Resolver(requesters.get, lambda _: [ANN], lambda: [SILENT, SILENT, UPSTREAM], NO_SERVICES)
             await nursery.start(serve, resolver)
             before = len(os.listdir("/proc/self/fd"))
-            idle = [await connected_from(each) for each in crowd for _ in range(60)]
-            for each in crowd:
+            idle = [await connected_from(address) for address in crowd for _ in range(60)]
+            for address in crowd:
                 with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-                    await client.bind((each, 0))
+                    await client.bind((address, 0))
                     for number in range(80):
                         await client.sendto(query("example.org", number), (RESOLVER, 53))
             await trio.testing.wait_all_tasks_blocked()  # The resolver has then read its sockets.
@@ -141,9 +141,9 @@ async def test_flood_from_one_owner_does_not_block_dns_for_others(
             task_query = query("task-0.job-7001.fofoca")
             for response in (await query_udp(task_query), await query_tcp(task_query)):
                 assert response.endswith(socket.inet_aton("10.77.1.5"))
-            for each in idle:
-                assert await each.recv(1) == b"", "who says nothing is not waited for"
-                each.close()
+            for connection in idle:
+                assert await connection.recv(1) == b"", "who says nothing is not waited for"
+                connection.close()
             nursery.cancel_scope.cancel()
 
 

@@ -73,8 +73,8 @@ def test_container_environment_matches_docker_reference(engine: LabEngine, tmp_p
     answers["systemd"] = answers["systemd"].removeprefix("\x1b[!p\x1b]104\x07\x1b[?7h")
     known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
     assert set(answers) == set(reference)
-    differing = {each for each in reference if answers[each] != reference[each]}
-    assert {each: (answers[each], reference[each]) for each in differing - known_to_differ} == {}
+    differing = {question for question in reference if answers[question] != reference[question]}
+    assert {question: (answers[question], reference[question]) for question in differing - known_to_differ} == {}
     # Some of a row's cases may match Docker with another release of BusyBox.
     assert {row for row, questions in KNOWN_DIFFERENCES.items() if differing.isdisjoint(questions)} == set()
 

@@ -137,8 +137,8 @@ async def test_ledger_survives_changes_to_other_etcd_users(tmp_path: Path) -> No
         for number in range(3):
             await root.call("/v3/auth/user/add", {"name": f"guest{number}", "password": "x"})
             await ledger.commit([Put("t", "1", b"%d" % number)])
-        findings = {each.name: each async for each in check_etcd(ours, etcd.url, "/fofoca")}
-        assert not [each for each in findings.values() if each.severity is Severity.ERROR]
+        findings = {finding.name: finding async for finding in check_etcd(ours, etcd.url, "/fofoca")}
+        assert not [finding for finding in findings.values() if finding.severity is Severity.ERROR]
         assert "ms" in findings["etcd round trip"].found
         await root.call("/v3/auth/disable", {})
         await ledger.commit([Put("t", "1", b"open to all")])

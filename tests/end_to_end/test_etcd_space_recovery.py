@@ -170,8 +170,8 @@ def test_data_of_a_former_member_is_moved_aside(tmp_path: Path) -> None:
     (folder / "data" / "records").write_text("records")
     (folder / "member").write_text("{damaged")
     assert own.process.membership() is None
-    assert sorted(each.name for each in folder.iterdir()) == ["data", "member"]
+    assert sorted(path.name for path in folder.iterdir()) == ["data", "member"]
     own.repair()
     own.wipe()
-    assert [each.read_text() for each in folder.glob("data.aside-*/records")] == ["records"]
+    assert [path.read_text() for path in folder.glob("data.aside-*/records")] == ["records"]
     assert not (folder / "data").exists()

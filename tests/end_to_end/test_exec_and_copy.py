@@ -54,7 +54,7 @@ def test_tasks_share_an_upload_without_seeing_each_others_writes(client: library
         job.wait(TIMEOUT_S, check=True)
     assert first.logs() == second.logs()  # The file has the time of one extraction.
     assert first.logs().endswith("original")
-    assert [each.read_text() for each in first.download(tmp_path)] == ["changed\n"]
+    assert [path.read_text() for path in first.download(tmp_path)] == ["changed\n"]
     if not scratch_unavailable_reason():
         limited = client.submit("dd if=/dev/zero of=data/large bs=1M count=40", root_size="16M", **options)
         limited.wait(TIMEOUT_S)
@@ -249,7 +249,7 @@ def test_run_provides_stdin_or_terminal(fofoca: CommandLine, task: int) -> None:
         "run", "-i", "--name", "counting", "--image", "busybox", "--", "sh", "-c", "wc -l; exit 3", stdin="a\nb\n"
     )
     assert (counted.code, counted.out.split(), counted.err) == (3, ["2"], "")
-    job = next(each for each in fofoca.ok("jobs", "--json").json if each["name"] == "counting")
+    job = next(job for job in fofoca.ok("jobs", "--json").json if job["name"] == "counting")
     assert (job["state"], fofoca.task(job["id"])["exit_code"]) == ("failed", 3)
     assert fofoca.ok("run", "-it", "--image", "busybox", "--", "tty").out.startswith("/dev/pts/")
     refused = fofoca("run", "-i", "--image", "busybox", "--array", "0-3", "--", "sh")

@@ -47,9 +47,9 @@ def program(name: str) -> str:
 
 def free_ports(count: int) -> list[int]:
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
+    ports = [socket.getsockname()[1] for socket in sockets]
+    for sock in sockets:
+        sock.close()
     return ports
 
 
@@ -120,7 +120,7 @@ async def nginx(*gateway_ports: int, read_timeout: str = "120s") -> AsyncIterato
     text = text.replace("listen 8081;", f"listen 127.0.0.1:{lookup};")
     text = text.replace("listen 443 ssl;", f"listen 127.0.0.1:{tls} ssl;").replace("/etc/nginx/sites", str(directory))
     temp_paths = "".join(
-        f"{each}_temp_path {directory};\n" for each in ("proxy", "fastcgi", "uwsgi", "scgi", "client_body")
+        f"{kind}_temp_path {directory};\n" for kind in ("proxy", "fastcgi", "uwsgi", "scgi", "client_body")
     )
     text = text.replace("http {", f"http {{\naccess_log off;\n{temp_paths}", 1)
     text = f"daemon off;\npid {directory}/pid;\n" + text.replace("processes auto", "processes 1")

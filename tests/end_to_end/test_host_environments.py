@@ -60,8 +60,8 @@ class Host:
         neighbour = lab.submit(*SMALL, "--", "sh", "-c", SERVE)
         remote = (*SMALL[:-1], "node=n2", "--publish", "8089:80")
         lab.ok("service", "deploy", "remote", *remote, "--", "sh", "-c", SERVE)
-        eventually("both run", lambda: all(lab.task(each)["addresses"] for each in (self.job, neighbour)))
-        self.address, self.neighbour = (lab.task(each)["addresses"][0] for each in (self.job, neighbour))
+        eventually("both run", lambda: all(lab.task(job)["addresses"] for job in (self.job, neighbour)))
+        self.address, self.neighbour = (lab.task(job)["addresses"][0] for job in (self.job, neighbour))
 
     def run_as_root(self, line: str) -> str:
         """Run a shell command as root on this node and return its output."""
@@ -97,7 +97,9 @@ class Host:
         """Return the firewall problems that `fofoca node check` reports, each with its suggested command."""
         findings = json.loads(self.run_as_root(f"{FOFOCA} node check --json || true"))
         return {
-            each["name"]: each["fix"] for each in findings if "firewall" in each["name"] and each["severity"] != "ok"
+            finding["name"]: finding["fix"]
+            for finding in findings
+            if "firewall" in finding["name"] and finding["severity"] != "ok"
         }
 
 

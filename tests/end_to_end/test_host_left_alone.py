@@ -62,7 +62,7 @@ def test_mounts_are_shared_within_node_and_never_with_machine(node: Node) -> Non
 def test_node_has_limits_of_systemd_unit_as_far_as_machine_permits(node: Node) -> None:
     for number, wanted in unit_limits.read().items():
         ceiling = resource.getrlimit(number)[1]
-        closest = tuple(ceiling if each == resource.RLIM_INFINITY else min(each, ceiling) for each in wanted)
+        closest = tuple(ceiling if limit == resource.RLIM_INFINITY else min(limit, ceiling) for limit in wanted)
         assert resource.prlimit(node.pid, number) in (wanted, closest)
 
 

@@ -162,7 +162,7 @@ def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path
         login = ("registry", "login", host, "--user", USER, "--password-stdin", "--plain-http")
         eventually("it listens", lambda: "denied access" in fofoca(*login, stdin="wrong").err)
         fofoca.ok(*login, stdin=f"{PASSWORD}\n")
-        assert [each["user"] for each in fofoca.ok("registry", "ls", "--json").json] == [USER]
+        assert [registry["user"] for registry in fofoca.ok("registry", "ls", "--json").json] == [USER]
         job_id = fofoca.submit(
             "--cpu", "1", "--memory", "32M", "--array", "0-3", "--image", image, "--", "/opt/app", "x"
         )
@@ -180,7 +180,7 @@ def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path
 def test_removing_image_name_removes_it_from_all_nodes(fofoca: CommandLine) -> None:
     fofoca.ok("image", "rm", "app:1", "layer")
     listed = fofoca.ok("image", "ls", "--json").json
-    assert [each["name"] for each in listed if each["name"] != "busybox"] == []
+    assert [image["name"] for image in listed if image["name"] != "busybox"] == []
     assert fofoca("image", "show", "app:1").code == 2
     refused = fofoca("submit", *SMALL, "--image", "app:1")
     assert refused.code == 2

@@ -16,7 +16,10 @@ from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 from tests.end_to_end.https_lab import CURL, fetch, pebble, self_signed, user
 
-MISSING = [*lxc_problems(), *(f"no {each}" for each in ("restic", "caddy", "pebble") if shutil.which(each) is None)]
+MISSING = [
+    *lxc_problems(),
+    *(f"no {program}" for program in ("restic", "caddy", "pebble") if shutil.which(program) is None),
+]
 pytestmark = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
 
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "32M")
@@ -61,7 +64,7 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
             eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "one\n")
         eventually("the path", lambda: fetch(lab, "n2", "https://shop.example/api/", root).out == "api\n")
         assert (tmp_path / "pebble.log").read_text().count("Issued certificate serial") == 1
-        assert {(each["certificate"], each["issuer"]) for each in ana.ok("ingress", "ls", "--json").json} == {
+        assert {(route["certificate"], route["issuer"]) for route in ana.ok("ingress", "ls", "--json").json} == {
             ("valid", "acme")
         }
 
@@ -154,7 +157,7 @@ def test_internal_and_uploaded_certificates_serve_projects_and_sites(lab: Comman
 
 def test_drain_moves_the_backups_of_a_deleted_volume_and_a_rollback_is_backed_up(lab: CommandLine) -> None:
     def policy() -> dict:
-        return next(each for each in lab.ok("volume", "backup", "ls", "--json").json if each["name"] == "gone")
+        return next(policy for policy in lab.ok("volume", "backup", "ls", "--json").json if policy["name"] == "gone")
 
     def run(script: str) -> str:
         return lab.ok("run", *SMALL, "--volume", "gone:/d", "--", "sh", "-c", script).out
@@ -165,8 +168,8 @@ def test_drain_moves_the_backups_of_a_deleted_volume_and_a_rollback_is_backed_up
     run("echo bad >/d/x")
     lab.ok("volume", "backup", "create", "gone")
     lab.ok("volume", "restore", "gone", "--at", time.strftime("%FT%T", time.localtime(good["unix_s"] + 1)))
-    for each in lab.ok("volume", "ls", "--json").json:
-        lab.ok("volume", "rm", each["name"], "--force")
+    for volume in lab.ok("volume", "ls", "--json").json:
+        lab.ok("volume", "rm", volume["name"], "--force")
     assert policy()["note"] == "the volume was deleted"
     lab.ok("node", "drain", holder := policy()["repository"], "--move-volumes", "--wait")
     assert policy()["repository"] != holder

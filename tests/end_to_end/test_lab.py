@@ -41,7 +41,7 @@ def record_of(fofoca: CommandLine) -> Path:
 
 def submit_small(fofoca: CommandLine, *command: str) -> int:
     """Submit a small job. Containers use the lab's busybox image if there is one, and plain processes need no image."""
-    names = [each["name"] for each in fofoca.ok("image", "ls", "--json").json]
+    names = [image["name"] for image in fofoca.ok("image", "ls", "--json").json]
     image = ["--image", "busybox"] if "busybox" in names else []
     return fofoca.submit("--cpu", "100m", "--memory", "32M", *image, "--", *command)
 
@@ -74,7 +74,7 @@ def test_lab_cgroups_are_independent_of_calling_session(fofoca: CommandLine) -> 
     Later commands would also not find them there.
     """
     session = f"{fofoca.lab}-session"
-    groups = [each.mount / session for each in cgroups.detect().hierarchies]
+    groups = [hierarchy.mount / session for hierarchy in cgroups.detect().hierarchies]
     for group in groups:
         group.mkdir()
     try:

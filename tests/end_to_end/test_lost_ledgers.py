@@ -71,7 +71,7 @@ def test_home_that_lost_its_directory_reuses_no_id_and_reclaims_its_tasks(agents
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
     ana_jobs = [submit_echo(home, f"secret-{number}") for number in range(3)]
-    assert [output_of(home, each) for each in ana_jobs] == ["secret-0", "secret-1", "secret-2"]
+    assert [output_of(home, job) for job in ana_jobs] == ["secret-0", "secret-1", "secret-2"]
     service = submit_echo(home, "serving", "service")
     eventually("the service runs", lambda: home.task(service)["state"] == "running")
 
@@ -243,7 +243,7 @@ def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) 
     home.config.write_text(text)
     task = home.task(service)
     assert (task["state"], task["attempt"], task["node"]) == ("running", 1, "n1")
-    assert {each["name"] for each in home.get("/v1/nodes")} == {"n1", "n2"}
+    assert {node["name"] for node in home.get("/v1/nodes")} == {"n1", "n2"}
     home.cancel(service)
 
 
@@ -270,7 +270,7 @@ def test_nodes_with_same_number_resolve_conflict_and_keep_their_jobs(agents: Age
     home.start()
 
     def numbers_are_unique() -> bool:
-        numbers = [each["number"] for each in runner.get("/v1/nodes") if each["state"] == "alive"]
+        numbers = [node["number"] for node in runner.get("/v1/nodes") if node["state"] == "alive"]
         return len(numbers) == len(set(numbers)) == 3
 
     eventually("each has a number of its own", numbers_are_unique)  # n2 starts twice

@@ -118,7 +118,7 @@ async def test_container_opens_its_own_device_and_sees_no_other(host: Host, busy
         listed = host.runtime._cgroups.directory("devices", name)
         if listed is not None and (listed / "devices.list").exists():  # cgroup v1; on v2 an LXC program holds the rules
             allowed = (listed / "devices.list").read_text()
-            assert [each in allowed for each in ("c 10:229 rw", "c 10:237 rw")] == [name == "1.0.1", name == "1.1.1"]
+            assert [rule in allowed for rule in ("c 10:229 rw", "c 10:237 rw")] == [name == "1.0.1", name == "1.1.1"]
     device = f"fofoca-test-{os.getpid()}"
     assert outputs == [f"{device}-{number}\n0 0 yes\na library" for number in range(2)]
     plain = ContainerSpec(name="1.2.1", argv=("ls", "/dev"), rootfs=busybox_image, user_base=300_000)

@@ -61,7 +61,7 @@ def read_control_file(runtime: LxcRuntime, controller: str, *names: str, name: s
     payload = runtime._cgroups.directory(controller, name)
     assert payload is not None
     group = payload / "lxc" if controller in ("memory", "pids") else payload
-    return next((group / each).read_text().strip() for each in names if (group / each).exists())
+    return next((group / file_name).read_text().strip() for file_name in names if (group / file_name).exists())
 
 
 def skip_unless_supported(runtime: LxcRuntime, ability: str) -> None:
@@ -252,8 +252,8 @@ async def test_disk_weight_is_set(lxc_runtime: LxcRuntime, busybox_image: Path) 
     controller = "blkio" if lxc_runtime._cgroups.layout.hierarchy_for("blkio") else "io"
     payload = lxc_runtime._cgroups.directory(controller, "1.1.1")
     assert payload is not None
-    files = [payload.parent / each for each in ("blkio.bfq.weight", "io.bfq.weight", "io.weight")]
-    assert "250" in next(each.read_text() for each in files if each.exists())
+    files = [payload.parent / file_name for file_name in ("blkio.bfq.weight", "io.bfq.weight", "io.weight")]
+    assert "250" in next(file.read_text() for file in files if file.exists())
 
 
 async def test_pid_limit_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:

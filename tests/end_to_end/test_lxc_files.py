@@ -355,7 +355,7 @@ async def test_mounts_nest_in_user_volume_and_may_be_single_files(inside: Contai
     )
     exit_status, output = await inside.run("touch /app/a /app/deep/modules/b; echo two >>/app/list", files=files)
     assert exit_status.exit_code == 0, output
-    assert [(homes / "ana" / each).exists() for each in ("outer/a", "inner/b")] == [True, True]
+    assert [(homes / "ana" / path).exists() for path in ("outer/a", "inner/b")] == [True, True]
     assert (homes / "ana/single/list").read_text() == "one\ntwo\n"
 
 

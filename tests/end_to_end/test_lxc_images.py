@@ -373,7 +373,7 @@ async def test_tmp_is_writable_by_every_user_and_a_tmpfs_only_where_needed(
     wanted = spec(line, layer, busybox_image, user=(7, 7), memory_bytes=512 << 20, **changes)
     mode, *mounts = (await run(lxc_runtime, wanted))[1].splitlines()
     assert mode == "1777"
-    assert [f"size={tmpfs_kib}k" in each for each in mounts] == ([True] if tmpfs_kib else [])
+    assert [f"size={tmpfs_kib}k" in mount for mount in mounts] == ([True] if tmpfs_kib else [])
 
 
 async def test_command_under_init_survives_if_a_hook_has_used_pid_2(

@@ -235,10 +235,12 @@ async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
         payloads = filter(
-            None, (groups.directory(each, name) for each in ("memory", "cpu", "pids", "cpuset", "devices"))
+            None, (groups.directory(controller, name) for controller in ("memory", "cpu", "pids", "cpuset", "devices"))
         )
-        files = (group / each for payload in payloads for group in (payload, payload / "lxc") for each in SETTINGS)
-        settings.append({str(each).replace(name, ""): each.read_text() for each in files if each.exists()})
+        files = (
+            group / file_name for payload in payloads for group in (payload, payload / "lxc") for file_name in SETTINGS
+        )
+        settings.append({str(file).replace(name, ""): file.read_text() for file in files if file.exists()})
         remove_join_library(lxc_runtime)
     assert settings[0] == settings[1]
     assert len(settings[0]) >= 6

@@ -93,8 +93,8 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
     argument.
     """
     config = f"/run/fofoca-lab-{fofoca.lab}/n1.toml"
-    processes = [each for each in psutil.process_iter(["cmdline"]) if config in (each.info["cmdline"] or ())]
-    return max(processes, key=lambda each: each.create_time())
+    processes = [process for process in psutil.process_iter(["cmdline"]) if config in (process.info["cmdline"] or ())]
+    return max(processes, key=lambda process: process.create_time())
 
 
 def is_contained(node: Node, container: str) -> bool:

@@ -110,7 +110,7 @@ def server(owners: Owners) -> tuple[str, str, int]:
     addresses, ports = task["addresses"], task["ports"]
     assert isinstance(addresses, list)
     assert isinstance(ports, list)
-    assert [each["host_port"] for each in ports[1:]] == [8099]
+    assert [port["host_port"] for port in ports[1:]] == [8099]
     assert 20_000 <= ports[0]["host_port"] <= 29_999
     return addresses[0], addresses[1], ports[0]["host_port"]
 
@@ -337,9 +337,9 @@ def test_firewall_rules_are_rebuilt_after_agent_kill_and_cleaned_up(
     def clean() -> bool:
         rules = owners.host("n2", "nft", "list", "ruleset").stdout
         links = owners.host("n2", "ip", "-o", "link").stdout
-        left = [each for each in addresses if f"{each} " in rules or f"{each}," in rules]
+        left = [address for address in addresses if f"{address} " in rules or f"{address}," in rules]
         records = list((layout_data(lab, "n2") / "network").glob("*.json"))
-        held = [path for path in records if any(f'"{each}"' in path.read_text() for each in addresses)]
+        held = [path for path in records if any(f'"{address}"' in path.read_text() for address in addresses)]
         return not left and not held and links.count(": ff") == len(records)
 
     eventually("nothing is left of them", clean)

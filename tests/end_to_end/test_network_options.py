@@ -81,8 +81,8 @@ class Host:
         """Return the PIDs of a container, starting with its init process."""
         for top in ("pids", ""):
             path = Path("/sys/fs/cgroup") / top / f"fofoca-lab-{self.lab.lab}" / "n1" / container
-            groups = sorted(each for each in files_below(path) if each.name == "cgroup.procs")
-            pids = [int(pid) for each in groups for pid in each.read_text().split()]
+            groups = sorted(file for file in files_below(path) if file.name == "cgroup.procs")
+            pids = [int(pid) for group in groups for pid in group.read_text().split()]
             if pids:
                 return pids
         return []
@@ -240,7 +240,7 @@ def test_thirty_killed_or_cancelled_containers_leave_no_network_state(host: Host
 
     def leftovers() -> list[str]:
         rules = host.here("nft", "list", "ruleset")
-        traces = [each for each in addresses if f"{each} " in rules or f"{each}," in rules]
+        traces = [address for address in addresses if f"{address} " in rules or f"{address}," in rules]
         traces += [path.name for path in host.records()]
         return traces + host.here("ip", "-o", "link").split(": ff")[links + 1 :]
 

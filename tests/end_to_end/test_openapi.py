@@ -47,14 +47,14 @@ def test_responses_conform_to_openapi_description(agents: Agents, tmp_path: Path
     for operations in described["paths"].values():
         for operation in operations.values():
             operation["parameters"] = [
-                each for each in operation["parameters"] if each["name"] not in BLOCKING_PARAMETERS
+                parameter for parameter in operation["parameters"] if parameter["name"] not in BLOCKING_PARAMETERS
             ]
     (tmp_path / "openapi.json").write_text(json.dumps(described))
     (tmp_path / "schemathesis.toml").write_text(f'parameters = {{ "path.id" = "{job}", "path.name" = "n1" }}\n')
     done = subprocess.run(
         [SCHEMATHESIS, "run", "openapi.json", "--url", node.url, "--header", f"Authorization: Bearer {node.token}",
          "--phases", "fuzzing", "--max-examples", EXAMPLES, "--seed", SEED, "--checks", CHECKS, "--no-color",
-         "--continue-on-failure", *(word for each in EXCLUDED_OPERATIONS for word in ("--exclude-operation-id", each))],
+         "--continue-on-failure", *(word for operation in EXCLUDED_OPERATIONS for word in ("--exclude-operation-id", operation))],
         cwd=tmp_path, env={**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(tmp_path)}, capture_output=True,
         text=True, timeout=300, check=False,
     )  # fmt: skip

@@ -48,7 +48,7 @@ def test_slow_reader_gets_all_output_and_late_reader_is_warned_of_gap(fofoca: Co
         eventually("the pipe is full, and all behind it waits", lambda: _unread(run) >= PIPE_BYTES)
         assert b"".join(iter(lambda: run.stdout.read(1 << 20), b"")) == WRITTEN
     assert run.returncode == 0
-    (job,) = (each["id"] for each in agents["n1"].get("/v1/jobs") if each["name"] == "slow")
+    (job,) = (job["id"] for job in agents["n1"].get("/v1/jobs") if job["name"] == "slow")
     late = fofoca("logs", job)
     assert late.code == 74
     (missing,) = re.findall(r"^fofoca: ([\d,]+) bytes of stdout between byte 8,192 and", late.err)

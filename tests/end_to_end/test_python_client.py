@@ -65,7 +65,7 @@ def publish_wheel(index: Path, name: str, version: str, needs: str) -> None:
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr(f"{info}/RECORD", "")
     (project / "index.html").write_text(
-        "".join(f'<a href="{each.name}">{each.name}</a>' for each in project.glob("*.whl"))
+        "".join(f'<a href="{path.name}">{path.name}</a>' for path in project.glob("*.whl"))
     )
 
 
@@ -85,7 +85,7 @@ def test_array_has_tasks_logs_and_events(client: library.Client) -> None:
     with pytest.raises(library.JobFailed):
         job.wait(TIMEOUT_S, check=True)
     assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 1)]
-    assert job.id in [each.id for each in client.jobs(state="failed")]
+    assert job.id in [status.id for status in client.jobs(state="failed")]
     assert next(client.events(job=job.id, follow=True)).kind == "job.submitted"
     with pytest.raises(library.NotFound):
         client.job(999_001).status()
@@ -193,7 +193,7 @@ def test_rerun_of_failed_batches_gives_the_whole_map(pool: library.Executor, tmp
     file = tmp_path / "input"
     job = pool.map(lambda n: file.read_text() if n == 1 else "", range(2), chunksize=1).job
     assert job.wait(TIMEOUT_S).state == "failed"
-    assert [type(each) for each in pool.attach_map(job, return_exceptions=True)] == [str, FileNotFoundError]
+    assert [type(result) for result in pool.attach_map(job, return_exceptions=True)] == [str, FileNotFoundError]
     file.write_text("found")
     again = job.rerun(failed=True)
     assert list(pool.attach_map(again)) == ["", "found"]
@@ -216,7 +216,7 @@ def test_map_can_return_exceptions(pool: library.Executor) -> None:
         return os._exit(3) if number == 4 else 6 / number
 
     values = pool.map(risky, [1, 0, 2, 3, 4, 6], chunksize=3, return_exceptions=True, timeout=TIMEOUT_S)
-    shown = [type(each) if isinstance(each, Exception) else each for each in values]
+    shown = [type(value) if isinstance(value, Exception) else value for value in values]
     assert shown == [6, ZeroDivisionError, 3, 2, library.JobFailed, library.JobFailed]
 
 
@@ -224,12 +224,12 @@ def test_large_argument_is_stored_once_and_large_result_reaches_dependents(
     client: library.Client, pool: library.Executor
 ) -> None:
     data = os.urandom(3 << 20)
-    before = {each["digest"] for each in client.request("GET", "/v1/files")}
+    before = {file["digest"] for file in client.request("GET", "/v1/files")}
     stored = pool.put({"data": data})
     futures = [pool.submit(lambda data, n: data[n], data, n) for n in range(2)]
     values = pool.map(lambda stored, n: stored["data"][n], [stored] * 2, range(2), chunksize=2, timeout=TIMEOUT_S)
-    assert [each.result(TIMEOUT_S) for each in futures] == list(values) == list(data[:2])
-    new = [each["size_bytes"] for each in client.request("GET", "/v1/files") if each["digest"] not in before]
+    assert [future.result(TIMEOUT_S) for future in futures] == list(values) == list(data[:2])
+    new = [file["size_bytes"] for file in client.request("GET", "/v1/files") if file["digest"] not in before]
     assert len(data) < sum(new) < 2 * len(data)
     doubled = pool.submit(lambda data: data * 2, data)
     assert (pool.submit(len, doubled).result(TIMEOUT_S), doubled.result(TIMEOUT_S)) == (2 * len(data), data * 2)
@@ -279,8 +279,8 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
         for wheel in tmp_path.glob("index/*/*-1-*.whl"):
             patch.syspath_prepend(wheel)
         pools = [library.Executor(client, cpu=0.1, pip=["demo-app"]) for _ in range(2)]
-    assert [each.submit(versions).result(TIMEOUT_S) for each in pools] == [["1", "1"]] * 2
-    assert len([each for each in client.jobs() if each.name.startswith("pip-")]) == 1
+    assert [pool.submit(versions).result(TIMEOUT_S) for pool in pools] == [["1", "1"]] * 2
+    assert len([job for job in client.jobs() if job.name.startswith("pip-")]) == 1
     (local,) = tmp_path.glob("index/*/demo_app-1-*.whl")
     assert library.Executor(client, cpu=0.1, pip=[str(local)]).submit(versions).result(TIMEOUT_S) == ["1", "2"]
     with pytest.raises(library.JobFailed, match=r"cannot install the packages: .*demo-missing"):
@@ -364,9 +364,9 @@ def test_result_does_not_give_its_class_outdated_globals(client: library.Client)
         assert type(made.result(TIMEOUT_S)) is script["Model"]
         script["LIMIT"] = 9
         assert script["Model"]().limit() == 9
-        limits = pool.submit(lambda *models: [each.limit() for each in models], script["Model"](), made, stored)
+        limits = pool.submit(lambda *models: [model.limit() for model in models], script["Model"](), made, stored)
         assert limits.result(TIMEOUT_S) == [9, 9, 9]
-        assert pool.submit(lambda each: each.limit(), stored).result(TIMEOUT_S) == 1
+        assert pool.submit(lambda model: model.limit(), stored).result(TIMEOUT_S) == 1
 
 
 @pytest.mark.parametrize("keep_warm", [None, "1m"])
@@ -383,7 +383,7 @@ def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp
         tuned.LIMIT = 2
         with pytest.warns(library.ClusterWarning) as caught:
             pool.submit(tuned.limit).result(TIMEOUT_S)
-        assert [str(each.message).split()[0] for each in caught] == ["tuned.LIMIT"]
+        assert [str(warning.message).split()[0] for warning in caught] == ["tuned.LIMIT"]
 
 
 def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:

@@ -82,11 +82,11 @@ def deploy(name: str, volume: str, *options: str) -> tuple[str, ...]:
 
 
 def replicas(lab: CommandLine) -> dict[str, int]:
-    return {each["name"]: each["replicas"] for each in lab.ok("service", "ls", "--json").json}
+    return {service["name"]: service["replicas"] for service in lab.ok("service", "ls", "--json").json}
 
 
 def volumes(lab: CommandLine) -> dict[str, dict]:
-    return {each["name"]: each for each in lab.ok("volume", "ls", "--json").json}
+    return {volume["name"]: volume for volume in lab.ok("volume", "ls", "--json").json}
 
 
 def test_simultaneous_deployments_of_two_writers(lab: CommandLine) -> None:

@@ -62,8 +62,8 @@ async def test_node_that_used_containers_never_falls_back_to_processes(
 async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """Two agents' control groups may have the same name, as by default, or be nested, as in the manual."""
     directories = [Path(tempfile.mkdtemp(prefix="fofoca-other.")) for _ in "ab"]
-    for each in directories:
-        each.chmod(0o711)
+    for directory in directories:
+        directory.chmod(0o711)
     groups = lxc_runtime._cgroups.root
     above = await open_runtime("lxc", directories[0], f"{groups}-above")
     below = await open_runtime("lxc", directories[1], f"{groups}-above/n1")
@@ -83,5 +83,5 @@ async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRunti
         assert below.meter.usage()["2.1.1"].pids
     finally:
         await below.purge()
-    for each in directories:
-        shutil.rmtree(each)
+    for directory in directories:
+        shutil.rmtree(directory)

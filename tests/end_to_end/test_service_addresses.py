@@ -130,11 +130,11 @@ def test_instance_sees_clients_source_address(lab: CommandLine) -> None:
     assert lab.ok("logs", "seen").out.count("10.78.0.2") >= 3
     lab.ok("service", "scale", "seen", 1)
     lab.ok("service", "deploy", "seen", "--publish", "8088:8080:local")
-    (node,) = {each["node"] for each in lab.ok("service", "show", "seen", "--json").json["instances"]}
+    (node,) = {instance["node"] for instance in lab.ok("service", "show", "seen", "--json").json["instances"]}
     codes = {
-        each: lab("lab", "exec", "n1", "--", "curl", "-s", f"10.78.0.{each[1:]}:8088").code for each in ("n1", "n2")
+        name: lab("lab", "exec", "n1", "--", "curl", "-s", f"10.78.0.{name[1:]}:8088").code for name in ("n1", "n2")
     }
-    assert codes == {each: 0 if each == node else 7 for each in codes}, "7: refused"
+    assert codes == {name: 0 if name == node else 7 for name in codes}, "7: refused"
     lab.ok("service", "rm", "seen")
 
 
@@ -189,7 +189,10 @@ def test_containers_resolve_names_while_their_agent_restarts(lab: CommandLine, m
 def test_clients_reach_another_instance_when_host_fails(lab: CommandLine) -> None:
     deploy(lab, 5)
     lab.ok("service", "restart", "web")
-    assert {each["node"] for each in lab.ok("service", "show", "web", "--json").json["instances"]} == {"n1", "n2"}
+    assert {instance["node"] for instance in lab.ok("service", "show", "web", "--json").json["instances"]} == {
+        "n1",
+        "n2",
+    }
     requests = "for i in $(seq 40); do wget -qO- http://web:8080 || echo failed; sleep 0.05; done"
     # The client pauses while the host is killed, because an established connection would hang with the host.
     command = ("--", "sh", "-c", f"{requests}; read killed; {requests}")

@@ -46,7 +46,7 @@ def show(lab: CommandLine) -> dict[str, Any]:
 
 def test_concurrent_changes_through_different_nodes_all_take_effect(lab: CommandLine) -> None:
     def on_each_node(*words: str, last: list[str]) -> None:
-        commands = [("lab", "exec", f"n{n}", "--", "fofoca", *words, each) for n, each in enumerate(last, 1)]
+        commands = [("lab", "exec", f"n{n}", "--", "fofoca", *words, argument) for n, argument in enumerate(last, 1)]
         with ThreadPoolExecutor() as threads:
             list(threads.map(lambda command: lab.ok(*command), commands))
 
@@ -78,12 +78,12 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
     assert deploy(lab, 1)[0] == 0
     first = show(lab)
     assert (first["name"], first["version"], first["state"]) == ("web", 1, "healthy")
-    assert {each["node"] for each in first["instances"]} == {"n1", "n2", "n3"}
-    assert {each["version"] for each in first["instances"]} == {1}
+    assert {instance["node"] for instance in first["instances"]} == {"n1", "n2", "n3"}
+    assert {instance["version"] for instance in first["instances"]} == {1}
 
     with Load(lab, ("n1", "n2", "n3")) as load:
         assert deploy(lab, 2)[0] == 0
-        assert {each["version"] for each in show(lab)["instances"]} == {2}
+        assert {instance["version"] for instance in show(lab)["instances"]} == {2}
         code, stderr = deploy(lab, 3, "exit 3")
         assert (code, "exit code 3" in stderr, show(lab)["version"]) == (1, True, 2)
         lab.ok("service", "rollback", "web")
@@ -95,7 +95,8 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
         eventually(
             "its instances are elsewhere",
             lambda: (
-                drained not in {each["node"] for each in show(lab)["instances"]} and show(lab)["state"] == "healthy"
+                drained not in {instance["node"] for instance in show(lab)["instances"]}
+                and show(lab)["state"] == "healthy"
             ),
         )
         lab.ok("lab", "kill", controller)
@@ -106,21 +107,21 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
     assert results["seen"] == ["version 1", "version 2", "version 4"]
     lab.ok("lab", "start", controller)
     lab.ok("uncordon", drained)
-    eventually("the former keeper follows", lambda: {each["version"] for each in show(lab)["instances"]} == {4})
+    eventually("the former keeper follows", lambda: {instance["version"] for instance in show(lab)["instances"]} == {4})
 
 
 def test_new_requests_succeed_when_controllers_host_fails(lab: CommandLine) -> None:
     lab("service", "rm", "web")
     assert deploy(lab, 5)[0] == 0
     controller = show(lab)["keeper"]
-    assert controller in {each["node"] for each in show(lab)["instances"]}
+    assert controller in {instance["node"] for instance in show(lab)["instances"]}
     others = [node for node in ("n1", "n2", "n3") if node != controller]
     with Load(lab, others) as load:
         lab.ok("lab", "kill", "--host", controller)
         eventually("another keeps it", lambda: show(lab)["keeper"] != controller and show(lab)["state"] == "healthy")
         results = load.stop()
     lab.ok("lab", "start", controller)
-    assert [each for each in results["bad"] if each.startswith("connecting")] == []
+    assert [error for error in results["bad"] if error.startswith("connecting")] == []
     assert len(results["bad"]) <= len(others), "only what was under way there"
     assert results["statuses"] == [200]
 
@@ -132,10 +133,10 @@ def test_service_name_resolves_to_instances_and_removal_stops_them(lab: CommandL
     )
     lab.ok("wait", job)
     assert lab.ok("logs", job).out.startswith("version ")
-    jobs = [each["job"] for each in show(lab)["instances"]]
+    jobs = [instance["job"] for instance in show(lab)["instances"]]
     lab.ok("service", "rm", "web")
     assert "Service 'web' not found" in lab("service", "show", "web").err
-    eventually("its instances end", lambda: {lab.job(each)["state"] for each in jobs} == {"cancelled"})
+    eventually("its instances end", lambda: {lab.job(job_id)["state"] for job_id in jobs} == {"cancelled"})
 
 
 def test_service_can_publish_port_53_without_breaking_container_dns(lab: CommandLine) -> None:

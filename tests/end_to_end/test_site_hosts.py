@@ -158,7 +158,7 @@ def test_hanging_mount_affects_only_the_jobs_that_use_it(node):
             eventually("it waits for the server", lambda: node.lab.job(refused)["state"] == "running")
         node.lab.ok("cancel", waiting, refused)
         eventually(
-            "it is cancelled", lambda: {node.lab.job(each)["state"] for each in (waiting, refused)} == {"cancelled"}
+            "it is cancelled", lambda: {node.lab.job(job)["state"] for job in (waiting, refused)} == {"cancelled"}
         )
     finally:
         node.as_root("kill $(cat /home/server)")

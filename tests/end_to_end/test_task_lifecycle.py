@@ -65,7 +65,7 @@ def test_command_health_check_can_be_report_only_and_updated(fofoca: CommandLine
     )
     unhealthy = wait_for_task(fofoca, id, state="running", health="unhealthy")
     assert unhealthy["health_reason"] == "exit code 1: no file"
-    (line,) = [each for each in fofoca.ok("jobs", "--json").json if each["id"] == id]
+    (line,) = [job for job in fofoca.ok("jobs", "--json").json if job["id"] == id]
     assert line["unhealthy"] == 1
     assert "1 running, 1 unhealthy" in fofoca.ok("jobs").out
     fofoca.ok("exec", id, "--", "touch", "/tmp/ready")
@@ -232,7 +232,7 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
 
 def _two_thirds_cpu(fofoca: CommandLine, node: str) -> int:
     """Return a CPU request so large that two such tasks do not fit on the node."""
-    (row,) = [each for each in fofoca.ok("nodes", "--json").json if each["name"] == node]
+    (row,) = [row for row in fofoca.ok("nodes", "--json").json if row["name"] == node]
     return int(row["allocatable"]["cpu_milli"] * row["permitted"]["cpu"] * 2 / 3)
 
 
@@ -243,4 +243,4 @@ def _is_frozen(lab: str, job: int) -> bool:
     for root in (hierarchy / f"fofoca-lab-{lab}" for hierarchy in hierarchies):
         states += [*root.rglob(f"{job}.0.1/payload/freezer.state"), *root.rglob(f"{job}.0.1/payload/cgroup.events")]
     assert states
-    return any(each.read_text().strip() == "FROZEN" or "frozen 1" in each.read_text() for each in states)
+    return any(state.read_text().strip() == "FROZEN" or "frozen 1" in state.read_text() for state in states)

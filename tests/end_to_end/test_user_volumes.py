@@ -61,7 +61,7 @@ def run_with_volume(cli: CommandLine, volume: str, line: str) -> str:
 
 
 def volumes(cli: CommandLine) -> dict[str, str]:
-    return {each["name"]: each["node"] for each in cli.ok("volume", "ls", "--json").json}
+    return {volume["name"]: volume["node"] for volume in cli.ok("volume", "ls", "--json").json}
 
 
 def transfer(cli: CommandLine, *words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
@@ -80,7 +80,7 @@ def test_external_volume_keeps_its_last_writes_and_is_never_recreated(lab: Comma
     assert (warned.returncode, b"in use by bank-db" in warned.stderr) == (0, True), warned.stderr
     assert transfer(lab, "import", "books", "--overwrite", data=bytes(tarfile.RECORDSIZE)).returncode == 0
     lab.ok("service", "scale", "bank-db", 0)
-    assert [each["used_by"] for each in lab.ok("volume", "ls", "--json").json if each["name"] == "books"] == [[]]
+    assert [volume["used_by"] for volume in lab.ok("volume", "ls", "--json").json if volume["name"] == "books"] == [[]]
     archive = transfer(lab, "export", "books").stdout
     eventually("deleted", lambda: lab("volume", "rm", "books").code == 0)
     lab.ok("service", "scale", "bank-db", 1, "--detach")
@@ -306,7 +306,7 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     gil.ok("container", "start", "twin")
     twin = gil.ok("container", "attach", "twin", "--", "sh", "-c", "hostname; cat /note /etc/machine-id")
     assert twin.out == "twin\nkept\n"
-    assert {each["state"] for each in gil.ok("operation", "ls", "--json").json} == {"succeeded"}
+    assert {operation["state"] for operation in gil.ok("operation", "ls", "--json").json} == {"succeeded"}
     assert user(lab, "ida").ok("operation", "ls", "--json").json == []
     gil.ok("container", "rm", "--force", "twin")
     assert "it is running" in gil("container", "rm", "box").err

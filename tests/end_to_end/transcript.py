@@ -69,7 +69,7 @@ def commands_of(page: str, section: str) -> list[str]:
 def _steps(page: str) -> Iterator[tuple[str, list[str]]]:
     """Yield each command of a page with its expected output."""
     blocks = re.findall(r"(?:^    .*\n)+", (ROOT / page).read_text(), re.MULTILINE)
-    for block in (each.replace("\n    ", "\n").removeprefix("    ").replace("\\\n", "") for each in blocks):
+    for block in (block.replace("\n    ", "\n").removeprefix("    ").replace("\\\n", "") for block in blocks):
         for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
             command, *expected = part.rstrip("\n").split("\n")
             yield command, expected

@@ -63,7 +63,7 @@ def test_extraction_never_writes_outside_the_directory(tmp_path: Path) -> None:
         with pytest.raises(ArchiveError):
             extract(tar_of(*entries), tmp_path / "target")
     extract(tar_of(("name", tarfile.SYMTYPE, f"{outside}/file"), ("name", tarfile.REGTYPE, "")), tmp_path / "target")
-    assert [each.read_text() for each in outside.iterdir()] == ["intact"]
+    assert [path.read_text() for path in outside.iterdir()] == ["intact"]
 
 
 def test_artifacts_do_not_follow_links_out_of_the_work_directory(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_truncated_archive_is_rejected_and_leaves_the_existing_file(tmp_path: Pa
     (tmp_path / "f").write_text("old")
     with pytest.raises(ArchiveError):
         extract([b"".join(archive.chunks())[:2000]], tmp_path, archive.digest)
-    assert [each.read_text() for each in tmp_path.iterdir()] == ["old"]
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
     with pytest.raises(ArchiveError, match="does not match"):
         read_files(pack_bytes({"g": b""}).chunks(), archive.digest)
 

@@ -200,7 +200,7 @@ def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
         report = next(filter(None, (payload.decode_report(line, b"secret") for line in process.stderr)))
         process.communicate(b"x")
     outcomes, is_complete = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
-    assert (report, [each.values for each in outcomes], is_complete) == ((1, []), [[b"x"]], True)
+    assert (report, [outcome.values for outcome in outcomes], is_complete) == ((1, []), [[b"x"]], True)
     assert not (tmp_path / "started").exists()
 
 

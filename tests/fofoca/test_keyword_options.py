@@ -144,7 +144,9 @@ def test_public_names_exist_and_are_documented() -> None:
     for name in fofoca.__all__:
         assert getattr(fofoca, name).__doc__
         assert f"`{name}" in reference
-    methods = [{name for name in vars(each) if name[0] != "_"} for each in (fofoca.Client, fofoca.AsyncClient)]
+    methods = [
+        {name for name in vars(client_class) if name[0] != "_"} for client_class in (fofoca.Client, fofoca.AsyncClient)
+    ]
     assert methods[0] | {"aclose"} == methods[1]
     assert not [name for name in {*methods[0], *vars(fofoca.Job)} if name[0] != "_" and f"`{name}" not in reference]
 

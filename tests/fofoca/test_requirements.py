@@ -28,7 +28,7 @@ def test_installed_versions_of_a_projects_dependencies_are_preferred(tmp_path: P
     (tmp_path / "pyproject.toml").write_text('[project]\ndependencies = ["httpx", "not-installed"]')
     preferences = read_requirements([tmp_path / "pyproject.toml"]).with_installed_versions().preferences
     assert {f"{name}=={version(name)}" for name in ("httpx", "httpcore")} <= set(preferences)
-    assert not [each for each in preferences if each.startswith(("pytest", "not-installed"))]
+    assert not [preference for preference in preferences if preference.startswith(("pytest", "not-installed"))]
 
 
 @pytest.mark.parametrize(

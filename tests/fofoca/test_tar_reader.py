@@ -20,7 +20,7 @@ from node.containers.runtime.protocol import COPY_HELPER
 from node.volumes.transfer import WORKER
 
 TOOLS = [
-    *(f"tar --format={each} --sparse -cf -" for each in ("gnu", "oldgnu", "posix")),
+    *(f"tar --format={tar_format} --sparse -cf -" for tar_format in ("gnu", "oldgnu", "posix")),
     "tar --format=posix --sparse --sparse-version=0.0 -cf -",
     "tar --format=posix --sparse --sparse-version=0.1 --xattrs -cf -",
     "bsdtar -cf -",
@@ -120,9 +120,13 @@ def test_memory_does_not_grow_with_the_headers_of_an_upload(tmp_path, record):
 
 
 def test_global_headers_cannot_accumulate():
-    headers = (tarfile.TarInfo.create_pax_global_header({f"SCHILY.xattr.user.{each}": "x"}) for each in range(40))
+    headers = (tarfile.TarInfo.create_pax_global_header({f"SCHILY.xattr.user.{index}": "x"}) for index in range(40))
     with pytest.raises(TarError, match="too many extended attributes"):
-        list(TarReader(io.BytesIO(b"".join(each + header("f") for each in headers) + bytes(1024))).members())
+        list(
+            TarReader(
+                io.BytesIO(b"".join(global_header + header("f") for global_header in headers) + bytes(1024))
+            ).members()
+        )
 
 
 def test_upload_that_ends_between_two_files_is_rejected(tmp_path):

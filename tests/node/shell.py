@@ -35,9 +35,9 @@ class Wire:
 
     def join(self, name: str) -> Peers:
         peers = self.nodes[name] = Peers(name, PlainBodies(name), self)
-        for number, each in enumerate(self.nodes, start=1):
+        for number, node in enumerate(self.nodes, start=1):
             for other in self.nodes.values():
-                other.set_member(each, number, each)
+                other.set_member(node, number, node)
         return peers
 
     async def post(

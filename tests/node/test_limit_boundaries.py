@@ -115,8 +115,8 @@ def test_volume_limits(tmp_path: Path, owner: str, limit: int, message: str) -> 
 def test_site_limits(owner: str, limit: int, message: str) -> None:
     harness = SiteHarness(SCHEDULER_CONFIG)
     *allowed, excess = (replace(site(f"s{number}", owner.format(number)), hosts=()) for number in range(limit + 1))
-    for each in allowed:
-        harness.ensure(each)
+    for allowed_site in allowed:
+        harness.ensure(allowed_site)
     with pytest.raises(Overloaded, match=message):
         harness.ensure(excess)
     harness.ensure(allowed[-1])  # an existing site needs no free slot

@@ -71,6 +71,6 @@ def test_documented_limits_match_code() -> None:
     page = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text()
     rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|", page, re.MULTILINE))
     documented = {
-        name: [int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", rows[name])] for name in NUMBERS
+        name: [int(number.replace(",", "")) for number in re.findall(r"\d[\d,]*", rows[name])] for name in NUMBERS
     }
     assert documented == NUMBERS

@@ -172,7 +172,7 @@ def test_nothing_is_sent_to_unreachable_peer_until_it_returns():
 
 def test_rank_orders_by_priority_then_age_then_id():
     ranks = [rank(0, 5.0, 1002), rank(1, 9.0, 1003), rank(0, 4.0, 1004), rank(0, 4.0, 1001)]
-    assert [each.job for each in sorted(ranks)] == [1003, 1001, 1004, 1002]
+    assert [rank.job for rank in sorted(ranks)] == [1003, 1001, 1004, 1002]
 
 
 # --- Configuration

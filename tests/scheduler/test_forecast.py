@@ -40,7 +40,7 @@ def test_forecast_reports_a_quota_in_use(quota: str, gang: Gang | None) -> None:
     predicted = forecast(cluster, spec)
     second = cluster.submit("n3", spec)
     cluster.run(10)
-    assert [cluster.agent("n3").job_state(each) for each in (first, second)] == [State.RUNNING, State.PENDING]
+    assert [cluster.agent("n3").job_state(job) for job in (first, second)] == [State.RUNNING, State.PENDING]
     assert (predicted.places, predicted.start_in_s) == ({}, None)
     assert predicted.why.quota == cluster.agent("n3").explain(second).quota == quota
 

@@ -116,9 +116,10 @@ def test_explanation_names_dimension_amounts_and_node_count():
         cluster.submit("n1")
     job = cluster.submit("n2")
     explanation = cluster.agent("n2").explain(job)
-    assert [(each.dimension, each.need, each.most_free, each.nodes, each.never) for each in explanation.short] == [
-        ("cpu", 250, 0, 3, 0)
-    ]
+    assert [
+        (shortage.dimension, shortage.need, shortage.most_free, shortage.nodes, shortage.never)
+        for shortage in explanation.short
+    ] == [("cpu", 250, 0, 3, 0)]
     assert "insufficient cpu on 3 of 3 nodes (requested 0.25 cores, at most 0 cores free)" in explanation.summary
     assert explanation.leader == "n1"
     assert explanation.position == 0
@@ -151,7 +152,7 @@ def test_oversized_job_is_accepted_and_explained_and_blocks_nothing():
     cluster.run(30)
     assert cluster.agent("n2").job_state(after) is State.SUCCEEDED
     explanation = cluster.agent("n2").explain(giant)
-    assert [(each.dimension, each.never) for each in explanation.short] == [("memory", 3)]
+    assert [(shortage.dimension, shortage.never) for shortage in explanation.short] == [("memory", 3)]
     assert "and 3 of those nodes could never fit the task" in explanation.summary
     assert explanation.short[0].describe(explanation.nodes) in explanation.summary, "so that nobody reads it twice"
 
@@ -271,10 +272,10 @@ def test_node_lists_jobs_that_it_runs_for_other_homes() -> None:
     cluster.run(1)
     (job,) = job_ids
     wanted = JobFilter(ids=frozenset({element_id(job, 1, 3)}), tasks=ShownTasks.ALL, states=frozenset({State.RUNNING}))
-    held = [each for name in ("n1", "n2", "n3") for each in cluster.agent(name).held_jobs(["n1"], wanted)]
-    assert [(each.id, each.home, each.state, [task.index for task in each.tasks]) for each in held] == [
-        (job, "n1", State.RUNNING, [1])
-    ]
+    held = [held_job for name in ("n1", "n2", "n3") for held_job in cluster.agent(name).held_jobs(["n1"], wanted)]
+    assert [
+        (held_job.id, held_job.home, held_job.state, [task.index for task in held_job.tasks]) for held_job in held
+    ] == [(job, "n1", State.RUNNING, [1])]
     assert not any(cluster.agent(name).held_jobs(["n2"], JobFilter()) for name in ("n1", "n2", "n3"))
     assert not cluster.agent(held[0].tasks[0].node).held_jobs(["n1"], JobFilter(owner="another"))
 
@@ -283,7 +284,7 @@ def test_unsatisfiable_dimension_is_listed_before_temporary_shortage():
     cluster = Cluster(nodes=1, run_mean_s=500.0)
     cluster.submit("n1", replace_spec(request=Resources(1000, MIB)))
     job = cluster.submit("n1", replace_spec(request=Resources(500, 8192 * MIB)))
-    assert [each.dimension for each in cluster.agent("n1").explain(job).short] == ["memory", "cpu"]
+    assert [shortage.dimension for shortage in cluster.agent("n1").explain(job).short] == ["memory", "cpu"]
 
 
 def test_queue_positions_at_homes_match_leader():
@@ -296,5 +297,7 @@ def test_queue_positions_at_homes_match_leader():
     cluster.submit("n3", replace_spec(priority=5))
     cluster.run(4.0)
     queue = cluster.agent("n1").waiting()
-    explained = [cluster.agent(each.home).explain(each.job) for each in queue]
-    assert [(each.position, each.waiting) for each in explained] == [(position, 111) for position in range(111)]
+    explained = [cluster.agent(entry.home).explain(entry.job) for entry in queue]
+    assert [(explanation.position, explanation.waiting) for explanation in explained] == [
+        (position, 111) for position in range(111)
+    ]

@@ -50,7 +50,7 @@ def write_fields(path: Path, fields: dict[str, Any]) -> None:
 
 def _format(value: Any) -> str:
     if isinstance(value, list) and value and isinstance(value[0], dict):
-        return "[\n" + ",\n".join(f"    {json.dumps(each)}" for each in value) + "\n  ]"
+        return "[\n" + ",\n".join(f"    {json.dumps(element)}" for element in value) + "\n  ]"
     return json.dumps(value)
 
 

@@ -275,7 +275,7 @@ def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> Non
     ]
     done = CliRunner().invoke(run, [*words, "--json"])
     report = json.loads(done.stdout)
-    assert [each["policy"] for each in report["runs"]] == ["easy", "fofoca"]
+    assert [run["policy"] for run in report["runs"]] == ["easy", "fofoca"]
     assert report["runs"][1]["processors"] == 64
     assert report["left_out"] == {
         "rejected by the settings: the job requests 2 tasks, but the limit of user u3 is 1": 3,
@@ -359,4 +359,4 @@ def test_sweep_adds_extra_nodes_to_their_types_partitions(tmp_path: Path) -> Non
     cluster.write_text('[[node]]\nname = "a"\nnames = ["a"]\ncpu = 8\nmemory = "16G"\n')
     more = ["--cluster", str(cluster), "--nodes", "100%,200%", "--out", str(tmp_path / "out"), "--processes", "1"]
     report = json.loads(CliRunner().invoke(sweep, [*words, *more]).stdout)
-    assert [each["figures"]["max_wait_s"] for each in report] == [3 * 3600, 3600]
+    assert [row["figures"]["max_wait_s"] for row in report] == [3 * 3600, 3600]

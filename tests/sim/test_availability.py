@@ -30,7 +30,10 @@ def test_expected_capacity_releases_match_sorted_list_model(seed: int) -> None:
             plain = [entry for entry in plain if entry[0] > now]
         wanted = rng.randrange(1, 2000)
         times = sorted({time for time, _ in plain})
-        sums = [(time, sum(amount for each, amount in plain if each <= time)) for time in times[:1] + times[-1:]]
+        sums = [
+            (time, sum(amount for release_time, amount in plain if release_time <= time))
+            for time in times[:1] + times[-1:]
+        ]
         assert releases.next_s == (times[0] if times else inf)
         earliest_s, total = releases.earliest(wanted)
         assert total == sum(amount for time, amount in plain if time <= earliest_s), f"seed {seed}"
@@ -63,7 +66,7 @@ def test_availability_profile_matches_per_second_array_model(seed: int) -> None:
         assert profile.earliest(need, length, before) == at, f"seed {seed}"
         if start + length < 300:
             profile.take(start, start + length, need)
-            plain[start : start + length] = [each - need for each in plain[start : start + length]]
+            plain[start : start + length] = [available - need for available in plain[start : start + length]]
         else:
             profile.take(0, 300, profile.at(0) - 10 if min(plain[:300]) == max(plain[:300]) else 0)
         assert all(profile.at(second) == plain[second] for second in range(400))

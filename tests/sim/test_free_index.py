@@ -36,7 +36,7 @@ def test_free_capacity_index_matches_linear_scan(seed: int, shapes: int) -> None
         rated = [(share(wanted, free[node], capacity[node]), node) for node in fits]
         tightest, emptiest = index.best_fit(*wanted), index.spread(*wanted)
         assert (tightest and tightest.node) == (min(rated)[1] if rated else None), f"seed {seed}"
-        expected_emptiest = max(rated, key=lambda each: (each[0], -each[1]))[1] if rated else None
+        expected_emptiest = max(rated, key=lambda pair: (pair[0], -pair[1]))[1] if rated else None
         assert (emptiest and emptiest.node) == expected_emptiest, f"seed {seed}"
         if tightest is not None:
             assert Fraction(tightest.left, tightest.whole) == min(rated)[0]

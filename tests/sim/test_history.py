@@ -67,14 +67,14 @@ def test_job_sums_memory_and_gpus_of_all_ranks(tmp_path: Path) -> None:
     with path.open("w") as out:
         write_history(out, [task(3, gang=4, nodes=2, gpus=1, partition="fast", index=rank) for rank in range(4)])
     assert list(read_batch(path).details.values()) == [Details("ann", "", "fast", 4096, 4, 2)]
-    assert [each.demand.gpus for each in read_tasks(path)[0]] == [1] * 4
+    assert [task.demand.gpus for task in read_tasks(path)[0]] == [1] * 4
 
 
 def test_all_tasks_that_ran_are_exported_with_arrival_and_departure_times(history: Path) -> None:
     visits, bad = read_tasks(history)
     assert bad.count == 0
-    assert [each.demand for each in visits] == [Demand(1500, 1024), Demand(250, 1024), *[Demand(1500, 1024)] * 5]
-    assert {each.leave_s - each.arrive_s for each in visits} == {10.0}
+    assert [visit.demand for visit in visits] == [Demand(1500, 1024), Demand(250, 1024), *[Demand(1500, 1024)] * 5]
+    assert {visit.leave_s - visit.arrive_s for visit in visits} == {10.0}
 
 
 def test_swf_has_real_wait_times_and_same_jobs_as_csv(history: Path, tmp_path: Path) -> None:
@@ -124,6 +124,6 @@ def test_pagination_resumes_in_middle_of_job() -> None:
     seen, after = [], (0, 0)
     while after is not None:
         page, after = ended_tasks(jobs, None, after, 7)  # type: ignore[assignment]
-        seen += [(each.job, each.index) for each in page]
+        seen += [(task.job, task.index) for task in page]
     assert seen == [*[(1001, i) for i in range(10) if i != 3], *[(2001, i) for i in range(10)]]
     assert ended_tasks(jobs, "bob", (0, 0), 7) == ((), None)

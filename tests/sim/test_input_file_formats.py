@@ -154,7 +154,7 @@ def test_mapping_values_are_independent_of_files_decimal_separator(tmp_path: Pat
     mapping = Mapping(
         header=False, arrive=TraceColumn(0, "s"), memory=TraceColumn(1, "GiB"), cpu=TraceColumn(2, values={">24": 30.5})
     )
-    assert [each.demand for each in read_visits(path, mapping)[0]] == [Demand(30_500, 512), Demand(4000, 1536)]
+    assert [visit.demand for visit in read_visits(path, mapping)[0]] == [Demand(30_500, 512), Demand(4000, 1536)]
 
 
 def test_decimal_point_in_time_is_flagged_in_semicolon_separated_file(tmp_path: Path) -> None:
@@ -255,7 +255,7 @@ def test_fractional_gpus_are_read_and_missing_unit_is_reported(tmp_path: Path) -
     visits, findings = read_visits(
         path, Mapping(arrive=TraceColumn("at"), cpu=TraceColumn("cores", "cores"), gpus=TraceColumn("gpus"))
     )
-    assert [(each.demand.gpus, each.demand.gpu_milli) for each in visits] == [(1, 500), (2, 1000)]
+    assert [(visit.demand.gpus, visit.demand.gpu_milli) for visit in visits] == [(1, 500), (2, 1000)]
     assert findings.assumed == [
         "the mapping has no unit for these columns, so the defaults apply: arrive (s)",
         "fractional GPUs are rounded up (such as 1.5 to 2)",

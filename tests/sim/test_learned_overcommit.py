@@ -34,7 +34,7 @@ def recordings(count: int = 60, seed: int = 1) -> Recordings:
     for _ in range(count):
         mean = 0.1 * rng.lognormvariate(0, 0.5)
         noon = [1 + 0.5 * math.sin(math.tau * step / DAY) for step in range(DAY)]
-        cpu = array("f", [min(1.0, mean * each * rng.expovariate(1)) for each in noon])
+        cpu = array("f", [min(1.0, mean * factor * rng.expovariate(1)) for factor in noon])
         machines.append(Machine(Demand(1000, 4 << 10), cpu, array("f", [0.2] * DAY)))
     return Recordings(machines, seed)
 
@@ -124,11 +124,11 @@ def test_planetlab_and_bitbrains_directories_are_read_unmodified(tmp_path: Path)
     (bitbrains / "1.csv").write_text(HEADER + rows + rows.replace("1.5", "50"))
     (bitbrains / "2.csv").write_text(HEADER + rows.replace("8388608.0", "0.0"))
     (machine,), findings = read_machines(lab)
-    assert (machine.demand, [round(each, 3) for each in machine.cpu]) == (Demand(1000, 0), [0.05, 1.0, 0.0])
+    assert (machine.demand, [round(usage, 3) for usage in machine.cpu]) == (Demand(1000, 0), [0.05, 1.0, 0.0])
     assert "host_b" in findings.first[0][1]
     (machine,), findings = read_machines(bitbrains)
     assert machine.demand == Demand(2000, 8192)
-    assert ([round(each, 3) for each in machine.cpu], list(machine.memory)) == ([0.015, 0.5], [0.5, 0.5])
+    assert ([round(usage, 3) for usage in machine.cpu], list(machine.memory)) == ([0.015, 0.5], [0.5, 0.5])
     assert findings.left_out == {"no cores or no memory": 1}
     (tmp_path / "none").mkdir()
     with pytest.raises(BadTrace, match="no machine"):
@@ -143,7 +143,7 @@ def test_trace_can_provide_each_tasks_usage(tmp_path: Path) -> None:
     )
     (tmp_path / "t.csv").write_text("from,to,c,m,busy,top\n0,100,2,1,25,512\n1,100,2,1,,\n")
     visits, _ = read_tasks(tmp_path / "t.csv", str(tmp_path / "map.toml"))
-    assert [each.used for each in visits] == [(0.25, 0.5), (1.0, 1.0)]
+    assert [visit.used for visit in visits] == [(0.25, 0.5), (1.0, 1.0)]
     run = overcommit(
         [NODE],
         [*visits, Visit(99.0, 100.0, Demand(1, 1))],

@@ -90,7 +90,7 @@ def test_displaced_task_waits_for_capacity_until_its_original_end_time() -> None
     visits = [Visit(0.0, inf, whole), Visit(0.0, inf, whole), Visit(90_000.0, inf, Demand(1, 1))]
     run = overcommit(nodes(2), visits, "best-fit", outages=[Outage(1, 1000.0, 2000.0)], landed=True)
     assert (run.lost, run.restarted, run.refused, run.waiting, run.away_s) == (1, 1, 1, 0, 1000.0)
-    assert [each.node for each in run.landed] == ["n0", "n1", ""]
+    assert [task.node for task in run.landed] == ["n0", "n1", ""]
     ends = [Visit(0.0, 1500.0, whole), Visit(0.0, 1500.0, whole), Visit(3000.0, inf, whole)]
     assert overcommit(nodes(2), ends, "best-fit", outages=[Outage(1, 1000.0, 2000.0)]).refused == 1
     permanent = overcommit(nodes(2), visits, "best-fit", outages=[Outage(1, 1000.0, inf)])
@@ -156,7 +156,9 @@ def test_outages_are_generated_by_rate_or_read_from_file(tmp_path: Path) -> None
     drawn = by_rate(100, 86_400 * 30, 86_400 * 10, 3600, seed=1)
     assert 200 < len(drawn) < 400
     assert by_rate(101, 86_400 * 30, 86_400 * 10, 3600, seed=1)[:5] is not drawn
-    assert {each for each in by_rate(101, 1e6, 1e5, 3600, 1) if each.node < 100} == set(by_rate(100, 1e6, 1e5, 3600, 1))
+    assert {outage for outage in by_rate(101, 1e6, 1e5, 3600, 1) if outage.node < 100} == set(
+        by_rate(100, 1e6, 1e5, 3600, 1)
+    )
     assert parse_rate("every=30d,repair=2h") == (2_592_000, 7200)
     for text in ("often", "every=x", "every=1d,colour=2"):
         with pytest.raises(BadValue, match="failures"):

@@ -46,7 +46,7 @@ def replay(jobs: list[Job], planner: Planner) -> list[float]:
         for index in started:
             assert starts[index] == inf, "started twice"
             starts[index] = now
-            heapq.heappush(ends, (now + jobs[index].run, len([each for each in starts if each < inf]), index))
+            heapq.heappush(ends, (now + jobs[index].run, len([start for start in starts if start < inf]), index))
     assert planner.waiting == 0
     return starts
 
@@ -75,7 +75,7 @@ class ReferencePlanner:
         return self.schedule(now)
 
     def withdrawn(self, now: float, job: int) -> list[int]:
-        self.line = [each for each in self.line if each[0] != job]
+        self.line = [entry for entry in self.line if entry[0] != job]
         return self.schedule(now)
 
     def woken(self, now: float) -> list[int]:
@@ -130,10 +130,10 @@ class ReferenceConservative:
 
     def gap(self, now: float, need: int, estimate: float) -> float:
         times = sorted({now} | {end for _, end, _ in self.booked.values() if end > now})
-        return next(each for each in times if self.holds(each, each + estimate, need))
+        return next(start for start in times if self.holds(start, start + estimate, need))
 
     def holds(self, start: float, end: float, need: int) -> bool:
-        points = {start} | {each for each, _, _ in self.booked.values() if start < each < end}
+        points = {start} | {booked_start for booked_start, _, _ in self.booked.values() if start < booked_start < end}
         return all(
             sum(n for s, e, n in self.booked.values() if s <= point < e) + need <= self.processors for point in points
         )
@@ -147,10 +147,10 @@ class ReferenceConservative:
     def ended(self, now: float, job: int) -> list[int]:
         started = self.woken(now)
         del self.booked[job]
-        for each in self.line:
-            start, end, need = self.booked.pop(each)
+        for waiting_job in self.line:
+            start, end, need = self.booked.pop(waiting_job)
             new = self.gap(now, need, end - start)
-            self.booked[each] = (new, new + (end - start), need)
+            self.booked[waiting_job] = (new, new + (end - start), need)
         return started + self.woken(now)
 
     def withdrawn(self, now: float, job: int) -> list[int]:
@@ -261,7 +261,7 @@ def test_conservative_job_starts_by_its_first_reservation(jobs: list[Job]) -> No
 
     def watched(now_s: float, job: int, need: int, estimate_s: float) -> object:
         started = submitted(now_s, job, need, estimate_s)
-        reserved_starts.update((each, by) for each, by in planner.reservations() if each == job)  # type: ignore[attr-defined]
+        reserved_starts.update((reserved_job, by) for reserved_job, by in planner.reservations() if reserved_job == job)  # type: ignore[attr-defined]
         return started
 
     planner.submitted = watched  # type: ignore[method-assign,assignment]
@@ -280,7 +280,7 @@ def test_withdrawing_pending_jobs_matches_reference(policy: str, seed: int) -> N
         now += rng.randrange(3)
         while plain.wake_s <= now:
             due = plain.wake_s
-            results = [sorted(each.woken(due)) for each in (fast, plain)]
+            results = [sorted(planner.woken(due)) for planner in (fast, plain)]
             assert results[0] == results[1], f"seed {seed}"
             waits -= set(results[0])
             runs.update(dict.fromkeys(results[0], due))
@@ -288,15 +288,15 @@ def test_withdrawing_pending_jobs_matches_reference(policy: str, seed: int) -> N
         if action < 0.5 or not (waits or runs):
             need, estimate = rng.randrange(1, 9), rng.randrange(1, 20)
             waits.add(job)
-            results = [list(each.submitted(now, job, need, estimate)) for each in (fast, plain)]
+            results = [list(planner.submitted(now, job, need, estimate)) for planner in (fast, plain)]
         elif action < 0.65 and waits:
             gone = rng.choice(sorted(waits))
             waits.discard(gone)
-            results = [list(each.withdrawn(now, gone)) for each in (fast, plain)]
+            results = [list(planner.withdrawn(now, gone)) for planner in (fast, plain)]
         elif runs:
             gone = rng.choice(sorted(runs))
             del runs[gone]
-            results = [list(each.ended(now, gone)) for each in (fast, plain)]
+            results = [list(planner.ended(now, gone)) for planner in (fast, plain)]
         else:
             continue
         assert sorted(results[0]) == sorted(results[1]), f"seed {seed}"

@@ -23,9 +23,9 @@ FIGURES = Path(__file__).with_name("lublin-400.txt")
 def peak_busy(schedule: Schedule) -> int:
     """Return the peak number of busy processors. At equal times, completions count before starts."""
     changes = []
-    for each in outcomes(schedule):
-        if each.run_s > 0:
-            changes += [(each.start_s, 1, each.need), (each.end_s, 0, -each.need)]
+    for outcome in outcomes(schedule):
+        if outcome.run_s > 0:
+            changes += [(outcome.start_s, 1, outcome.need), (outcome.end_s, 0, -outcome.need)]
     held = peak = 0
     for _, _, need in sorted(changes):
         held += need
@@ -44,8 +44,8 @@ def test_all_jobs_finish_and_never_exceed_machine_capacity(
     schedule = replay_jobs(work, processors, policy, clairvoyant)
     ended = list(outcomes(schedule))
     assert schedule.complete
-    assert [each.id for each in ended] == work.ids, f"seed {seed}"
-    assert all(each.wait_s >= 0 for each in ended)
+    assert [outcome.id for outcome in ended] == work.ids, f"seed {seed}"
+    assert all(outcome.wait_s >= 0 for outcome in ended)
     assert peak_busy(schedule) <= processors, f"seed {seed}"
     assert summarise(schedule).utilisation <= 1
 
@@ -55,7 +55,7 @@ def test_small_trace_gives_expected_figures(policy: str) -> None:
     """The expected figures come from the reference planners of the backfilling tests."""
     trace = read_swf(SMALL)
     result = summarise(replay_jobs(trace.workload, trace.processors, policy))
-    figures = dict(each.split() for each in FIGURES.read_text().splitlines())
+    figures = dict(line.split() for line in FIGURES.read_text().splitlines())
     assert f"{result.avg_bounded_slowdown:.6f}" == figures[policy]
 
 
@@ -86,9 +86,9 @@ def test_interrupted_replay_reports_finished_jobs() -> None:
     ended = list(outcomes(schedule))
     assert not schedule.complete
     assert 0 < len(ended) < 1500
-    assert all(each.end_s <= schedule.until_s for each in ended)
-    whole = {each.id: each for each in outcomes(replay_jobs(work, 64, "easy"))}
-    assert all(whole[each.id] == each for each in ended)
+    assert all(outcome.end_s <= schedule.until_s for outcome in ended)
+    whole = {outcome.id: outcome for outcome in outcomes(replay_jobs(work, 64, "easy"))}
+    assert all(whole[outcome.id] == outcome for outcome in ended)
     assert summarise(schedule).jobs + summarise(schedule).jobs_unfinished == 2000
 
 

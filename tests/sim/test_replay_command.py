@@ -32,8 +32,8 @@ def test_json_is_one_document_with_documented_fields() -> None:
 
 def test_several_policies_are_shown_side_by_side() -> None:
     result = json.loads(fofoca(SMALL, "--policy", "easy", "--policy", "fcfs", "--json").stdout)
-    assert [each["policy"] for each in result["runs"]] == ["easy", "fcfs"]
-    assert all(each.keys() >= CONTRACT for each in result["runs"])
+    assert [run["policy"] for run in result["runs"]] == ["easy", "fcfs"]
+    assert all(run.keys() >= CONTRACT for run in result["runs"])
     table = fofoca(SMALL, "--policy", "easy", "--policy", "fcfs").stdout
     assert "avg_bounded_slowdown" in table
     assert "fcfs" in table.splitlines()[0]

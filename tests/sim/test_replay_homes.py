@@ -114,8 +114,8 @@ def test_real_gossip_detects_failed_and_returning_node() -> None:
     assert real.policy == "easy, 2 homes, real gossip"
     hit = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, real_gossip=True, outages=outages))
     assert None not in hit.starts_s
-    lost = max(each.end_s for each in hit.ran if each.node == 3 and each.start_s < 100)
-    back = min(each.start_s for each in hit.ran if each.node == 3 and each.start_s > 100)
+    lost = max(interval.end_s for interval in hit.ran if interval.node == 3 and interval.start_s < 100)
+    back = min(interval.start_s for interval in hit.ran if interval.node == 3 and interval.start_s > 100)
     assert lost == 100
     assert 400 < back < 420
     assert (
@@ -128,7 +128,7 @@ def test_accelerated_replay_reports_original_trace_times() -> None:
     calm = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1))
     accelerated = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, faster=10.0))
     assert accelerated.starts_s == pytest.approx(calm.starts_s, abs=10)
-    assert max(each.end_s for each in accelerated.ran) == pytest.approx(1010, abs=20)
+    assert max(interval.end_s for interval in accelerated.ran) == pytest.approx(1010, abs=20)
 
 
 @pytest.mark.parametrize(

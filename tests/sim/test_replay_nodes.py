@@ -125,16 +125,16 @@ def test_clustering_separates_task_kinds_while_idle_nodes_remain() -> None:
     tasks = place(
         specs, [share, whole, share, whole, Demand(1000, 10, 4, 1000), whole], "clustering", landed=True
     ).tasks
-    assert [each.node for each in tasks] == ["0", "1", "0", "1", "2", "1"]
+    assert [task.node for task in tasks] == ["0", "1", "0", "1", "2", "1"]
     shut = place(specs[:2], [share, whole, Demand(1000, 10, 2, 1000)], "clustering", landed=True).tasks
-    assert [each.node for each in shut] == ["0", "1", "1"]
+    assert [task.node for task in shut] == ["0", "1", "1"]
 
 
 def test_packing_uses_new_device_or_node_only_when_necessary() -> None:
     specs = [NodeSpec("large", 64_000, 1000, 8, "T4"), NodeSpec("small", 64_000, 1000, 2, "T4")]
     arrivals = [Demand(1000, 10, 1, milli) for milli in (600, 600, 400, 1000)]
     tasks = place(specs, arrivals, "packing", landed=True).tasks
-    assert [each.node for each in tasks] == ["small", "small", "small", "large"]
+    assert [task.node for task in tasks] == ["small", "small", "small", "large"]
 
 
 def test_pod_is_placed_only_on_its_gpu_model() -> None:

@@ -44,7 +44,12 @@ def test_lost_job_is_requeued_at_its_old_position() -> None:
     hit = replay_failing(work, 4, [Outage(3, 100.0, 400.0)])
     assert hit.starts_s == [0, 400, 500]
     assert hit.policy == "easy, 1 failure"
-    assert sorted({(each.start_s, each.end_s) for each in hit.ran}) == [(0, 500), (10, 100), (400, 900), (500, 1000)]
+    assert sorted({(interval.start_s, interval.end_s) for interval in hit.ran}) == [
+        (0, 500),
+        (10, 100),
+        (400, 900),
+        (500, 1000),
+    ]
 
 
 def test_job_larger_than_remaining_machine_blocks_no_others() -> None:
@@ -62,9 +67,9 @@ def test_no_processor_runs_two_jobs_at_once_or_any_while_down(seed: int, policy:
     assert run.complete
     assert None not in run.starts_s, f"seed {seed}"
     for node in range(12):
-        spans = sorted([(each.start_s, each.end_s) for each in run.ran if each.node == node])
+        spans = sorted([(interval.start_s, interval.end_s) for interval in run.ran if interval.node == node])
         assert all(before[1] <= after[0] for before, after in pairwise(spans)), f"seed {seed}"
-        for outage in (each for each in outages if each.node == node):
+        for outage in (outage for outage in outages if outage.node == node):
             assert not any(start_s < outage.up_s and outage.down_s < end_s for start_s, end_s in spans), f"seed {seed}"
 
 

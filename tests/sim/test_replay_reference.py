@@ -42,8 +42,8 @@ def odd_lines(seed: int, count: int = 60) -> list[str]:
 
 def reference_parse(lines: list[str], machine: int, strong: bool) -> list[ReferenceJob]:
     jobs = []
-    for each in lines:
-        f = [int(word) for word in each.split()]
+    for line in lines:
+        f = [int(word) for word in line.split()]
         submit, run, allocated, requested, limit = f[1], f[3], f[4], f[7], f[8]
         need = requested if requested > 0 else allocated
         if submit < 0 or need <= 0:

@@ -49,8 +49,8 @@ def test_every_policy_and_figure_is_documented() -> None:
 
 
 def test_public_names_are_importable_and_documented() -> None:
-    for each in pkgutil.iter_modules(sim.__path__):
-        importlib.import_module(f"sim.{each.name}")
+    for module in pkgutil.iter_modules(sim.__path__):
+        importlib.import_module(f"sim.{module.name}")
     for name in sim.__all__:
         # A module with the same name would shadow it in `from sim import NAME`.
         assert not isinstance(getattr(sim, name), ModuleType), name

@@ -256,7 +256,9 @@ def test_kubernetes_fields_are_used_or_reported(tmp_path: Path) -> None:
     sidecar = {"restartPolicy": "Always", "resources": {"requests": {"cpu": "1", "hugepages-2Mi": "1Gi"}}}
     main = {"resources": {"requests": {"cpu": "2"}}, "ports": [{"hostPort": 80}]}
     spec = {"containers": [main], "initContainers": [sidecar], "dnsPolicy": "Default", "newField": 1}
-    tainted, cordoned = ({**NODE, "spec": each} for each in ({"taints": [{"key": "a"}]}, {"unschedulable": True}))
+    tainted, cordoned = (
+        {**NODE, "spec": node_spec} for node_spec in ({"taints": [{"key": "a"}]}, {"unschedulable": True})
+    )
     pods, nodes = tmp_path / "pods.json", tmp_path / "nodes.json"
     pods.write_text(json.dumps({**POD, "spec": spec}))
     nodes.write_text(json.dumps({"items": [tainted, cordoned]}))

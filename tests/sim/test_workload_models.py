@@ -61,8 +61,8 @@ def test_more_jobs_arrive_by_day_than_by_night() -> None:
 def test_services_arrive_at_requested_rate() -> None:
     containers = list(services(20_000, 2.0, 600, 5, day_swing=0))
     assert containers[-1].arrive_s == pytest.approx(10_000, rel=0.05)
-    assert statistics.mean(each.stay_s for each in containers) == pytest.approx(600, rel=0.05)
-    assert {(each.cpu_milli, each.memory_mib) for each in containers} == {shape[:2] for shape in SHAPES}
+    assert statistics.mean(container.stay_s for container in containers) == pytest.approx(600, rel=0.05)
+    assert {(container.cpu_milli, container.memory_mib) for container in containers} == {shape[:2] for shape in SHAPES}
     assert list(services(50, 2.0, 600, 5)) == list(services(50, 2.0, 600, 5))
 
 

@@ -63,4 +63,4 @@ def test_stored_regression_scenario_fails_when_its_bug_is_restored(name: str, mo
     plan = replace(stored_plans.load(name), recovery_max_s=SETTLE_S)
     assert run_world(plan.seed, plan=plan).passed
     restore_bug(monkeypatch)
-    assert guarantee in {each.guarantee for each in run_world(plan.seed, plan=plan).violations}
+    assert guarantee in {violation.guarantee for violation in run_world(plan.seed, plan=plan).violations}

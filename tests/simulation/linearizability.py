@@ -28,28 +28,31 @@ class Operation:
 
 def find_anomalies(history: Sequence[Operation]) -> Iterator[str]:
     """Yield a description of each way in which a history is not linearizable. Registers start with b""."""
-    for key in sorted({each.key for each in history}):
-        operations = [each for each in history if each.key == key and not each.is_refused]
-        yield from (f"{key}: {each}" for each in _anomalies_of(operations))
+    for key in sorted({operation.key for operation in history}):
+        operations = [operation for operation in history if operation.key == key and not operation.is_refused]
+        yield from (f"{key}: {anomaly}" for anomaly in _anomalies_of(operations))
 
 
 def _anomalies_of(operations: Sequence[Operation]) -> Iterator[str]:
-    writes = {each.value: each for each in operations if each.value}
-    effective = [each for each in operations if each.end_s < inf]
+    writes = {operation.value: operation for operation in operations if operation.value}
+    effective = [operation for operation in operations if operation.end_s < inf]
     for operation in effective:  # A write with an unknown outcome took effect if another operation saw its value.
         if operation.seen and (source := writes.get(operation.seen)) not in effective:
             if source is None:
                 yield f"{operation.seen!r} was seen, but its write was refused"
                 return
             effective.append(source)
-    successors = {each.seen: each.value for each in effective if each.value}
+    successors = {operation.seen: operation.value for operation in effective if operation.value}
     positions, value = {b"": 0.0}, b""
     while (value := successors.get(value, b"")) not in positions:
         positions[value] = len(positions)
-    if lost := [each.value for each in effective if each.value not in positions]:
+    if lost := [operation.value for operation in effective if operation.value not in positions]:
         yield f"the writes of {lost} were lost"
         return
-    order = {each: positions[each.value] if each.value else positions[each.seen] + 0.5 for each in effective}
+    order = {
+        operation: positions[operation.value] if operation.value else positions[operation.seen] + 0.5
+        for operation in effective
+    }
     for earlier in effective:
         for later in effective:
             if earlier.end_s < later.start_s and order[earlier] > order[later]:

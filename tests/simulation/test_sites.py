@@ -288,12 +288,12 @@ async def test_site_with_two_hostnames_needs_no_calls_once_cached(simulation: Cl
     gateway = cluster.nodes["n2"].sites
     both = [msgspec.structs.replace(site(), hosts=(host,)) for host in ("a.br", "www.a.br")]
     for _ in range(2):
-        for each in both:
-            await gateway.ensure_awake(each, 30.0)
+        for variant in both:
+            await gateway.ensure_awake(variant, 30.0)
     await trio.sleep(1.0)
     calls = cluster.calls
-    for each in both * 10:
-        assert (await gateway.ensure_awake(each, 30.0)).hosts == ("a.br", "www.a.br")
+    for variant in both * 10:
+        assert (await gateway.ensure_awake(variant, 30.0)).hosts == ("a.br", "www.a.br")
     assert cluster.calls == calls
 
 

@@ -27,9 +27,9 @@ PROOF = re.compile(r"`(test_\w+)::(test_\w+)`")
 def test_every_container_field_is_in_tables() -> None:
     parts = {"limits": Limits, "networking": Networking, "files": Files, "security": Security, "life": Life}
     for name, part in parts.items():
-        assert {each.name: each.type for each in msgspec.structs.fields(JobSpec)}[name] is part
-        missing = [each.name for each in msgspec.structs.fields(part) if f"`{name}.{each.name}`" not in TABLES]
-        missing = [each for each in missing if each != "external_volumes"]  # It changes no setting of a container.
+        assert {field.name: field.type for field in msgspec.structs.fields(JobSpec)}[name] is part
+        missing = [field.name for field in msgspec.structs.fields(part) if f"`{name}.{field.name}`" not in TABLES]
+        missing = [field for field in missing if field != "external_volumes"]  # It changes no setting of a container.
         assert not missing, f"{name}: {missing}"
 
 
@@ -45,6 +45,10 @@ def test_every_documented_container_setting_names_an_existing_test() -> None:
 
 def test_every_documented_container_option_is_a_submit_option() -> None:
     options = {
-        name for path, command in manual.commands() if path == "submit" for each in command.params for name in each.opts
+        name
+        for path, command in manual.commands()
+        if path == "submit"
+        for param in command.params
+        for name in param.opts
     }
     assert not [name for name in re.findall(r"`(--[a-z0-9-]+)", TABLES) if name not in options]

@@ -71,7 +71,7 @@ def test_every_documented_command_exists_with_its_options() -> None:
                     problems.append(f"{page.name}: fofoca {line}")
                     break
                 command = subcommand
-            known = {name for each in command.params for name in (*each.opts, *each.secondary_opts)} | {"--help"}
+            known = {name for param in command.params for name in (*param.opts, *param.secondary_opts)} | {"--help"}
             typed = words[: words.index("--")] if "--" in words else words
             options = {word.partition("=")[0].strip("[],)") for word in typed if re.match(r"\[?--[a-z]", word)}
             problems += [f"{page.name}: {option} of fofoca {line}" for option in options - known]

@@ -167,7 +167,7 @@ def test_cli_startup_imports_nothing_heavy() -> None:
     # Only the commands that run operations load these, and operations are msgspec structs.
     operating = {"operation.py", "operating.py", "deployment.py", "compose_project.py"}
     violations = []
-    for path in (each for each in light if each.name not in operating):
+    for path in (file for file in light if file.name not in operating):
         for node in parsed(path).body:
             names = (
                 [alias.name for alias in node.names]
@@ -197,7 +197,7 @@ def import_graph(package: str) -> dict[str, set[str]]:
                 wanted |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom):
                 submodules = (f"{node.module}.{alias.name}" for alias in node.names)
-                wanted |= {each if each in paths else node.module or "" for each in submodules}
+                wanted |= {submodule if submodule in paths else node.module or "" for submodule in submodules}
         needs[name] = wanted & paths.keys() - {name}
     return needs
 

@@ -109,7 +109,10 @@ def test_every_requirement_is_pinned_with_hash() -> None:
 def test_every_project_dependency_is_pinned() -> None:
     """Environments are built from the pins alone."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    dependencies = {re.split(r"[^A-Za-z0-9._-]", each)[0].lower().replace(".", "-") for each in project["dependencies"]}
+    dependencies = {
+        re.split(r"[^A-Za-z0-9._-]", requirement)[0].lower().replace(".", "-")
+        for requirement in project["dependencies"]
+    }
     pinned = re.findall(r"^([a-z0-9._-]+)==", (ROOT / "requirements/run.txt").read_text(), re.MULTILINE)
     assert dependencies <= set(pinned)
 

@@ -23,14 +23,14 @@ def sentences() -> Iterator[tuple[str, str]]:
 
 
 def test_no_sentence_has_more_than_one_semicolon() -> None:
-    assert not [each for each in sentences() if each[1].count(";") > 1]
+    assert not [sentence for sentence in sentences() if sentence[1].count(";") > 1]
 
 
 def test_prose_uses_nouns_instead_of_vague_pronouns() -> None:
     """A user, a task or a node must not be called `whoever`, `somebody` or `he`."""
-    assert not [each for each in sentences() if NAMELESS.search(each[1])]
+    assert not [sentence for sentence in sentences() if NAMELESS.search(sentence[1])]
 
 
 def test_no_table_column_is_headed_what_or_who() -> None:
     heads = ((page.name, head) for page in PAGES for head in re.findall(r"(?m)^(\|.*)\n\|---", page.read_text()))
-    assert not [each for each in heads if re.search(r"(?i)\| (?:what|who)\b", each[1])]
+    assert not [head for head in heads if re.search(r"(?i)\| (?:what|who)\b", head[1])]

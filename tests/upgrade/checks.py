@@ -76,7 +76,7 @@ class BusyCluster:
             for node in NODES
         }
         for (home, node), job in jobs.items():
-            third = lab.client(next(each for each in NODES if each not in (home, node)), lab.ana)
+            third = lab.client(next(name for name in NODES if name not in (home, node)), lab.ana)
             (task,) = third.get(f"/v1/jobs/{job}", wait_s=60).json()["tasks"]
             assert (task["state"], task["node"], task["attempt"]) == ("succeeded", node, 1), task
             assert third.get(f"/v1/jobs/{job}/logs").body.decode() == f"{home} {node}\n"

@@ -42,9 +42,11 @@ def settled(description: str, actual: Callable[[], Any], expected: Callable[[], 
 def _differences(actual: Any, expected: Any) -> list[str]:
     if isinstance(actual, dict) and isinstance(expected, dict):
         keys = {*actual, *expected}
-        return [f"{key}: {each}" for key in keys for each in _differences(actual.get(key), expected.get(key))]
+        return [
+            f"{key}: {difference}" for key in keys for difference in _differences(actual.get(key), expected.get(key))
+        ]
     if isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
-        return [each for pair in zip(actual, expected, strict=True) for each in _differences(*pair)]
+        return [difference for pair in zip(actual, expected, strict=True) for difference in _differences(*pair)]
     return [] if actual == expected else [f"{actual} instead of {expected}"]
 
 
@@ -80,8 +82,8 @@ class MixedLab:
     def renew_tokens(self) -> None:
         """Create the tokens of the administrator, Ana and Bob with the cluster's primary key."""
         self.lab, token_cli = self._read(), self._token_cli
-        for each in (self.fofoca, self.old_fofoca):
-            each.environment["FOFOCA_TOKEN"] = self.lab.token
+        for cli in (self.fofoca, self.old_fofoca):
+            cli.environment["FOFOCA_TOKEN"] = self.lab.token
         self.ana = token_cli.ok("token", "create", "--user", "ana").out.strip()
         self.bob = token_cli.ok("token", "create", "--user", "bob").out.strip()
 
@@ -181,7 +183,7 @@ class MixedLab:
     def _sees_all(self, name: str) -> bool:
         with suppress(AgentUnreachable, ApiProblem):
             seen = self.client(name).get("/v1/nodes").json()
-            return [each["name"] for each in seen if each["state"] == "alive" and each["accepting"]] == list(self.nodes)
+            return [node["name"] for node in seen if node["state"] == "alive" and node["accepting"]] == list(self.nodes)
         return False
 
     @property
@@ -220,4 +222,4 @@ class MixedLab:
             )
             return reasons
 
-        return "; ".join(each["text"] for each in eventually("a reason", reasons))
+        return "; ".join(reason["text"] for reason in eventually("a reason", reasons))

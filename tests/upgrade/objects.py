@@ -159,7 +159,7 @@ class Objects:
         user, at = f"guest{len(self._refused_tokens)}", ("--node-api", self._lab.url(node))
         token = fofoca.ok("token", "create", "--user", user).out.strip()
         assert self._accepts(node, token)
-        (used,) = (each for each in fofoca.ok("token", "list", "--json", *at).json if each["name"] == user)
+        (used,) = (row for row in fofoca.ok("token", "list", "--json", *at).json if row["name"] == user)
         fofoca.ok("token", "revoke", used["id"], *at)
         self._refused_tokens.append(token)
 
@@ -178,7 +178,7 @@ class Objects:
         admin, ana = self._lab.client(node), self._lab.client(node, self._lab.ana)
 
         def rows(client, kind, *fields):
-            return sorted([each[field] for field in fields] for each in client.get(f"/v1/{kind}").json())
+            return sorted([document[field] for field in fields] for document in client.get(f"/v1/{kind}").json())
 
         seen = {"settings": admin.get("/v1/settings").json(), "images": rows(admin, "images", "name", "tag", "digest")}
         if self._age >= 1:
@@ -201,7 +201,9 @@ class Objects:
         if name == "shop-everywhere" and self._age == 3:
             # A controller of release 0.4 gives up a global service's instance as soon as its node's agent stops.
             return [service["state"], len(service["instances"])]
-        tasks = [(each["job"], self._lab.job(node, each["job"])["tasks"][0]) for each in service["instances"]]
+        tasks = [
+            (instance["job"], self._lab.job(node, instance["job"])["tasks"][0]) for instance in service["instances"]
+        ]
         return [service["state"], *sorted([job, task["state"], task["node"], task["attempt"]] for job, task in tasks)]
 
     def _accepts(self, node: str, token: str) -> bool:
@@ -234,8 +236,8 @@ class Objects:
             fofoca.ok("wait", int(fofoca.ok("schedule", "run", "yearly").out))
             assert fofoca.ok("run", *SMALL, "--volume", "data:/data:ro", "--", "cat", "/data/file").out == "stored\n"
         if self._age >= 3:
-            for each in (self.old_cli, fofoca):
-                self.compose(each, "up")
+            for cli in (self.old_cli, fofoca):
+                self.compose(cli, "up")
             once = self.compose(fofoca, "exec", "-T", "db", "sh", "-c", INSPECT_DB)
             assert once.splitlines() == ["444 0", "440 7", "word", "1"]
         if self._has_backup:

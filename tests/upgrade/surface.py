@@ -36,15 +36,15 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
     """Yield each command's options under all their names, and its arguments by position."""
     context = click.Context(command)
     position = 0
-    for each in command.params:
-        argument = isinstance(each, click.Argument)
+    for param in command.params:
+        argument = isinstance(param, click.Argument)
         facts = {
-            "takes": "nothing" if isinstance(each, click.Option) and each.is_flag else "a value",
-            "choices": list(map(str, getattr(each.type, "choices", []))),
-            "many": each.multiple if isinstance(each, click.Option) else each.nargs == -1,
-            "needed": each.required,
+            "takes": "nothing" if isinstance(param, click.Option) and param.is_flag else "a value",
+            "choices": list(map(str, getattr(param.type, "choices", []))),
+            "many": param.multiple if isinstance(param, click.Option) else param.nargs == -1,
+            "needed": param.required,
         }
-        for name in [f"argument {position}"] if argument else [*each.opts, *each.secondary_opts]:
+        for name in [f"argument {position}"] if argument else [*param.opts, *param.secondary_opts]:
             yield f"{path} {name}", facts
         position += argument
     if isinstance(command, click.Group):
@@ -114,10 +114,10 @@ def fields(kind: types.Type, path: str, above: tuple[type, ...]) -> Rows:
 def kinds(kind: types.Type) -> Iterator[str]:
     """Yield the JSON types or values that a field may have."""
     if isinstance(kind, types.UnionType):
-        for each in kind.types:
-            yield from kinds(each)
+        for alternative in kind.types:
+            yield from kinds(alternative)
     elif isinstance(kind, types.EnumType):
-        yield from (f"{each.value!r}" for each in kind.cls)
+        yield from (f"{member.value!r}" for member in kind.cls)
     elif isinstance(kind, types.LiteralType):
         yield from map(repr, kind.values)
     else:
@@ -138,7 +138,7 @@ def settings() -> Rows:
             values = [default, declaration.low, declaration.high, *declaration.choices]
             yield (
                 f"setting {section.section}.{field.name}",
-                {"sound": [each for each in values if each is not None and accepts(section, {field.name: each})]},
+                {"sound": [value for value in values if value is not None and accepts(section, {field.name: value})]},
             )
 
 
@@ -161,7 +161,8 @@ def library() -> Rows:
         except ValueError:  # an exception without its own signature
             parameters = []
         called = [
-            {"name": each.name, "kind": each.kind.name, "needed": each.default is each.empty} for each in parameters
+            {"name": parameter.name, "kind": parameter.kind.name, "needed": parameter.default is parameter.empty}
+            for parameter in parameters
         ]
         yield f"sim.{name}", {"called": called, "unpacked": len(getattr(exported, "_fields", ()))}
         for member in (member for member in dir(exported) if inspect.isclass(exported) and member[0] != "_"):

@@ -27,7 +27,7 @@ main()
 
 
 def run(*command: object, environment: dict[str, str] = ENVIRONMENT) -> subprocess.CompletedProcess[str]:
-    words = [str(each) for each in command]
+    words = [str(word) for word in command]
     return subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120, check=False)
 
 

@@ -66,9 +66,15 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
             yield f"{key} {now[key]}, not {then[key]}"
     if "called" in then:
         more = now["called"][len(then["called"]) :]
-        if [each["name"] for each in then["called"]] != [each["name"] for each in now["called"][: len(then["called"])]]:
+        if [parameter["name"] for parameter in then["called"]] != [
+            parameter["name"] for parameter in now["called"][: len(then["called"])]
+        ]:
             yield "is called with other names, or in another order"
-        yield from (f"needs {each['name']}" for each in more if each["needed"] and each["kind"][:4] != "VAR_")
+        yield from (
+            f"needs {parameter['name']}"
+            for parameter in more
+            if parameter["needed"] and parameter["kind"][:4] != "VAR_"
+        )
 
 
 def test_every_released_name_exists_and_accepts_same_input(before: Surface, now: Surface) -> None:

@@ -45,8 +45,8 @@ def cached(name: str, inputs: Iterable[object], build: Callable[[Path], object])
     An input that is a file counts with its content. Any other input counts with its `repr`.
     """
     digest = hashlib.sha256()
-    for each in inputs:
-        digest.update(each.read_bytes() if isinstance(each, Path) and each.is_file() else repr(each).encode())
+    for source in inputs:
+        digest.update(source.read_bytes() if isinstance(source, Path) and source.is_file() else repr(source).encode())
     directory = CACHE / f"{name}-{digest.hexdigest()[:12]}"
     stamp = Path(f"{directory}.complete")
     if not (stamp.exists() and directory.exists()):

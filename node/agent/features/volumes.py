@@ -74,7 +74,9 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
     """
     catalogue, is_wanted = backups.catalogue, trio.Event()
     catalogue.policies.subscribe(
-        lambda changes: is_wanted.set() if any(each and each.auto_restore_s for each in changes.values()) else None
+        lambda changes: (
+            is_wanted.set() if any(policy and policy.auto_restore_s for policy in changes.values()) else None
+        )
     )
     await is_wanted.wait()
     # The time is per volume and node, because a restored volume's new host can fail between two polls.
@@ -92,7 +94,9 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
                 due_s[key, node] = earlier_due_s.get((key, node), now_s + policy.auto_restore_s)
         if min(base.volumes.hosts(), default="") != base.peers.name or not base.store.has_quorum_writes:
             continue
-        restoring = {(each.owner, each.subject) for each in base.operations.all() if not each.is_finished}
+        restoring = {
+            (operation.owner, operation.subject) for operation in base.operations.all() if not operation.is_finished
+        }
         for key, node in [location for location, at_s in due_s.items() if at_s <= now_s]:
             owner, _, name = key.partition("/")
             due_s[key, node] = now_s + RETRY_S

@@ -30,7 +30,7 @@ TRANSLATED_NETWORKS = tuple(map(ip_network, ("64:ff9b::/96", "64:ff9b:1::/48", "
 
 def local_addresses() -> frozenset[str]:
     return frozenset(
-        each.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for each in addresses
+        address.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for address in addresses
     )
 
 
@@ -51,8 +51,8 @@ class AddressPolicy(msgspec.Struct, frozen=True):
             return f"{address} is an address of this host and is not in notify.url_networks"
         special = address.is_link_local or address.is_multicast or address.is_unspecified or address.is_reserved
         if special or any(
-            address.version == each.version and address in each
-            for each in (*CLOUD_METADATA_NETWORKS, *TRANSLATED_NETWORKS)
+            address.version == network.version and address in network
+            for network in (*CLOUD_METADATA_NETWORKS, *TRANSLATED_NETWORKS)
         ):
             return f"{address} is a special-purpose address and is not in notify.url_networks"
         return ""

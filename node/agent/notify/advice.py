@@ -35,12 +35,14 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
     ended = [result for task in tasks if (result := task.get("result")) and result["started_unix_s"]]
     if not ended:
         return None
-    spans = [max(0.0, each["ended_unix_s"] - each["started_unix_s"] - each.get("frozen_s", 0)) for each in ended]
+    spans = [
+        max(0.0, attempt["ended_unix_s"] - attempt["started_unix_s"] - attempt.get("frozen_s", 0)) for attempt in ended
+    ]
     return JobUsage(
         len(ended),
         sum(spans),
-        sum(each["cpu_ns"] for each in ended) / 1e9,
-        max(each["memory_peak_bytes"] for each in ended),
+        sum(attempt["cpu_ns"] for attempt in ended) / 1e9,
+        max(attempt["memory_peak_bytes"] for attempt in ended),
         max(spans),
     )
 

@@ -212,7 +212,7 @@ class Notifier:
     def _load_pending(self) -> list[Notification]:
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            paths = sorted(each for each in self._directory.iterdir() if not is_set_aside(each))[:WAITING_MAX]
+            paths = sorted(path for path in self._directory.iterdir() if not is_set_aside(path))[:WAITING_MAX]
         except OSError as error:
             log.warning(
                 "cannot access the notification directory, so notifications will not survive a restart", why=str(error)

@@ -36,11 +36,11 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
         state = "PREEMPTED"
     if job["state"] == "failed" and results:
         state = "TIMEOUT" if results[0]["timed_out"] else "OUT_OF_MEMORY" if results[0]["oom_killed"] else state
-    codes = [each["exit_code"] for each in results if each["exit_code"] is not None]
+    codes = [result["exit_code"] for result in results if result["exit_code"] is not None]
     ran_s = job.get("ended_unix_s", 0.0) - (job.get("started_unix_s") or job.get("ended_unix_s", 0.0))
     if not job["asked"].get("array") and any(task.get("previous") for task in job.get("listed", ())):
         # The job's own start time is that of its first attempt.
-        spans = (each["ended_unix_s"] - each["started_unix_s"] for each in results if each["started_unix_s"])
+        spans = (result["ended_unix_s"] - result["started_unix_s"] for result in results if result["started_unix_s"])
         ran_s = max(spans, default=0.0)
     return f"{start}, Run time {format_elapsed(ran_s)}, {state}, ExitCode {max(codes, default=0)}"
 

@@ -21,7 +21,7 @@ def require_coordinator(settings: ClusterSettings, user: str, name: str) -> None
     """Raise NotPermitted unless `name` is an association in an account that the user coordinates, or below one."""
     kind, _, short_name = name.partition("/")
     accounts = account_path(settings, short_name.partition(":")[0]).values() if kind == "association" else ()
-    if not any(user in each.coordinators for each in accounts):
+    if not any(user in account.coordinators for account in accounts):
         raise NotPermitted("Only operators can change cluster settings.")
 
 

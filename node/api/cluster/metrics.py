@@ -152,7 +152,9 @@ class NodeCollector:
             if volume.needs_backups or state is not BackupState.NONE:
                 states[state] += 1
         help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
-        yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
+        yield _labelled_gauge(
+            "backup", "volumes", help_text, {backup_state.value: states[backup_state] for backup_state in BackupState}
+        )
         help_text = "Number of volumes in whose backups damage was found during the last day."
         yield _gauge("damaged_backup_repositories", help_text, self._backups.catalogue.count_damaged())
 
@@ -207,7 +209,7 @@ def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
 
 def _state(view: ServiceView) -> str:
     """Return a service's state from the view of its clients."""
-    if not view.service.replicas or any(each.ready for each in view.instances):
+    if not view.service.replicas or any(instance.ready for instance in view.instances):
         return "degraded" if view.state is ServiceState.FAILED else view.state.value
     return "down" if view.service.proven else "unproven"
 

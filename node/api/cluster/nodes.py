@@ -129,7 +129,7 @@ async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
 
 
 def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
-    if not (stored := [each.key for each in context.services.volumes.registry.of("") if each.node == name]):
+    if not (stored := [volume.key for volume in context.services.volumes.registry.of("") if volume.node == name]):
         return []
     names = abbreviate_list(stored, NAMED_MAX)
     danger = f"{name} holds the only copy of these volumes, which become unavailable: {names}."
@@ -153,7 +153,7 @@ def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
 async def _image_risks(context: RequestContext, images: ImageExchange) -> list[Risk]:
     if not (imported := images.imported_names()):
         return []
-    available = {f"{each.name}:{each.tag}" for each in await list_cluster_images(context, images)}
+    available = {f"{image.name}:{image.tag}" for image in await list_cluster_images(context, images)}
     if not (lost := [name for name in imported if name not in available]):
         return []
     danger = f"No reachable node has these images, so work that needs them waits: {abbreviate_list(lost, NAMED_MAX)}."
@@ -203,8 +203,12 @@ async def drain(context: RequestContext) -> DrainedDocument:
     stranded = context.services.jobs.machine.stranded_services(trio.current_time())
     await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
     services = Counter(
-        (each.owner, (each.spec.service or each.spec).name, ", ".join(each.spec.files.personal_volumes))
-        for each in stranded
+        (
+            allocation.owner,
+            (allocation.spec.service or allocation.spec).name,
+            ", ".join(allocation.spec.files.personal_volumes),
+        )
+        for allocation in stranded
     )
     node = context.services.node
     warnings = [

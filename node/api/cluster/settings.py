@@ -240,5 +240,5 @@ def _fields(value: Setting) -> dict[str, Any]:
     is_set = settings.later_fields(value)  # Responses omit these fields at their defaults.
     fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
     if isinstance(value, Partition | VolumeQuota):
-        fields["constraints"] = [format_constraint(each) for each in value.constraints]
+        fields["constraints"] = [format_constraint(constraint) for constraint in value.constraints]
     return fields

@@ -62,7 +62,7 @@ async def revoke(
     if ID.fullmatch(id_) is None:
         raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token ls` shows.")
     listed = await _list_cluster_tokens(context, tokens, keys)
-    token = next((each for each in listed if each.id == id_), None)
+    token = next((token for token in listed if token.id == id_), None)
     if token is None and not context.principal.admin:
         if context.missing:
             raise PeerUnreachable(min(context.missing), f"that node may have the only record of token {id_}")
@@ -89,10 +89,10 @@ async def _list_cluster_tokens(
 ) -> list[TokenDocument]:
     principal = context.principal
     by_id = {
-        each.id: to_document(TokenDocument, each)
-        for each in tokens.seen(time.time(), keys.key_ids())
-        if principal.admin or each.name == principal.name
+        claims.id: to_document(TokenDocument, claims)
+        for claims in tokens.seen(time.time(), keys.key_ids())
+        if principal.admin or claims.name == principal.name
     }
     others = await collect_from_all(context, TokenDocument, get=PATH)
-    by_id |= {each.id: each for each in others if not tokens.is_revoked(each.id)}
-    return sorted(by_id.values(), key=lambda each: (each.name, each.issued_unix_s))
+    by_id |= {token.id: token for token in others if not tokens.is_revoked(token.id)}
+    return sorted(by_id.values(), key=lambda token: (token.name, token.issued_unix_s))

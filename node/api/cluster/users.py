@@ -47,7 +47,7 @@ class UserDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route("GET /v1/suspensions", operators="list suspended users")
 async def list_suspensions(context: RequestContext, *, suspensions: Suspensions) -> list[UserDocument]:
     """List the suspended users."""
-    return [_document(suspensions, each.user) for each in suspensions.active()]
+    return [_document(suspensions, suspension.user) for suspension in suspensions.active()]
 
 
 @route("GET /v1/users/{name}", headers=MISSING, operators="see users' workloads")
@@ -83,9 +83,9 @@ async def workloads(context: RequestContext, sites: SiteDirectory, user: str) ->
     views, missing = await sites.list_sites(user)
     context.missing = sorted({*context.missing, *missing})
     return WorkloadsDocument(
-        schedules=sorted(each.name for each in services.jobs.machine.schedule_definitions(user)),
-        services=[each.service.name for each in services.services.all_of(user)],
-        sites=sorted(each.key for each in views),
+        schedules=sorted(schedule.name for schedule in services.jobs.machine.schedule_definitions(user)),
+        services=[view.service.name for view in services.services.all_of(user)],
+        sites=sorted(view.key for view in views),
         jobs=sorted(jobs)[:JOBS_MAX],
         more_jobs=len(jobs) > JOBS_MAX,
     )

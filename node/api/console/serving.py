@@ -89,7 +89,7 @@ def _to_console(_request: Request) -> Response:
 
 def _file_response(request: Request, file: _File) -> Response:
     headers = {**HEADERS, "etag": file.etag}
-    known = {each.strip().removeprefix("W/") for each in request.headers.get("if-none-match", "").split(",")}
+    known = {tag.strip().removeprefix("W/") for tag in request.headers.get("if-none-match", "").split(",")}
     if known & {file.etag, "*"}:
         return Response(status_code=304, headers=headers)
     return Response(file.content, 200, {**headers, "content-type": file.media_type})

@@ -73,11 +73,11 @@ Row = TypeVar("Row")
 
 RECORD_ROUTES = (
     "/v1/jobs",
-    *(f"/v1/jobs/{{id}}{each}" for each in ("", "/explain", "/script", "/logs", "/usage")),
+    *(f"/v1/jobs/{{id}}{suffix}" for suffix in ("", "/explain", "/script", "/logs", "/usage")),
     "/v1/nodes/{name}/history",
 )
 """The routes that other nodes can serve from the replicated record of an unreachable home node."""
-_RECORD_PATH = re.compile("|".join(re.sub(r"{\w+}", "[^/]+", each) for each in RECORD_ROUTES))
+_RECORD_PATH = re.compile("|".join(re.sub(r"{\w+}", "[^/]+", route) for route in RECORD_ROUTES))
 
 
 def job_id(text: str) -> int:

@@ -69,7 +69,7 @@ async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
     digest = await process(_digest)
     tag = f'W/"{digest.hex()}"'
     response.headers.update({"etag": tag, "cache-control": "private, no-cache", "vary": "accept-encoding"})
-    if tag in [each.strip() for each in request.headers.get("if-none-match", "").split(",")]:
+    if tag in [candidate.strip() for candidate in request.headers.get("if-none-match", "").split(",")]:
         headers = {name: value for name, value in response.headers.items() if _HEADERS_IN_304.match(name)}
         return Response(status_code=304, headers=headers)
     if size_bytes >= COMPRESS_BYTES_MIN and _GZIP.search(request.headers.get("accept-encoding", "")):

@@ -104,7 +104,7 @@ async def encode_all(services: Services) -> bytes:
 def _reservations(services: Services) -> Reservations:
     """Return the current and future reservations of each node, earliest first."""
     by_node: dict[str, tuple[NodeReservationDocument, ...]] = {}
-    known = [(name, each) for name, each in services.jobs.machine.settings() if isinstance(each, Reservation)]
+    known = [(name, setting) for name, setting in services.jobs.machine.settings() if isinstance(setting, Reservation)]
     for name, value in sorted(known, key=lambda pair: pair[1].start_unix_s):
         if value.end_unix_s > time.time():
             reservation_name = name.partition("/")[2]

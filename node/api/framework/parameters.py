@@ -126,7 +126,7 @@ def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
     """
     seen: dict[str, str] = {}
     for name, text in given:
-        parameter = next((each for each in known if each.name == name), None)
+        parameter = next((parameter for parameter in known if parameter.name == name), None)
         if parameter is None:
             continue
         if seen.setdefault(name, text) != text:

@@ -168,7 +168,7 @@ def _detail(error: Exception) -> str:
 def _json(value: object) -> str:
     """Format a value as JSON, with unprintable characters escaped."""
     text = msgspec.json.encode(value, enc_hook=str).decode()
-    return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
+    return "".join(char if char.isprintable() else f"\\u{ord(char):04x}" for char in text)
 
 
 def _members(error: Exception) -> dict[str, Any]:
@@ -187,7 +187,7 @@ def _members(error: Exception) -> dict[str, Any]:
     if isinstance(error, WouldWait):
         return warning_fields(error.warnings) | {"warning_subjects": list(map(warning_subject, error.warnings))}
     if isinstance(error, ConfirmationRequired):
-        return {"warnings": [each.danger for each in error.risks], "warning_codes": [each.code for each in error.risks]}
+        return {"warnings": [risk.danger for risk in error.risks], "warning_codes": [risk.code for risk in error.risks]}
     return {}
 
 

@@ -50,7 +50,7 @@ def _redact(part: Any, is_own: Callable[[int], bool]) -> Any:
     if isinstance(part, dict):
         return part | dict(_changes(part, is_own))
     if isinstance(part, list | tuple):
-        items = [_redact(each, is_own) for each in part]
+        items = [_redact(child, is_own) for child in part]
         return part if all(map(_is_same, items, part)) else type(part)(items)
     return part
 

@@ -161,10 +161,10 @@ class RequestContext:
             raise InvalidValue(name, self.request.query_params[name], f"Omit this parameter, because {because}.")
 
     def declares(self, name: str) -> bool:
-        return any(each.name == name for each in self.parameters)
+        return any(parameter.name == name for parameter in self.parameters)
 
     def _declared(self, name: str) -> Parameter:
-        return next(each for each in self.parameters if each.name == name)
+        return next(parameter for parameter in self.parameters if parameter.name == name)
 
     def path(self, name: str) -> str:
         return str(self.request.path_params[name])

@@ -87,10 +87,10 @@ def _due(entries: Mapping[str, _Entry]) -> list[str]:
 def _query_key(context: RequestContext) -> object:
     """Return the cache key of a request. Times count as minutes before now, so a moving window has a constant key."""
     values = {
-        each.name: round((time.time() - (context.seconds(each.name) or 0.0)) / 60)
-        if each.values == "timestamp"
-        else context.request.query_params[each.name]
-        for each in context.parameters
-        if each != CACHE and context.is_given(each.name)
+        parameter.name: round((time.time() - (context.seconds(parameter.name) or 0.0)) / 60)
+        if parameter.values == "timestamp"
+        else context.request.query_params[parameter.name]
+        for parameter in context.parameters
+        if parameter != CACHE and context.is_given(parameter.name)
     }
     return context.request.scope["path"], context.principal.role, values

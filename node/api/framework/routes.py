@@ -99,7 +99,7 @@ class Route:
         if not isinstance(response, Response):
             if context.risks:
                 response = _with_warnings(response, context.risks)
-                context.headers[RISKS_HEADER] = ",".join(each.code for each in context.risks)
+                context.headers[RISKS_HEADER] = ",".join(risk.code for risk in context.risks)
             response = Response(msgspec.json.encode(response), status_code=self.status, media_type="application/json")
         response.headers.update(context.headers)
         if context.missing:
@@ -113,8 +113,8 @@ def _with_warnings(result: object, risks: Sequence[Risk]) -> dict[str, Any]:
     others = list(document.get("warnings", ()))
     codes = list(document.get("warning_codes") or [""] * len(others))
     return document | {
-        "warnings": others + [each.warning for each in risks],
-        "warning_codes": codes + [each.code for each in risks],
+        "warnings": others + [risk.warning for risk in risks],
+        "warning_codes": codes + [risk.code for risk in risks],
     }
 
 

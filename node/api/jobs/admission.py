@@ -255,21 +255,21 @@ async def _check_subdirectories(
     """
     warnings: list[str] = []
     dangers: dict[str, None] = {}
-    written = {_volume_of(each) for spec in specs for each in spec.files.volumes if not each.read_only}
+    written = {_volume_of(volume) for spec in specs for volume in spec.files.volumes if not volume.read_only}
     for spec in specs:
         for mount in spec.files.volumes:
             may_appear = spec.queueing.after or spec.project or (spec.workflow and _volume_of(mount) in written)
             narrowed = replace(spec, files=replace(spec.files, volumes=(mount,)))
             absent = await context.services.jobs.subdirectory_warnings(owner, narrowed)
             if mount.read_only and not may_appear:
-                dangers |= dict.fromkeys(f"{each[0].upper()}{each[1:]}." for each in absent)
+                dangers |= dict.fromkeys(f"{warning[0].upper()}{warning[1:]}." for warning in absent)
             else:
                 warnings += absent
     if (warnings or dangers) and context.declares("strict") and context.flag("strict"):
         raise WouldWait([*warnings, *dangers][:WARNINGS_MAX])
     if dangers:
         remedy = "Correct the path, or create the directory."
-        risks = (Risk(RiskCode.MISSING_SUBDIRECTORY, each, remedy) for each in list(dangers)[:WARNINGS_MAX])
+        risks = (Risk(RiskCode.MISSING_SUBDIRECTORY, danger, remedy) for danger in list(dangers)[:WARNINGS_MAX])
         context.check_risks(*risks, may_ask=not dry_run)
     return warnings
 

@@ -49,9 +49,9 @@ async def show(context: RequestContext) -> list[AdviceDocument]:
     """Compare the resource requests of running jobs with their usage. Users see only their own jobs."""
     principal = context.principal
     local_rows = [
-        _task_row(each)
-        for each in context.services.jobs.machine.needs()
-        if principal.operator or principal.name == each.allocation.owner
+        _task_row(need)
+        for need in context.services.jobs.machine.needs()
+        if principal.operator or principal.name == need.allocation.owner
     ]
     return (
         local_rows

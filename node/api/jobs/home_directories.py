@@ -22,14 +22,14 @@ def check_home_directories(
 
     Volumes in `granted` are already allowed. A site needs an own directory unless this node partitions the volume.
     """
-    for each in spec.files.volumes:
-        if each.name != HOMES or user in each.folder.split("/") or each in granted:
+    for volume in spec.files.volumes:
+        if volume.name != HOMES or user in volume.folder.split("/") or volume in granted:
             continue
         if is_site and not services.admission.homes_by_owner:
-            raise InvalidValue("home", each.folder, f"Use one of your own directories, such as pool/{user}/home.")
+            raise InvalidValue("home", volume.folder, f"Use one of your own directories, such as pool/{user}/home.")
         if not is_site and _are_shared(services):
             expected = f"Use one of your own directories, such as {user} or pool/{user}/home."
-            raise InvalidValue("files.volumes.folder", each.folder, expected)
+            raise InvalidValue("files.volumes.folder", volume.folder, expected)
 
 
 def _are_shared(services: Services) -> bool:

@@ -268,7 +268,7 @@ async def jobs_from_executors(
     )
     jobs: dict[int, JobSummaryDocument] = {}
     local_summaries = (redact_for_caller(context, render.summary(job)) for job in here)
-    for job in chain(local_summaries, *(_decode_summaries(each.body) for each in responses.values())):
+    for job in chain(local_summaries, *(_decode_summaries(response.body) for response in responses.values())):
         jobs[job.id] = _merge_views(jobs[job.id], job) if job.id in jobs else job
     return list(jobs.values())
 
@@ -276,7 +276,7 @@ async def jobs_from_executors(
 def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDocument:
     """Merge two nodes' partial views of the same job."""
     listed = tuple(sorted((*one.listed, *other.listed), key=lambda task: (task.index, task.attempt)))
-    starts = [each.started_unix_s for each in (one, other) if each.started_unix_s]
+    starts = [view.started_unix_s for view in (one, other) if view.started_unix_s]
     return msgspec.structs.replace(
         one,
         state="running" if "running" in (one.state, other.state) else one.state,

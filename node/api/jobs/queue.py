@@ -81,11 +81,11 @@ async def shares(context: RequestContext) -> Any:
     return await at_leader(context, handle_locally)
 
 
-def _row(each: WaitingView) -> WaitingDocument:
-    position = each.position + 1 if each.position >= 0 else None
-    start_in_s = None if each.start_in_s is None else round(each.start_in_s, 3)
+def _row(view: WaitingView) -> WaitingDocument:
+    position = view.position + 1 if view.position >= 0 else None
+    start_in_s = None if view.start_in_s is None else round(view.start_in_s, 3)
     return to_document(
-        WaitingDocument, each, position=position, waiting_s=round(each.waiting_s, 3), start_in_s=start_in_s
+        WaitingDocument, view, position=position, waiting_s=round(view.waiting_s, 3), start_in_s=start_in_s
     )
 
 

@@ -53,7 +53,7 @@ def _live(kind: type[msgspec.Struct], name: str, prefix: str = "") -> type[msgsp
         path = prefix + field.name
         if path in _LIVE:
             fields.append((field.name, field.type | None | UnsetType, UNSET))
-        elif any(each.startswith(f"{path}.") for each in _LIVE):
+        elif any(live_path.startswith(f"{path}.") for live_path in _LIVE):
             part, *_ = get_args(field.type) or (field.type,)  # unwrap an optional section
             fields.append((field.name, _live(part, f"{field.name.title()}Change", f"{path}.") | UnsetType, UNSET))
     if not prefix:

@@ -39,11 +39,11 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
         ]
         job_warnings.append(context.services.admission.notify_warning(spec))
         warnings += [
-            each
+            warning
             if isinstance(work, JobSpec)
-            else JobWarning(f"[{index}]: {each}", warning_code(each), warning_subject(each))
-            for each in job_warnings
-            if each
+            else JobWarning(f"[{index}]: {warning}", warning_code(warning), warning_subject(warning))
+            for warning in job_warnings
+            if warning
         ]
         if len(warnings) >= WARNINGS_MAX:
             break

@@ -87,7 +87,7 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
     services, owner, workflow = context.services, context.principal.name, secrets.token_hex(8)
     names = _dependency_order(body.jobs)
     positions = {name: position for position, name in enumerate(names)}
-    needs = [tuple(positions[each] for each in dict.fromkeys(body.jobs[name].needs)) for name in names]
+    needs = [tuple(positions[dependency] for dependency in dict.fromkeys(body.jobs[name].needs)) for name in names]
     steps, key = [_step_spec(name, body.jobs[name], workflow) for name in names], idempotency_key(context)
     try:
         ids, warnings = await admit(
@@ -105,7 +105,7 @@ def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
     if not 1 <= len(steps) <= STEPS_MAX:
         raise InvalidValue("jobs", f"{len(steps)} steps", f"A workflow must have 1 to {STEPS_MAX:,} steps.")
     for name, step in steps.items():
-        for unknown in (each for each in step.needs if each not in steps):
+        for unknown in (dependency for dependency in step.needs if dependency not in steps):
             raise InvalidValue(f"jobs.{name}.needs", unknown, f"There is no such step.{did_you_mean(unknown, steps)}")
         if len(step.needs) + len(step.job.queueing.after) > DEPENDENCIES_MAX:
             expected = f"A step can have at most {DEPENDENCIES_MAX:,} dependencies. Combine steps into an array."

@@ -93,13 +93,14 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
     owner, name = owner_and_name(context)
     if body.rollback_on_failure and body.detach:
         raise InvalidValue("detach", True, "Omit it, because a rollback on failure must wait for the services.")
-    if len({each.name for each in body.services}) < len(body.services):
-        raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
-    for number, each in enumerate(body.services):
-        check_path_name(f"services[{number}].name", each.name)
-        _check_definition(f"services[{number}].definition", each.definition, name)
+    if len({service.name for service in body.services}) < len(body.services):
+        raise InvalidValue("services", [service.name for service in body.services], "List each service only once.")
+    for number, service in enumerate(body.services):
+        check_path_name(f"services[{number}].name", service.name)
+        _check_definition(f"services[{number}].definition", service.definition, name)
     body = replace(
-        body, services=[replace(each, definition=each.definition | {"project": name}) for each in body.services]
+        body,
+        services=[replace(service, definition=service.definition | {"project": name}) for service in body.services],
     )
     if context.flag("plan"):
         plan = await evaluate(context, projects.check_project(owner, body))
@@ -175,7 +176,7 @@ def _completed(context: RequestContext, body: Selection) -> Selection:
     if (stored := context.services.operations.projects.get("/".join(owner_and_name(context)))) is None:
         return body
     newest = stored.versions[-1]
-    replicas = {name: each.replicas for name, each in newest.members.items()}
+    replicas = {name: member.replicas for name, member in newest.members.items()}
     for view in context.services.services.all_of(context.owner_named()):
         if view.service.stopped_replicas:
             replicas[view.service.name] = view.service.stopped_replicas
@@ -185,9 +186,9 @@ def _completed(context: RequestContext, body: Selection) -> Selection:
 
 def _by_project(context: RequestContext, owner: str) -> dict[tuple[str, str], list[ServiceView]]:
     views: dict[tuple[str, str], list[ServiceView]] = {}
-    for each in context.services.services.all_of(owner):
-        if project := project_of(each.service):
-            views.setdefault((each.service.owner, project), []).append(each)
+    for view in context.services.services.all_of(owner):
+        if project := project_of(view.service):
+            views.setdefault((view.service.owner, project), []).append(view)
     return views
 
 
@@ -199,7 +200,7 @@ def _required_views(context: RequestContext) -> list[ServiceView]:
 
 
 def _services(views: list[ServiceView]) -> dict[str, Service]:
-    return {each.service.name: each.service for each in views}
+    return {view.service.name: view.service for view in views}
 
 
 def _document(
@@ -210,10 +211,12 @@ def _document(
     return ProjectDocument(
         name,
         owner,
-        max((each.number for each in versions if each.is_current(_services(views))), default=None),
+        max((version.number for version in versions if version.is_current(_services(views))), default=None),
         [
-            ProjectVersionDocument(each.number, each.unix_s, {key: one.version for key, one in each.members.items()})
-            for each in versions
+            ProjectVersionDocument(
+                version.number, version.unix_s, {key: one.version for key, one in version.members.items()}
+            )
+            for version in versions
         ],
         services,
         last_deployment_failed=stored is not None and stored.has_failed,

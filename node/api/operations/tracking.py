@@ -71,7 +71,7 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     """Plan an operation and store it. From then on, it does not depend on the client or on this node."""
     output, caller = Output(), _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
-    before = {each.id for each in context.services.operations.all() if each.is_exclusive}
+    before = {operation.id for operation in context.services.operations.all() if operation.is_exclusive}
     plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
     await check_restarts(context, owner, plan)
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
@@ -105,7 +105,11 @@ async def _commit_nothing(_specs: object) -> None:
 async def list_operations(context: RequestContext) -> list[OperationDocument]:
     """List running and recent operations without their output, oldest first. Operators see those of all users."""
     owner = context.owner_filter()
-    return [_document(each, after=None) for each in context.services.operations.all() if owner in ("", each.owner)]
+    return [
+        _document(operation, after=None)
+        for operation in context.services.operations.all()
+        if owner in ("", operation.owner)
+    ]
 
 
 @route(
@@ -133,7 +137,7 @@ async def show(context: RequestContext) -> Any:
 
 
 def _has_news(operation: Operation, after: int) -> bool:
-    return operation.is_finished or any(each.number > after for each in operation.lines[-1:])
+    return operation.is_finished or any(line.number > after for line in operation.lines[-1:])
 
 
 @route("DELETE /v1/operations/{id}", status=202)
@@ -167,5 +171,5 @@ def _document(operation: Operation, activity: str = "", *, after: int | None = 0
         activity=activity,
         error=error,
         finished_unix_s=operation.finished_unix_s or None,
-        lines=[] if after is None else [each for each in operation.lines if each.number > after],
+        lines=[] if after is None else [line for line in operation.lines if line.number > after],
     )

@@ -127,7 +127,7 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
             limit=Resources(job.limit.cpu_milli, job.limit.memory_bytes),
             env=tuple(sorted(job.env.items())),
             array=parse_array(job.array) if job.array is not None else None,
-            constraints=tuple(each for text in job.constraints for each in parse_constraints(text)),
+            constraints=tuple(constraint for text in job.constraints for constraint in parse_constraints(text)),
             arguments=job.arguments,
             **{name: getattr(job, name) for name in JobParts.__struct_fields__},
         )
@@ -190,12 +190,12 @@ def _check_texts(field: str, value: object) -> None:
         if "\0" in value or not _encodable(value):
             raise InvalidValue(field, value, "Strings must not contain NUL characters or lone surrogates.")
     elif isinstance(value, dict):
-        for key, each in value.items():
+        for key, child in value.items():
             _check_texts(field, key)
-            _check_texts(field if field == "env" else f"{field}.{key}", each)
+            _check_texts(field if field == "env" else f"{field}.{key}", child)
     elif isinstance(value, list):
-        for each in value:
-            _check_texts(field, each)
+        for child in value:
+            _check_texts(field, child)
 
 
 def _encodable(text: str) -> bool:
@@ -247,12 +247,14 @@ def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
         if isinstance(kind, msgspec.inspect.DictType):
             kind = kind.value_type
         elif isinstance(kind, msgspec.inspect.StructType) and not step.isdigit():
-            kind = next(each.type for each in kind.fields if each.encode_name == step)
+            kind = next(field.type for field in kind.fields if field.encode_name == step)
         elif isinstance(kind, msgspec.inspect.ListType | msgspec.inspect.VarTupleType):
             kind = kind.item_type
         if isinstance(kind, msgspec.inspect.UnionType):
-            kind = next(each for each in kind.types if not isinstance(each, msgspec.inspect.NoneType))
-    return tuple(each.encode_name for each in kind.fields) if isinstance(kind, msgspec.inspect.StructType) else ()
+            kind = next(
+                alternative for alternative in kind.types if not isinstance(alternative, msgspec.inspect.NoneType)
+            )
+    return tuple(field.encode_name for field in kind.fields) if isinstance(kind, msgspec.inspect.StructType) else ()
 
 
 def _join_path(path: str, field: str) -> str:

@@ -70,7 +70,7 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
 
 def _with_inherited_access(old: Files, new: Files, named: Mapping[str, Any]) -> Files:
     """Return the files in which a replaced secret keeps its mode, and a volume that is still mounted stays external."""
-    previous = {each.name: each for each in old.secrets}
+    previous = {secret.name: secret for secret in old.secrets}
     secrets = list(new.secrets)
     for position, given in enumerate(named.get("secrets", ())):
         if before := previous.get(given["name"]):
@@ -81,7 +81,7 @@ def _with_inherited_access(old: Files, new: Files, named: Mapping[str, Any]) -> 
                 world_readable=secret.world_readable or ("world_readable" not in given and before.world_readable),
             )
     is_given = "external_volumes" in named
-    external = tuple(each for each in new.external_volumes if is_given or each in new.personal_volumes)
+    external = tuple(volume for volume in new.external_volumes if is_given or volume in new.personal_volumes)
     return replace(new, secrets=tuple(secrets), external_volumes=external)
 
 

@@ -84,7 +84,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         untried=job.untried,
         schedule=job.schedule,
         unschedulable=job.unschedulable or msgspec.UNSET,
-        task_time_limits_s={str(index): each for index, each in job.task_time_limits.items()} or msgspec.UNSET,
+        task_time_limits_s={str(index): limit_s for index, limit_s in job.task_time_limits.items()} or msgspec.UNSET,
         qos_priority=job.qos_priority or msgspec.UNSET,
         billing_weights=job.billing_weights or msgspec.UNSET,
         former_billing_weights=job.former_billing_weights or msgspec.UNSET,
@@ -190,8 +190,8 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         result=_result(task.result, task.former_terms),
         previous=tuple(
-            to_document(PreviousAttemptDocument, each, result=_result(each.result, task.former_terms))
-            for each in task.previous
+            to_document(PreviousAttemptDocument, attempt, result=_result(attempt.result, task.former_terms))
+            for attempt in task.previous
         ),
     )
 
@@ -274,7 +274,7 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
 
     If the whole job is kept out of the queue, only the reasons for that are returned.
     """
-    entries: list[dict[str, object]] = [{"kind": each.kind, "text": each.text} for each in explained.blocks]
+    entries: list[dict[str, object]] = [{"kind": reason.kind, "text": reason.text} for reason in explained.blocks]
     if entries:
         return entries
     if explained.quota:
@@ -288,9 +288,9 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
         description = describe_excluded(count, text)
         entries.append({"kind": "constraint", "text": description, "constraint": text, "nodes": count})
     entries += [{"kind": "unfit", "text": text} for text in explained.unfit]
-    for each in explained.disabled:
-        kind = "unreachable" if each.why in (UNREACHABLE, STARTING) else "not-accepting"
-        entries.append({"kind": kind, "text": str(each), "nodes": each.nodes, "names": each.names})
+    for group in explained.disabled:
+        kind = "unreachable" if group.why in (UNREACHABLE, STARTING) else "not-accepting"
+        entries.append({"kind": kind, "text": str(group), "nodes": group.nodes, "names": group.names})
     if count := explained.making_room:
         entries.append({"kind": "preemption", "text": describe_preemption(count), "nodes": count})
     return entries

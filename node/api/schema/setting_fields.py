@@ -26,8 +26,8 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
     if unknown is not None:
         raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
     if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
-        parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
-        body = body | {"constraints": [one for each in parsed for one in each]}
+        parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
+        body = body | {"constraints": [one for constraints in parsed for one in constraints]}
     try:
         value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
     except msgspec.ValidationError as error:

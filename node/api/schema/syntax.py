@@ -165,11 +165,11 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
     Values for the same label are merged.
     """
     values: dict[str, list[str]] = {}
-    for each in clause:
-        if each.operator is Operator.IN:
-            values.setdefault(each.label, []).extend(each.values)
+    for constraint in clause:
+        if constraint.operator is Operator.IN:
+            values.setdefault(constraint.label, []).extend(constraint.values)
     merged = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
-    first, *others = *merged, *(each for each in clause if each.operator is not Operator.IN)
+    first, *others = *merged, *(constraint for constraint in clause if constraint.operator is not Operator.IN)
     return msgspec.structs.replace(first, others=tuple(others)) if others else first
 
 

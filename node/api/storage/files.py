@@ -44,7 +44,7 @@ class DigestsDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def list_files(context: RequestContext) -> list[FileDocument]:
     """List your uploads and artifacts on the reachable nodes, in order of expiry."""
     located = await context.services.files.locate(context.owner_named(), None)
-    return sorted((_document(*each) for each in located.items()), key=lambda each: each.expires_unix_s)
+    return sorted((_document(*entry) for entry in located.items()), key=lambda document: document.expires_unix_s)
 
 
 @route("POST /v1/files/missing")
@@ -105,9 +105,9 @@ def _digest(context: RequestContext) -> str:
 def _document(digest: str, copies: dict[str, StoredCopy]) -> FileDocument:
     return FileDocument(
         digest=digest,
-        size_bytes=max(each.size_bytes for each in copies.values()),
+        size_bytes=max(copy.size_bytes for copy in copies.values()),
         nodes=sorted(copies),
-        expires_unix_s=max(each.expires_unix_s for each in copies.values()),
+        expires_unix_s=max(copy.expires_unix_s for copy in copies.values()),
     )
 
 

@@ -48,7 +48,7 @@ async def list_images(context: RequestContext, *, images: ImageExchange) -> list
 async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
     principal, held = context.principal, context.services.jobs.machine.held_tasks()
     visible_jobs = None if principal.operator else {str(task.job) for task in held if task.owner == principal.name}
-    listed = (each for each in images.list() if _is_visible(context, each.name))
+    listed = (image for image in images.list() if _is_visible(context, image.name))
     local_images = [_document(context, image, visible_jobs) for image in listed]
     return (
         local_images
@@ -78,7 +78,9 @@ async def export(context: RequestContext, *, images: ImageExchange) -> Response:
     if not DIGEST_START.fullmatch(reference):
         return StreamingResponse(await images.export(*_reference(context, images)), media_type="application/x-tar")
     # An image that has lost its name can be backed up only by its digest.
-    digests = {each.digest for each in await list_cluster_images(context, images) if each.digest.startswith(reference)}
+    digests = {
+        image.digest for image in await list_cluster_images(context, images) if image.digest.startswith(reference)
+    }
     if len(digests) != 1:
         raise NotFound(
             f"{len(digests) or 'No'} images have the digest {reference}. `fofoca image ls` lists them.",
@@ -139,12 +141,12 @@ async def show(context: RequestContext, *, images: ImageExchange) -> list[ImageD
     reference = context.path("reference")
     listed = await list_cluster_images(context, images)
     if DIGEST_START.fullmatch(reference):
-        full_name, matches = reference, [each for each in listed if each.digest.startswith(reference)]
+        full_name, matches = reference, [image for image in listed if image.digest.startswith(reference)]
     else:
         full_name = ":".join(_reference(context, images))
-        matches = [each for each in listed if full_name == f"{each.name}:{each.tag}"]
+        matches = [image for image in listed if full_name == f"{image.name}:{image.tag}"]
     if not matches:
-        suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in listed if each.name))
+        suggestion = did_you_mean(full_name, (f"{image.name}:{image.tag}" for image in listed if image.name))
         missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
         raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}", code=UnknownImage.error_code)
     return matches
@@ -238,12 +240,12 @@ async def _prune_names(
         return []
     now_s = time.time()
     busy = {
-        each.digest
-        for each in listed
-        for copy in each.copies
+        image.digest
+        for image in listed
+        for copy in image.copies
         if copy.uses or copy.percent < 100 or copy.last_used_unix_s > now_s - unused_for_s
     }
-    digests = {f"{each.name}:{each.tag}": each.digest for each in listed}
+    digests = {f"{image.name}:{image.tag}": image.digest for image in listed}
     outdated = images.outdated_names(keep_last)
     unused = [name for name in outdated if name in digests and digests[name] not in busy]
     removable = [name for name in unused if not await images.garbage_collector.is_needed(digests[name])]
@@ -281,7 +283,7 @@ def _document(context: RequestContext, image: Image, visible_jobs: Collection[st
         nodes=[node] if image.percent == 100 else [],
         copies=[copy],
         config=msgspec.to_builtins(image.config.with_health(None))
-        | {name: each for name, each in extra_config if each},
+        | {name: value for name, value in extra_config if value},
     )
 
 
@@ -291,7 +293,7 @@ def _merged(images: list[ImageDocument]) -> list[ImageDocument]:
     Complete copies take precedence over copies that are still downloading.
     """
     merged: dict[tuple[str, str, str], ImageDocument] = {}
-    for image in sorted(images, key=lambda each: (each.name, each.tag, each.digest, not each.nodes)):
+    for image in sorted(images, key=lambda image: (image.name, image.tag, image.digest, not image.nodes)):
         key = (image.name, image.tag, image.digest)
         known = merged.setdefault(key, image)
         if known is not image:

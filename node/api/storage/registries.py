@@ -26,7 +26,7 @@ class RegistryOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @route("GET /v1/registries")
 async def show(context: RequestContext, *, registries: SharedRegistries) -> list[RegistryDocument]:
     """List the registries that nodes may pull images from."""
-    return [to_document(RegistryDocument, each) for each in registries.entries()]
+    return [to_document(RegistryDocument, registry) for registry in registries.entries()]
 
 
 @route("PUT /v1/registries/{host}", operators="allow registries")

@@ -101,7 +101,7 @@ def _check(context: RequestContext, body: TransferBody) -> None:
         raise InvalidValue("backup", body.backup[:80], "A restore needs the ID of a backup, and no other kind has one.")
     if body.node and body.kind not in ("import", "move", "restore"):
         raise InvalidValue("node", body.node, "Only an import, a move or a restore has a destination node.")
-    if body.node and body.node not in (nodes := [each.name for each in context.services.jobs.machine.nodes()]):
+    if body.node and body.node not in (nodes := [node.name for node in context.services.jobs.machine.nodes()]):
         raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
     if body.partial and body.kind != "restore":
         raise InvalidValue("partial", body.partial, "Only a restore can be partial.")
@@ -160,7 +160,8 @@ async def _check_overwrite(context: RequestContext, transfer: Transfer) -> Trans
     if not status.has_files:
         return transfer
     users = [
-        f"{each.spec.name} (task {each.id})" for each in context.services.volumes.users(status.owner, status.volume)
+        f"{allocation.spec.name} (task {allocation.id})"
+        for allocation in context.services.volumes.users(status.owner, status.volume)
     ]
     in_use = f" and is in use by {abbreviate_list(users, 5)}" if users else ""
     danger = f"The volume {status.volume} already has files{in_use}. The import replaces those of the same name."

@@ -61,24 +61,26 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
     if (owner := context.owner_filter()) is None:
         return []
     known = volumes.registry.of(owner)
-    local = {each.key: _document(context, each) for each in known if each.node == local_node and volumes.has_disk}
+    local = {
+        volume.key: _document(context, volume) for volume in known if volume.node == local_node and volumes.has_disk
+    }
     if context.forwarded:
         return list(local.values())
     collected = await collect_from_all(context, VolumeDocument, get=PATH, from_disk=True)
-    reported = {f"{each.owner}/{each.name}": each for each in collected}
+    reported = {f"{volume.owner}/{volume.name}": volume for volume in collected}
     # A stored response lacks the volumes that were created since.
     responded = set(context.services.hosts.others().reachable) - set(context.missing)
     stored = responded if AGE_HEADER in context.headers else set()
     recorded = {
-        each.key: msgspec.structs.replace(
-            _basic_document(each),
-            unreachable=each.node not in stored,
-            lost=context.services.hosts.status(each.node).is_removed,
+        volume.key: msgspec.structs.replace(
+            _basic_document(volume),
+            unreachable=volume.node not in stored,
+            lost=context.services.hosts.status(volume.node).is_removed,
         )
-        for each in known
+        for volume in known
     }
     documents = recorded | reported | local
-    return [msgspec.structs.replace(documents[each.key], **backup_fields(backups, each.key)) for each in known]
+    return [msgspec.structs.replace(documents[volume.key], **backup_fields(backups, volume.key)) for volume in known]
 
 
 def backup_fields(backups: VolumeBackups, key: str) -> dict[str, Any]:
@@ -126,7 +128,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
             )
             context.check_risks(Risk(RiskCode.MISSING_VOLUME, danger, "Mount or restore its disk.", "--lost"))
         leaving = {*document.stopping, *_instances(context, known)} if dry_run else set()
-        if (users := [each for each in document.used_by if each not in leaving]) and not document.missing:
+        if (users := [user for user in document.used_by if user not in leaving]) and not document.missing:
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(users, 5)}. Stop those tasks first."
             )
@@ -143,14 +145,18 @@ async def remove(context: RequestContext) -> VolumeDocument:
 def _instances(context: RequestContext, volume: UserVolume) -> list[str]:
     """Return the tasks that mount a volume and belong to the services that the caller removes too."""
     services, tasks = context.text("without").split(","), context.services.volumes.users(volume.owner, volume.name)
-    return [str(each.id) for each in tasks if each.spec.service is not None and each.spec.service.name in services]
+    return [
+        str(allocation.id)
+        for allocation in tasks
+        if allocation.spec.service is not None and allocation.spec.service.name in services
+    ]
 
 
 async def _check_dependents(context: RequestContext, volume: UserVolume) -> None:
     dependents = node_documents.dependents(context.services)
     labels = (await dependents.of(DataKind.VOLUME, volume.key)).labels_of(volume.key)
     ignored = {f"{kind} {volume.owner}/{name}" for name in context.text("without").split(",") for kind in SERVICE_KINDS}
-    if labels := [each for each in labels if each not in ignored]:
+    if labels := [label for label in labels if label not in ignored]:
         danger = f"Without the volume {volume.name}, these workloads get an empty one: {abbreviate_list(labels, 5)}."
         context.check_risks(Risk(RiskCode.IN_USE, danger, "Remove them first.", "--force"))
 
@@ -159,7 +165,7 @@ def require_volume(context: RequestContext, owner: str, name: str) -> UserVolume
     """Return a volume's registry entry. Raises NotFound if there is none."""
     registry = context.services.volumes.registry
     if (entry := registry.get(owner, name)) is None:
-        suggestion = did_you_mean(name, (each.name for each in registry.of(owner)))
+        suggestion = did_you_mean(name, (volume.name for volume in registry.of(owner)))
         raise NotFound(f'User {owner} has no volume "{name}".{suggestion}', code="unknown-volume")
     return entry
 
@@ -177,8 +183,8 @@ def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
     return msgspec.structs.replace(
         _basic_document(volume),
         size_bytes=size_bytes,
-        used_by=[str(each.id) for each in users],
+        used_by=[str(allocation.id) for allocation in users],
         missing=missing,
-        stopping=[str(each.id) for each in users if machine.is_stopping(each.id)],
-        job_names={str(each.id): each.spec.name for each in users},
+        stopping=[str(allocation.id) for allocation in users if machine.is_stopping(allocation.id)],
+        job_names={str(allocation.id): allocation.spec.name for allocation in users},
     )

@@ -332,8 +332,8 @@ async def _start(_services: Services, request: _Start, *, sessions: ExecSessions
     return await sessions.open(request.user, container, request.exec_request, access)
 
 
-_open_at_home, _open_at_home_as = (error_preserving_call(each)(_open) for each in (OPEN, OPEN_AS))
-_start_here, _start_here_as = (error_preserving_call(each)(_start) for each in (START, START_AS))
+_open_at_home, _open_at_home_as = (error_preserving_call(method)(_open) for method in (OPEN, OPEN_AS))
+_start_here, _start_here_as = (error_preserving_call(method)(_start) for method in (START, START_AS))
 
 
 @error_preserving_call(LIVE)

@@ -110,7 +110,7 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
     offsets = split_offset(request.stream, request.offset)
     if request.offset == "0" and (request.since_ms or request.lines is not None):
         offsets = {
-            each: logs.start_offset(request.allocation, each, request.since_ms, request.lines) for each in offsets
+            stream: logs.start_offset(request.allocation, stream, request.since_ms, request.lines) for stream in offsets
         }
     for stream in STREAMS:
         if stream not in offsets or bytes_max <= len(data):

@@ -56,7 +56,7 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
     name, tasks, job_id = _name(body.signal), context.tasks, context.job.id
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
     running = [
-        each for each in job.tasks if each.state is State.RUNNING and (not tasks or ranges_contain(tasks, each.index))
+        task for task in job.tasks if task.state is State.RUNNING and (not tasks or ranges_contain(tasks, task.index))
     ]
     if not running:
         raise OperationNotAllowed(
@@ -109,5 +109,5 @@ def _name(text: str) -> str:
 
 @error_preserving_call(METHOD)
 async def _signal_here(services: Services, request: _Signal, *, sessions: ExecSessions) -> int:
-    containers = [str(each) for each in request.allocations]
+    containers = [str(allocation) for allocation in request.allocations]
     return await sessions.signal(containers, request.name, request.whom)

@@ -191,7 +191,7 @@ class _TaskLog:
             self._attempt = self._first_since(attempts)
         if not self._attempt:
             self._attempt = await self._newest_that_wrote(attempts)
-        attempt = next((each for each in attempts if each.number >= self._attempt), None)
+        attempt = next((attempt for attempt in attempts if attempt.number >= self._attempt), None)
         if attempt is not None and attempt.number != self._attempt:
             if len(self.task.previous) == ATTEMPT_HISTORY_MAX and attempt is attempts[0]:
                 self._record_gap(None, f"the home node stores only the last {ATTEMPT_HISTORY_MAX} attempts of a task")
@@ -200,28 +200,32 @@ class _TaskLog:
 
     def _advance_attempt(self) -> _Attempt | None:
         """Advance to the next attempt and return it, or return None if there is none."""
-        attempt = next((each for each in _attempts(self.task) if each.number > self._attempt), None)
+        attempt = next((attempt for attempt in _attempts(self.task) if attempt.number > self._attempt), None)
         if attempt is not None:
             self._attempt, self._offset = attempt.number, "0"
         return attempt
 
     def _first_since(self, attempts: list[_Attempt]) -> int:
         """Return the number of the first attempt that may have written output since the requested time, or 0."""
-        ends = ((each.number, each.result.ended_unix_s if each.result is not None else inf) for each in attempts)
+        ends = (
+            (attempt.number, attempt.result.ended_unix_s if attempt.result is not None else inf) for attempt in attempts
+        )
         return next((number for number, end_s in ends if end_s * 1000 >= self._request.since_ms), 0)
 
     async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
         """Return the number of the newest attempt that wrote any output, or else of the newest attempt."""
-        for each in reversed(attempts) if len(attempts) > 1 and self._offset == "0" else ():
-            if each.result is not None and each.result.written is not None:
-                if any(each.result.written):
-                    return each.number
+        for attempt in reversed(attempts) if len(attempts) > 1 and self._offset == "0" else ():
+            if attempt.result is not None and attempt.result.written is not None:
+                if any(attempt.result.written):
+                    return attempt.number
                 continue
             with suppress(PeerUnreachable):
                 if (
-                    await self._fetch(self._with_current_node_name(each), ReadLog(self._id(each), "both", "0", 1, 0.0))
+                    await self._fetch(
+                        self._with_current_node_name(attempt), ReadLog(self._id(attempt), "both", "0", 1, 0.0)
+                    )
                 ).data:
-                    return each.number
+                    return attempt.number
         return attempts[-1].number if attempts else 0
 
     async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> LogPiece:

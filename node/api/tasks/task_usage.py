@@ -21,7 +21,7 @@ async def show(context: RequestContext) -> list[UsageStep]:
     """Return the CPU and memory use of a task's latest attempt over time, oldest first."""
     job, index = context.job.id, chosen_task(context)
     tasks = context.services.jobs.machine.job(job, tasks=((index, index),)).tasks
-    task = next((each for each in tasks if each.index == index), None)
+    task = next((task for task in tasks if task.index == index), None)
     if task is None:
         raise NotFound(f"Job {job} has no task {index}.")
     if not task.node:

@@ -93,7 +93,7 @@ async def route_to_sites(context: RequestContext, *, directory: IngressDirectory
     host = context.path("name")
     _check_host_name("name", host)
     await directory.route_to_sites(context.principal.name, host)
-    return [each for each in host_names(directory, "") if each.host == host]
+    return [name for name in host_names(directory, "") if name.host == host]
 
 
 @route("DELETE /v1/host-names/{name}")
@@ -111,7 +111,7 @@ async def upload(
     host = context.path("name")
     _check_host_name("name", host)
     await directory.upload(host, Certificate(body.chain, body.key))
-    return [each for each in host_names(directory, "") if each.host == host]
+    return [name for name in host_names(directory, "") if name.host == host]
 
 
 @route("DELETE /v1/host-names/{name}/certificate", operators="delete a certificate")
@@ -121,7 +121,7 @@ async def remove_certificate(context: RequestContext, *, directory: IngressDirec
     if host not in directory.uploaded():
         raise NotFound(f"The host name {host[:253]} has no uploaded certificate. Run `fofoca ingress ls`.")
     await directory.credentials.remove(UPLOADED, host)
-    return [each for each in host_names(directory, "") if each.host == host]
+    return [name for name in host_names(directory, "") if name.host == host]
 
 
 @route("GET /v1/ingress")
@@ -131,7 +131,9 @@ async def show(context: RequestContext, *, directory: IngressDirectory) -> Ingre
     settings = directory.settings
     problems = node_problems(context.services, directory)
     domains = {
-        user: each for user, each in settings.domains.items() if caller.operator or user in (caller.name, EVERYONE)
+        user: domains
+        for user, domains in settings.domains.items()
+        if caller.operator or user in (caller.name, EVERYONE)
     }
     root = directory.caddy_files().get(ROOT_CERTIFICATE, b"").decode()
     closing = [node for node, report in directory.current_reports().items() if not report.preserves_websockets]
@@ -174,16 +176,22 @@ def _is_within(host: str, network: str) -> bool:
 @route("PATCH /v1/ingress", operators="configure the ingress")
 async def configure(context: RequestContext, body: IngressBody, *, directory: IngressDirectory) -> IngressDocument:
     """Change the settings of the ingress. Setting `acme_url` accepts the terms of service of that server."""
-    _check_nodes(context, [each for each in body.nodes or () if each not in directory.settings.nodes])
+    _check_nodes(context, [node for node in body.nodes or () if node not in directory.settings.nodes])
     _check_settings(body)
     if body.trusted_proxies:
         body = msgspec.structs.replace(body, trusted_proxies=tuple(map(_network, body.trusted_proxies)))
     if body.acme_root:  # The file can also have a private key, and every user can read the settings.
-        body = msgspec.structs.replace(body, acme_root="".join(f"{each}\n" for each in _PEM.findall(body.acme_root)))
+        body = msgspec.structs.replace(
+            body, acme_root="".join(f"{certificate}\n" for certificate in _PEM.findall(body.acme_root))
+        )
 
     def change(old: IngressSettings | None) -> IngressSettings:
         old = old or IngressSettings()
-        domains = {user: each for user, each in {**old.domains, **body.domains}.items() if each is not None}
+        domains = {
+            user: user_domains
+            for user, user_domains in {**old.domains, **body.domains}.items()
+            if user_domains is not None
+        }
         if len(domains) > DOMAIN_USERS_MAX:
             raise InvalidValue("domains", len(domains), f"List at most {DOMAIN_USERS_MAX:,} users.")
         given = {field: getattr(body, field) for field in old.__struct_fields__ if getattr(body, field) is not None}
@@ -222,7 +230,7 @@ def _binding(body: IngressBody, acme_url: str) -> bytes | None:
 def _check_nodes(context: RequestContext, new: list[str]) -> None:
     machine = context.services.jobs.machine
     for node in new:
-        if node not in (nodes := [each.name for each in machine.nodes()]):
+        if node not in (nodes := [status.name for status in machine.nodes()]):
             raise NotFound(f"There is no node {node[:100]!r}.{did_you_mean(node[:100], nodes)}")
     if new and (taken := [port for port in PORTS if ("tcp", port) in machine.published_ports()]):
         raise Conflict(f"A service publishes port {taken[0]}, which the ingress needs. Deploy it without that port.")

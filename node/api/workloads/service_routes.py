@@ -226,7 +226,7 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
     if len(body.services) > PLANNED_SERVICES_MAX:
         raise InvalidValue("services", len(body.services), f"Specify at most {PLANNED_SERVICES_MAX:,} services.")
     escaped = b"\\u" in await context.body()
-    specs = [job_spec(each, "", escaped) for each in body.services]
+    specs = [job_spec(service, "", escaped) for service in body.services]
     owner, plan = context.owner_named(), context.flag("plan")
 
     async def place(admitted: list[JobSpec]) -> dict[str, str]:
@@ -234,7 +234,11 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
         for spec, _ in pairs:
             check_no_time_limit(spec)
         await jobs.check_service_limits(
-            *((service_key(owner, spec.name), spec, each.replicas) for spec, each in pairs if (each.replicas or 0) > 0)
+            *(
+                (service_key(owner, spec.name), spec, service_body.replicas)
+                for spec, service_body in pairs
+                if (service_body.replicas or 0) > 0
+            )
         )
         return await jobs.place_volumes(owner, admitted, dry_run=plan)
 
@@ -354,7 +358,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     spec = service.spec_of(number)
     stored = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
-    nodes = (each.node for each in view.instances)
+    nodes = (instance.node for instance in view.instances)
     warnings = [*view.warnings, *(ignored_image(context.services, spec, nodes) if spec is not None else ())]
     service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
@@ -364,18 +368,18 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         view,
         **service_fields,
         address=context.services.services.address_of(service.key),
-        ready=sum(each.ready and each.version == service.version for each in view.instances),
+        ready=sum(instance.ready and instance.version == service.version for instance in view.instances),
         image=spec.image if spec is not None else "",
         command=list(spec.words) if spec is not None else [],
-        publish=[each.text for each in publish],
+        publish=[port.text for port in publish],
         volumes=stored.files.personal_volumes,
         project=stored.project,
-        versions=[each.number for each in service.versions],
+        versions=[version.number for version in service.versions],
         failed_version=service.failed or None,
         failed_reason=service.why,
         stopped_replicas=service.stopped_replicas or msgspec.UNSET,
         final_failure=service.final_failure or msgspec.UNSET,
-        instances=[_instance(context, each) for each in view.instances],
+        instances=[_instance(context, instance) for instance in view.instances],
         warnings=warnings or msgspec.UNSET,
     )
 
@@ -399,8 +403,8 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
     status = context.services.hosts.status
     reason = "its node is not responding"
     instances = (
-        msgspec.structs.replace(each, why=reason) if status(each.node).state == "suspect" else each
-        for each in view.instances
+        msgspec.structs.replace(instance, why=reason) if status(instance.node).state == "suspect" else instance
+        for instance in view.instances
     )
     return msgspec.structs.replace(view, instances=tuple(instances))
 
@@ -455,7 +459,9 @@ async def _with_consent(
     services, owner = context.services.services, key.rpartition("/")[0]
     mounts = spec.files.volumes if spec is not None else ()
     # A request's volume names are not resolved yet, and those of a stored spec are.
-    names = {each.folder.partition("/")[0] if each.name == PERSONAL_VOLUMES_ROOT else each.name for each in mounts}
+    names = {
+        volume.folder.partition("/")[0] if volume.name == PERSONAL_VOLUMES_ROOT else volume.name for volume in mounts
+    }
     async with AsyncExitStack() as locks:
         for volume in sorted(names):
             lock = context.services.merge_locks.setdefault(f"volume {owner}/{volume}", trio.Lock())
@@ -467,7 +473,7 @@ async def _with_consent(
             context.check_risks(error.risk)
             return await change(True)
     if mounts and not context.flag("shared"):
-        context.risks += shared_volume_risks(old, view.service, (each.service for each in services.all_of(owner)))
+        context.risks += shared_volume_risks(old, view.service, (other.service for other in services.all_of(owner)))
     return view
 
 

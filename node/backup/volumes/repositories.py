@@ -87,7 +87,7 @@ class RepositoryHost:
                 return path.stat().st_size if path.is_file() else None
             case "list":
                 files = path.glob("*/[0-9a-f]*" if directory == "data" else "[0-9a-f]*")
-                return {each.name: each.stat().st_size for each in files}
+                return {file.name: file.stat().st_size for file in files}
             case "read":
                 with path.open("rb") as file:
                     return os.pread(file.fileno(), min(call.length, CHUNK_BYTES), call.offset)

@@ -68,7 +68,7 @@ class RestBridge:
             await client.start(200, 0)
         elif NAME.fullmatch(name) and not is_file:
             sizes = await repository.sizes(name)
-            listing = msgspec.json.encode([{"name": each, "size": size} for each, size in sizes.items()])
+            listing = msgspec.json.encode([{"name": file_name, "size": size} for file_name, size in sizes.items()])
             await client.start(200, len(listing), ("content-type", LISTING_TYPE))
             await client.send(h11.Data(listing))
         elif not is_file or (size := await repository.size(name)) is None:

@@ -139,7 +139,9 @@ def load(path: Path) -> AgentConfig:
 
 def from_tables(tables: Mapping[str, Any]) -> AgentConfig:
     sections = {section.section: section for section in all_sections()}
-    values: dict[str, Any] = {name: sections[name].read(each) for name, each in known_entries(tables, sections).items()}
+    values: dict[str, Any] = {
+        name: sections[name].read(table) for name, table in known_entries(tables, sections).items()
+    }
     return AgentConfig(**values)
 
 

@@ -99,12 +99,12 @@ class Section:
 
 def documented(*path: str) -> str:
     """Return the name of a section or setting as the manual writes it."""
-    return ".".join(TERMS.get(each, each) for each in path)
+    return ".".join(TERMS.get(part, part) for part in path)
 
 
 def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) -> dict[str, Any]:
     """Return a table with the keys in `known`. Raises InvalidConfig for other keys, and for two names of one key."""
-    keys, entries = {spelling: each for each in known for spelling in (each, documented(each))}, {}
+    keys, entries = {spelling: name for name in known for spelling in (name, documented(name))}, {}
     for spelling, value in table.items():
         if (key := keys.get(spelling)) is None:
             raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
@@ -179,13 +179,13 @@ def _convert(name: str, value: Any, kind: Any) -> Any:
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if typing.get_origin(kind) is dict and isinstance(value, dict):
-        return {key: _join_list(each) for key, each in value.items()}
+        return {key: _join_list(child) for key, child in value.items()}
     return tuple(value) if typing.get_origin(kind) is tuple and isinstance(value, list) else value
 
 
 def _join_list(value: Any) -> Any:
     """Join a list of strings with spaces, because a table's value may be written as a list."""
-    is_string_list = isinstance(value, list) and all(isinstance(each, str) and each for each in value)
+    is_string_list = isinstance(value, list) and all(isinstance(element, str) and element for element in value)
     return " ".join(value) if is_string_list else value
 
 

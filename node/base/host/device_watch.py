@@ -56,7 +56,7 @@ class DeviceWatch:
 
     def _read_if_changed(self) -> Instances:
         versions = {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
-        mounted = {file.path for each in self.instances.values() for one in each for file in one.edits.files}
+        mounted = {file.path for instances in self.instances.values() for one in instances for file in one.edits.files}
         if (
             versions == self._versions
             and all(map(os.path.exists, mounted))
@@ -65,7 +65,7 @@ class DeviceWatch:
             return self.instances
         self._versions = versions
         described = describe_instances(self._extra, read_kinds(self._directories), find=self._find)
-        missing = (path for each in described.values() for one in each for path in one.edits.missing)
+        missing = (path for instances in described.values() for one in instances for path in one.edits.missing)
         self._missing = {path for path in missing if not os.path.exists(path)}
         return usable(described)
 

@@ -39,5 +39,5 @@ def login_environment() -> dict[str, str]:
         raise NodeError(
             f"Cannot read the login environment from {shell}: the shell exited with code {result.returncode}."
         )
-    pairs = (each.partition("=") for each in text.split("\0") if each)
+    pairs = (variable.partition("=") for variable in text.split("\0") if variable)
     return {name: value for name, _, value in pairs if name not in ("_", "SHLVL", "PWD", "OLDPWD")}

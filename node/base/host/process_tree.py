@@ -69,14 +69,14 @@ def kill_tree(pid: int) -> None:
     """Kill a process and all its descendants. They are stopped first, so that none can fork meanwhile."""
     stopped: list[int] = []
     for _ in range(STOP_ROUNDS_MAX):
-        new = [each for each in _tree(pid) if each not in stopped]
+        new = [process_id for process_id in _tree(pid) if process_id not in stopped]
         if not new:
             break
-        for each in new:
-            _signal(each, signal.SIGSTOP)
+        for process_id in new:
+            _signal(process_id, signal.SIGSTOP)
         stopped += new
-    for each in reversed(stopped):
-        _signal(each, signal.SIGKILL)
+    for process_id in reversed(stopped):
+        _signal(process_id, signal.SIGKILL)
 
 
 def _tree(pid: int) -> list[int]:

@@ -51,8 +51,8 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
     Raises PublicProgramsError or OSError.
     """
     for package, directories in PRECOMPILED.items():
-        for each in directories:
-            _compile(_package_directory(package) / each)
+        for subdirectory in directories:
+            _compile(_package_directory(package) / subdirectory)
     python, search_path = public_python(), [str(path) for path in _module_directories()]
     if not all(is_public(path) and not _hidden_in_jobs(path) for path in _module_directories()):
         search_path = [str(_ensure_copy(library))]
@@ -83,7 +83,7 @@ def _compile(directory: Path) -> None:
 
     compileall.compile_dir(directory, quiet=2, maxlevels=0)
     compiled = directory / "__pycache__"
-    for path, mode in ((compiled, 0o755), *((each, 0o644) for each in compiled.glob("*.pyc"))):
+    for path, mode in ((compiled, 0o755), *((path, 0o644) for path in compiled.glob("*.pyc"))):
         with suppress(OSError):  # owned by another user, or another agent was faster
             path.chmod(mode)
 
@@ -108,7 +108,7 @@ def is_public(path: str | Path) -> bool:
     real = Path(path).resolve()
     try:
         return bool(real.stat().st_mode & stat.S_IROTH) and all(
-            each.stat().st_mode & stat.S_IXOTH for each in real.parents
+            parent.stat().st_mode & stat.S_IXOTH for parent in real.parents
         )
     except OSError:
         return False
@@ -159,7 +159,7 @@ def _ensure_copy(library: Path) -> Path:
     if copy.is_dir():
         return copy
     _make_public_directory(library)
-    for outdated in sorted(library.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-1]:
+    for outdated in sorted(library.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-1]:
         shutil.rmtree(outdated)
     if shutil.disk_usage(library).free < sum(source.stat().st_size for source in files.values()) + DISK_RESERVE_BYTES:
         raise PublicProgramsError(f"Cannot copy Fofoca's modules to {library}: there is not enough free disk space.")
@@ -197,8 +197,8 @@ def _files_to_copy() -> Iterator[tuple[Path, Path]]:
 
     for name in PACKAGES:
         top = _package_directory(name)
-        yield from ((each.relative_to(top.parent), each) for each in top.rglob("*") if each.is_file())
-    for name in sorted({each for needed in DEPENDENCIES for each in _with_dependencies(needed)}):
+        yield from ((path.relative_to(top.parent), path) for path in top.rglob("*") if path.is_file())
+    for name in sorted({distribution for needed in DEPENDENCIES for distribution in _with_dependencies(needed)}):
         for file in importlib.metadata.files(name) or ():
             source = Path(str(file.locate()))
             if ".." not in file.parts and source.is_file():

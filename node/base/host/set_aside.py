@@ -31,7 +31,7 @@ def set_aside(path: Path, reason: str) -> Path | None:
         return None
     name = f"{path.name}{MARK}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
     candidates = (path.with_name(f"{name}-{count}" if count else name) for count in itertools.count())
-    target = next(each for each in candidates if not os.path.lexists(each))
+    target = next(candidate for candidate in candidates if not os.path.lexists(candidate))
     path.rename(target)
     sync_directory(path.parent)
     log.warning("data was moved aside; delete it when you no longer need it", path=str(target), why=reason)

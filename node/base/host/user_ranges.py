@@ -65,7 +65,7 @@ class UserRanges:
 
         Raises RangeTaken if an owner already has such a range, and OSError if the reservation cannot be saved.
         """
-        for id in {self._slot_of(each): each for each in ids}.values():
+        for id in {self._slot_of(host_id): host_id for host_id in ids}.values():
             if self.is_container(id):
                 raise RangeTaken(
                     f"Id {id} is in a range that containers use on this node. "

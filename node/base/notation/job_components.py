@@ -31,21 +31,23 @@ class JobComponent(NamedTuple):
 
 def format_components(components: Iterable[JobComponent]) -> str:
     """Format components as `NODESxTASKSxCPUS,...`."""
-    return ",".join("x".join(map(str, each)) for each in components)
+    return ",".join("x".join(map(str, component)) for component in components)
 
 
 def parse_components(text: str) -> list[JobComponent]:
-    return [JobComponent(*map(int, each.split("x"))) for each in text.split(",")]
+    return [JobComponent(*map(int, part.split("x"))) for part in text.split(",")]
 
 
 def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
     """Return the environment variables that describe a job's components. `text` comes from `format_components`."""
     components = parse_components(text)
     env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
-    for index, each in enumerate(components):
-        names = hosts_in_order(nodes[first : first + each.nodes])
-        first += each.nodes
-        values = dict(zip(COMPONENT_VARIABLES, (names, each.nodes, each.tasks, each.cpus_per_task), strict=True))
+    for index, component in enumerate(components):
+        names = hosts_in_order(nodes[first : first + component.nodes])
+        first += component.nodes
+        values = dict(
+            zip(COMPONENT_VARIABLES, (names, component.nodes, component.tasks, component.cpus_per_task), strict=True)
+        )
         env |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in {**values, "JOB_ID": job}.items()}
     env |= component_variables(env, 0)
     return {**env, "SLURM_NNODES": str(components[0].nodes), "SLURM_NPROCS": str(components[0].tasks)}

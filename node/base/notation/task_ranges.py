@@ -87,7 +87,7 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
         step = int(match[3] or 1) if match else 1
         if last < first or step < 1 or (last - first) // step >= TASKS_MAX:
             raise InvalidValue(field, text, RANGES_EXPECTED)
-        ranges += [(first, last)] if step == 1 else [(each, each) for each in range(first, last + 1, step)]
+        ranges += [(first, last)] if step == 1 else [(index, index) for index in range(first, last + 1, step)]
         if len(ranges) > PARTS_MAX:
             raise InvalidValue(field, text, f"The list can have at most {PARTS_MAX:,} parts.")
     return union_ranges(ranges)

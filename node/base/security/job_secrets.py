@@ -42,12 +42,12 @@ class JobSecrets:
         files = spec.files
         if not files.secrets and not files.configs:
             return spec
-        ciphertexts = {each.name: each.sealed for each in existing.secrets}
-        ciphertexts |= {each.target: each.sealed for each in existing.configs}
+        ciphertexts = {secret.name: secret.sealed for secret in existing.secrets}
+        ciphertexts |= {config.target: config.sealed for config in existing.configs}
         files = msgspec.structs.replace(
             files,
-            secrets=tuple(self._encrypt_one(owner, "files.secrets", each, ciphertexts) for each in files.secrets),
-            configs=tuple(self._encrypt_one(owner, "files.configs", each, ciphertexts) for each in files.configs),
+            secrets=tuple(self._encrypt_one(owner, "files.secrets", secret, ciphertexts) for secret in files.secrets),
+            configs=tuple(self._encrypt_one(owner, "files.configs", config, ciphertexts) for config in files.configs),
         )
         return msgspec.structs.replace(spec, files=files if keep_sources else files.without_secret_sources())
 

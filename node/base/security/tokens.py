@@ -101,7 +101,7 @@ class Tokens:
     """Creates and verifies a cluster's tokens. The first key signs new tokens, and any key can verify them."""
 
     def __init__(self, *cluster_keys: bytes) -> None:
-        self._keys = [derive_key(each, "tokens") for each in cluster_keys]
+        self._keys = [derive_key(key, "tokens") for key in cluster_keys]
 
     def create(self, name: str, role: str, now_unix_s: float, lifetime_s: float = LIFETIME_S_DEFAULT) -> str:
         """Return a new token. Raises InvalidValue if the name, role or lifetime is invalid."""

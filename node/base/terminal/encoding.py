@@ -26,5 +26,5 @@ def _question_marks(error: UnicodeError) -> tuple[bytes, int]:
     assert isinstance(error, UnicodeEncodeError)
     characters = error.object[error.start : error.end]
     return b"".join(
-        bytes([ord(each) & 0xFF]) if "\udc80" <= each <= "\udcff" else b"?" for each in characters
+        bytes([ord(char) & 0xFF]) if "\udc80" <= char <= "\udcff" else b"?" for char in characters
     ), error.end

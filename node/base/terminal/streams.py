@@ -43,7 +43,7 @@ class EscapedOutput:
 
     def __enter__(self) -> None:
         self._streams = sys.stdout, sys.stderr
-        sys.stdout, sys.stderr = (cast("TextIO", _EscapingStream(each)) for each in self._streams)
+        sys.stdout, sys.stderr = (cast("TextIO", _EscapingStream(stream)) for stream in self._streams)
 
     def __exit__(self, *_: object) -> None:
         sys.stdout, sys.stderr = self._streams

@@ -161,8 +161,8 @@ def token_revoke(ids: tuple[str, ...]) -> None:
     Unreachable nodes receive the revocation when they return. The user's schedules, services, sites and jobs keep
     running, and the command lists them. To stop them, run `fofoca user suspend`.
     """
-    for each in ids:
-        response = _revoke(each, connect.agents())
+    for token_id in ids:
+        response = _revoke(token_id, connect.agents())
         if missing := response.missing:
             print(f"fofoca: No response from {missing}. The revocation will be delivered later.", file=sys.stderr)
         revoked = response.json()

@@ -70,7 +70,7 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
     freed = [tuple(_freed(row).values()) for row in advised]
     if advised:
         sums = [
-            [sum(max(0, sign * each) for each in column) for column in zip(*freed, strict=True)] for sign in (1, -1)
+            [sum(max(0, sign * amount) for amount in column) for column in zip(*freed, strict=True)] for sign in (1, -1)
         ]
         totals = zip(sums, ("would be freed", "more would be requested"), strict=True)
         print("Total:", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in totals if any(both)))

@@ -62,7 +62,7 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     resources = settings.resources if settings else None
     findings += check_devices(resources.extra if resources else {}, find=not resources or resources.cpu_milli is None)
     if as_json:
-        output.print_json([asdict(each) for each in findings])
+        output.print_json([asdict(finding) for finding in findings])
     else:
         _print(findings, everything)
     if checks.worst_severity(findings) is checks.Severity.ERROR:
@@ -146,7 +146,7 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     if count := len(list(data.backups.glob("*/config"))):
         advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
         click.echo(f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True)
-    if not (stored := sorted(str(each.relative_to(directory)) for each in volume_paths(directory))):
+    if not (stored := sorted(str(path.relative_to(directory)) for path in volume_paths(directory))):
         return
     names = printable(abbreviate_list(stored, 5))
     if leave:
@@ -209,9 +209,11 @@ def _find_node_network(address: str) -> tuple[str, str]:
     except (ValueError, NetworkError):
         return "", ""
     matching_routes = (
-        each for each in routes if each.connected and local_address in each.network and not local_address.is_loopback
+        route
+        for route in routes
+        if route.connected and local_address in route.network and not local_address.is_loopback
     )
-    return next(((str(each.network), each.device) for each in matching_routes), ("", ""))
+    return next(((str(route.network), route.device) for route in matching_routes), ("", ""))
 
 
 def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
@@ -228,7 +230,7 @@ def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
         for url in settings.etcd_urls:
             etcd = factory.make_etcd_client(replace(settings, etcd_urls=(url,)))
             try:
-                findings += [each async for each in etcd_check.check_etcd(etcd, url, settings.etcd_prefix)]
+                findings += [finding async for finding in etcd_check.check_etcd(etcd, url, settings.etcd_prefix)]
             finally:
                 await etcd.close()
         return findings
@@ -241,9 +243,9 @@ def warn_about_firewall(settings: AgentConfig) -> None:
     from node.base.host.preflight.checks import Severity
     from node.base.host.preflight.firewall import check_firewall
 
-    for each in check_firewall(build_host_view(settings)):
-        if each.severity is not Severity.OK:
-            click.echo(f"{each.name}: {each.found}; {each.meaning}\n   {each.fix}", err=True)
+    for finding in check_firewall(build_host_view(settings)):
+        if finding.severity is not Severity.OK:
+            click.echo(f"{finding.name}: {finding.found}; {finding.meaning}\n   {finding.fix}", err=True)
 
 
 def _print(findings: Sequence[Finding], everything: bool) -> None:
@@ -251,11 +253,11 @@ def _print(findings: Sequence[Finding], everything: bool) -> None:
 
     order = (Severity.ERROR, Severity.WARNING, Severity.NOTE, Severity.OK)
     for severity in order if everything else order[:-1]:
-        for each in findings:
-            if each.severity is severity:
-                meaning = f"; {each.meaning}" if each.meaning else ""
-                click.echo(f"{severity.value:8} {each.name}: {each.found}{meaning}")
-                if each.fix:
-                    click.echo(f"{'':8}   {each.fix}")
-    counts = {severity: sum(each.severity is severity for each in findings) for severity in order}
+        for finding in findings:
+            if finding.severity is severity:
+                meaning = f"; {finding.meaning}" if finding.meaning else ""
+                click.echo(f"{severity.value:8} {finding.name}: {finding.found}{meaning}")
+                if finding.fix:
+                    click.echo(f"{'':8}   {finding.fix}")
+    counts = {severity: sum(finding.severity is severity for finding in findings) for severity in order}
     click.echo(", ".join(f"{count} {severity.value}" for severity, count in counts.items()))

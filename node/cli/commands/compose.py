@@ -146,20 +146,24 @@ def _deploy(
     flags: dict[str, bool],
 ) -> None:
     file = project.file
-    named = [file.require(each) for each in services]
-    names = [each for each in file.with_dependencies(named) if each in named or not flags["no_deps"]] or file.enabled()
-    replicas = {name: file.replicas(name) for name in names} | dict(_scale(project, names, each) for each in scale)
+    named = [file.require(service) for service in services]
+    names = [
+        service for service in file.with_dependencies(named) if service in named or not flags["no_deps"]
+    ] or file.enabled()
+    replicas = {name: file.replicas(name) for name in names} | dict(
+        _scale(project, names, assignment) for assignment in scale
+    )
     flags["detach"] &= not flags["wait"]
     rolls_back = flags["rollback_on_failure"]
     if rolls_back and flags["detach"]:
         raise CommandError("--rollback-on-failure must wait for the services. Omit --detach, or add --wait.")
-    words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
+    words = [f"--{flag.replace('_', '-')}" for flag in ("detach", "copy_folders", "shared_volumes") if flags[flag]]
     deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
     for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
         _note(f"warning: {warning}")
     substitutes = project.build(names, always=flags["build"], plan=plan)
-    for each in (each for each in deployments if each.name in substitutes):
-        each.body["image"] = substitutes[each.name]
+    for deployment in (deployment for deployment in deployments if deployment.name in substitutes):
+        deployment.body["image"] = substitutes[deployment.name]
     if not remove_orphans and not flags["shared_volumes"]:
         _refuse_volumes_of_orphans(project, deployments)
     removed = project.orphans() if remove_orphans else []
@@ -182,8 +186,8 @@ def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]
 
 def _refuse_volumes_of_orphans(project: Project, deployments: Sequence[Deployment]) -> None:
     """Raise CommandError if a service was renamed in the file, and would run twice on the same files."""
-    for orphan in (each for each in project.orphans() if project.deployed[each]["replicas"]):
-        for new in (each for each in deployments if each.name not in project.deployed):
+    for orphan in (orphan for orphan in project.orphans() if project.deployed[orphan]["replicas"]):
+        for new in (deployment for deployment in deployments if deployment.name not in project.deployed):
             if shared := sorted(new.written_volumes.intersection(project.deployed[orphan].get("volumes", ()))):
                 raise CommandError(
                     f"Cannot deploy {new.name}: {orphan} still uses its volume {shared[0]}, although the file no "
@@ -206,7 +210,7 @@ def _warn_about_orphans(project: Project) -> None:
 def build(services: tuple[str, ...], no_cache: bool) -> None:
     """Build the images of the services that have `build`. Running services change only with the next `up`."""
     project = Project.selected(needs_file=True)
-    names = [project.file.require(each) for each in services] or project.file.enabled()
+    names = [project.file.require(service) for service in services] or project.file.enabled()
     if not any(map(project.file.built_image, names)):
         _note("There is nothing to build, because none of these services has `build`.")
     project.build(names, always=True, cache=not no_cache)
@@ -239,7 +243,7 @@ def _disposable_volumes(project: Project, names: Sequence[str], existing: Iterab
     declared = project.file.volumes(project.name)
     of_images = {
         volume
-        for status in (project.deployed[each] for each in names if each in project.deployed)
+        for status in (project.deployed[name] for name in names if name in project.deployed)
         for volume in status["volumes"]
         if re.fullmatch(rf"{re.escape(status['name'])}_[a-z0-9-]*-[0-9a-f]{{6}}", volume)
     }
@@ -264,7 +268,7 @@ def start(services: tuple[str, ...], shared_volumes: bool) -> None:
     """Start stopped services and their dependencies, with the number of instances that they had before."""
     project = Project.selected(needs_file=True)
     names = project.file.with_dependencies(map(project.file.require, _deployed(project, services)))
-    replicas = {project.full_name(each): project.file.replicas(each) for each in names}
+    replicas = {project.full_name(name): project.file.replicas(name) for name in names}
     for status in project.deployed.values():
         if "stopped_replicas" in status:
             replicas[status["name"]] = status["stopped_replicas"]
@@ -317,12 +321,12 @@ def list_projects(owner: str | None) -> list[ProjectDocument]:
 def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
     """Return the selected services that are deployed. Raises CommandError if a named one is not, or if none is."""
     names = project.select(typed)
-    missing = [each for each in names if each not in project.deployed]
+    missing = [name for name in names if name not in project.deployed]
     if typed and missing:
         raise CommandError(f"Service {missing[0]} of project {project.name} is not deployed. Run `fofoca compose up`.")
     if len(missing) == len(names):
         raise CommandError(f"Project {project.name} has no services. Run `fofoca compose up` to deploy them.")
-    return [each for each in names if each in project.deployed]
+    return [name for name in names if name in project.deployed]
 
 
 @compose.command("ps", short_help="List the project's services.")
@@ -348,8 +352,8 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
 def ps(services: tuple[str, ...]) -> list[ProjectMember]:
     """List the project's deployed services, with their states and nodes."""
     project, agents = Project.selected(), connect.agents()
-    names = [each for each in project.select(services) if each in project.deployed] if services else project.deployed
-    return [{"service": each, **agents.get_service(project.deployed[each]["name"]).json()} for each in names]
+    names = [name for name in project.select(services) if name in project.deployed] if services else project.deployed
+    return [{"service": name, **agents.get_service(project.deployed[name]["name"]).json()} for name in names]
 
 
 @compose.command("logs", short_help="Print the output of the project's services.")
@@ -402,7 +406,7 @@ def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: A
     task = project.deployed[_deployed(project, [service])[0]]["name"]
     if index is not None:
         instances = connect.agents().get_service(task).json()["instances"]
-        jobs = sorted(each["job"] for each in instances if each["state"] == "running")
+        jobs = sorted(instance["job"] for instance in instances if instance["state"] == "running")
         if index > len(jobs):
             raise CommandError(f"--index: {service} has no instance {index}. Running instances: {len(jobs)}.")
         task = str(jobs[index - 1])
@@ -498,9 +502,16 @@ def _job_body(
 
 def _start_dependencies(project: Project, name: str, words: Sequence[str]) -> None:
     """Deploy the dependencies of a service that are not running. Their progress is printed to standard error."""
-    needed = [each for each in project.file.with_dependencies([name]) if each != name]
-    stopped = [each for each in needed if each not in project.deployed or not project.deployed[each]["replicas"]]
-    deployments = [project.deployment(each, [*words, f"--replicas={project.file.replicas(each)}"]) for each in stopped]
+    needed = [dependency for dependency in project.file.with_dependencies([name]) if dependency != name]
+    stopped = [
+        dependency
+        for dependency in needed
+        if dependency not in project.deployed or not project.deployed[dependency]["replicas"]
+    ]
+    deployments = [
+        project.deployment(dependency, [*words, f"--replicas={project.file.replicas(dependency)}"])
+        for dependency in stopped
+    ]
     if deployments:
         with redirect_stdout(sys.stderr):
             project.build(stopped)

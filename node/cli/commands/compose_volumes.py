@@ -29,7 +29,7 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     Each item of `named` is `KEY=NAME` or `KEY=NAME:external`. The result has a location and a warning, which may be
     empty, for each key. Raises CommandError if an external volume does not exist.
     """
-    declared = [each.partition("=") for each in named]
+    declared = [declaration.partition("=") for declaration in named]
     if not declared:
         return {}
     own = volume_nodes(owner)
@@ -71,15 +71,17 @@ def use_named_volumes(body: dict[str, Any], named: Sequence[str], project: str, 
             mount["name"] = location.name
             if folder := "/".join(filter(None, (location.folder, mount.get("folder")))):
                 mount["folder"] = folder
-    external = (locations[each.partition("=")[0]][0] for each in named if each.endswith(":external"))
-    if names := sorted({each.folder for each in external if each.name == OWN}):
+    external = (
+        locations[declaration.partition("=")[0]][0] for declaration in named if declaration.endswith(":external")
+    )
+    if names := sorted({volume.folder for volume in external if volume.name == OWN}):
         body.setdefault("files", {})["external_volumes"] = names
 
 
 def add_contents(body: dict[str, Any], contents: Sequence[str]) -> dict[str, Archive]:
     """Mount local paths, each given as `TARGET=PATH`, by content. Return the archives to upload, by path."""
     archives = {}
-    for target, _, text in (each.partition("=") for each in contents):
+    for target, _, text in (assignment.partition("=") for assignment in contents):
         path = Path(text)
         name = "" if path.is_dir() else path.name
         try:
@@ -105,7 +107,7 @@ def copy_folders(
     `always`. `validate` runs first, because a deploy that is then refused would leave an outdated copy behind.
     `planned` has the nodes that were chosen for new volumes.
     """
-    given = [(each.partition("="), each in always) for each in dict.fromkeys((*once, *always))]
+    given = [(assignment.partition("="), assignment in always) for assignment in dict.fromkeys((*once, *always))]
     copies = [
         (_in_project(project, name), path, refresh)
         for (name, _, path), refresh in given
@@ -126,7 +128,7 @@ def copy_folders(
             )
             continue
         nodes = {**planned, **volume_nodes()}  # all volumes of a service must be on one node
-        node = next((nodes[each] for each in (name, *used) if each in nodes), "")
+        node = next((nodes[volume] for volume in (name, *used) if volume in nodes), "")
         copy_into_volume(name, Path(path), node, is_new=name not in existing)
 
 

@@ -215,4 +215,4 @@ def _is_still_busy(node: NodeDocument, names: tuple[str, ...]) -> bool:
 
 def _send_job_action(verb: JobAction, ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
-    for_each(ids, lambda each: agents.control_job(each.selector, verb))
+    for_each(ids, lambda target: agents.control_job(target.selector, verb))

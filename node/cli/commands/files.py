@@ -102,9 +102,11 @@ def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
     The command warns about jobs, services and schedules that still need an archive, because they will fail to start.
     """
     agents, chosen = connect.agents(), []
-    known = [each["digest"] for each in agents.list_files(owner=owner).json()]
+    known = [file["digest"] for file in agents.list_files(owner=owner).json()]
     for prefix in digests:
-        matches = [each for each in known if prefix and each.startswith(f"sha256:{prefix.removeprefix('sha256:')}")]
+        matches = [
+            digest for digest in known if prefix and digest.startswith(f"sha256:{prefix.removeprefix('sha256:')}")
+        ]
         if len(matches) != 1:
             raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca file ls`.")
         chosen += matches

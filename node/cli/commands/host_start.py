@@ -45,9 +45,9 @@ def check_host(previous_config: AgentConfig, force: bool) -> None:
     from node.cli.commands.check import check_containers
 
     host = HostView(data_directory=str(previous_config.data_dir))
-    errors = [each for each in check_containers(host) if each.severity is checks.Severity.ERROR]
-    for each in errors:
-        click.echo(f"{each.name}: {each.found}; {each.meaning}\n   {each.fix}", err=True)
+    errors = [finding for finding in check_containers(host) if finding.severity is checks.Severity.ERROR]
+    for finding in errors:
+        click.echo(f"{finding.name}: {finding.found}; {finding.meaning}\n   {finding.fix}", err=True)
     if errors and not force:
         raise CommandError(
             "This host cannot run containers yet. Fix the errors above, or add --force to continue anyway.", TASK_FAILED

@@ -144,7 +144,7 @@ def build(name: str, suite: str | None, include: tuple[str, ...], variant: str |
 
 
 def _build_suite(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> ImageDocument:
-    packages = [package for each in include for package in each.split(",") if package]
+    packages = [package for package_list in include for package in package_list.split(",") if package]
     body: BuildRequestBody = {"suite": suite, "include": packages}
     if variant:
         body["variant"] = variant
@@ -197,12 +197,12 @@ def show_image(name: str) -> list[ImageDocument]:
 
 
 def _print_image(images: list[ImageDocument]) -> None:
-    for each in images:
-        print(f"{_reference(each)}  {each['digest']}  {show.size(each['size_bytes'])}")
+    for image in images:
+        print(f"{_reference(image)}  {image['digest']}  {show.size(image['size_bytes'])}")
     for key, value in images[0]["config"].items():
         print(f"  {printable(key)}: {printable(_format_config_value(value))}")
     show.print_table(
-        ["NODE", "STATE", "AGE", "LAST USED", "USED BY"], [_copy_row(each) for each in images[0]["copies"]]
+        ["NODE", "STATE", "AGE", "LAST USED", "USED BY"], [_copy_row(copy) for copy in images[0]["copies"]]
     )
 
 
@@ -221,7 +221,7 @@ def _copy_row(copy: ImageCopyDocument) -> list[str]:
 
 def _format_config_value(value: Any) -> str:
     if isinstance(value, list):
-        return " ".join("=".join(each) if isinstance(each, list) else shlex.quote(each) for each in value)
+        return " ".join("=".join(element) if isinstance(element, list) else shlex.quote(element) for element in value)
     return str(value)
 
 

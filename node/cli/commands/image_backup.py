@@ -27,17 +27,17 @@ def _archive(directory: Path, digest: str) -> Path:
 def save_images(directory: Path, imported: Collection[str]) -> None:
     """Export the imported images and those without a name, except those that `directory` already has."""
     agents, digests = connect.agents(), {}
-    for each in agents.list_images().json():
-        if not each["name"]:  # Earlier versions of services can need it.
-            digests[f"restored:{each['digest'].removeprefix('sha256:')[:12]}"] = each["digest"]
-        elif (name := f"{each['name']}:{each['tag']}") in imported:
-            digests[name] = each["digest"]
+    for image in agents.list_images().json():
+        if not image["name"]:  # Earlier versions of services can need it.
+            digests[f"restored:{image['digest'].removeprefix('sha256:')[:12]}"] = image["digest"]
+        elif (name := f"{image['name']}:{image['tag']}") in imported:
+            digests[name] = image["digest"]
     if missing := sorted(set(imported) - digests.keys()):
         raise CommandError(
             f"Cannot save the image {missing[0]}: no reachable node has it. The backup file is complete."
         )
     directory.mkdir(mode=0o700, exist_ok=True)
-    for digest in (each for each in dict.fromkeys(digests.values()) if not _archive(directory, each).exists()):
+    for digest in (digest for digest in dict.fromkeys(digests.values()) if not _archive(directory, digest).exists()):
         chunks = agents.get_stream(API.get_image_export(digest), TIMEOUT_S)
         output.write_atomically(_archive(directory, digest), with_progress(chunks), 0o600)
     output.write_atomically(directory / INDEX, [json.dumps(digests, indent=1).encode()], 0o600)
@@ -55,7 +55,7 @@ def restore(directory: Path) -> None:
     except (OSError, ValueError, AttributeError) as error:
         raise CommandError(f"Cannot read {directory / INDEX}: {error}. Name the directory of --images.") from None
     agents = connect.agents()
-    existing = {f"{each['name']}:{each['tag']}": each["digest"] for each in agents.list_images().json()}
+    existing = {f"{image['name']}:{image['tag']}": image["digest"] for image in agents.list_images().json()}
 
     def restore_one(name: str) -> None:
         # A new cluster can have made its own image of that name, and the workloads refer to the digest.

@@ -162,9 +162,9 @@ def set_(
     domains: tuple[str, ...],
 ) -> IngressDocument:
     """Change the given settings (operators only). Without an ACME server, an internal CA issues the certificates."""
-    if invalid := [each for each in domains if "=" not in each]:
+    if invalid := [assignment for assignment in domains if "=" not in assignment]:
         raise click.BadParameter(f"{invalid[0]!r} does not have the form USER=DOMAIN,...", param_hint="--domains")
-    pairs = (each.split("=", 1) for each in domains)
+    pairs = (assignment.split("=", 1) for assignment in domains)
     body: IngressBody = {
         "nodes": None if nodes is None else _names(nodes),
         "acme_url": "" if acme == "none" else acme,
@@ -208,11 +208,11 @@ def remove(hosts: tuple[str, ...]) -> None:
     routes = connect.agents().list_host_names().json()
     for host in hosts:
         connect.agents().remove_host_name(host)
-        own = [each for each in routes if each["host"] == host]
+        own = [route for route in routes if route["host"] == host]
         effects = [
-            f"{each['owner']}'s {each['service']} no longer gets its requests" for each in own if each["service"]
+            f"{route['owner']}'s {route['service']} no longer gets its requests" for route in own if route["service"]
         ]
-        effects += ["its uploaded certificate was deleted"] * any(each["issuer"] == "operator" for each in own)
+        effects += ["its uploaded certificate was deleted"] * any(route["issuer"] == "operator" for route in own)
         print(f"{host}: {', '.join(('released', *dict.fromkeys(effects)))}")
 
 

@@ -264,7 +264,7 @@ def _peak(task: TaskDocument) -> str:
 
 
 def _ports(task: TaskDocument) -> str:
-    return " ".join(f"{each['host_port']}->{each['port']}/{each['protocol']}" for each in task.get("ports", ()))
+    return " ".join(f"{port['host_port']}->{port['port']}/{port['protocol']}" for port in task.get("ports", ()))
 
 
 def _reason(task: TaskDocument) -> str:

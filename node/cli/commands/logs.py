@@ -130,7 +130,9 @@ class LogOptions:
     follow: bool
 
     def job_streams(self, job_id: int, tasks: list[int], labelled: bool) -> list[TimedStream]:
-        return [each for index in tasks for each in self.task_streams(job_id, index, str(index) if labelled else "")]
+        return [
+            stream for index in tasks for stream in self.task_streams(job_id, index, str(index) if labelled else "")
+        ]
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
         # With --since, earlier attempts may also have output after that time.
@@ -215,8 +217,8 @@ class ServiceTasks(Iterable[TimedStream]):
         since = self.options.since_unix_s
         query: dict[str, Any] = {**self._job_filter(), "owner": owner}
         limit = ENDED_MAX if since is None else None
-        for each in self.options.agents.list_jobs(**query, active_since=since, order="newest", limit=limit).json():
-            yield each["id"]
+        for job in self.options.agents.list_jobs(**query, active_since=since, order="newest", limit=limit).json():
+            yield job["id"]
 
     def _job_filter(self) -> dict[str, str]:
         return {"service": self.name, "name": self.name}
@@ -239,7 +241,7 @@ class ProjectTasks(Iterable[TimedStream]):
 
     def poll_new_streams(self) -> list[TimedStream] | None:
         """Return the streams of new instances, or None if all services have been removed."""
-        polled = [streams for each in self.services if (streams := each.poll_new_streams()) is not None]
+        polled = [streams for service in self.services if (streams := service.poll_new_streams()) is not None]
         return list(chain.from_iterable(polled)) if polled else None
 
 
@@ -360,8 +362,8 @@ def _unreachable_nodes(agents: Agents) -> set[str]:
     """Return the unreachable nodes. A host that has been renamed is not among them, because it still has its output."""
     with suppress(ApiProblem):  # the requests for the output then report any unreachable node
         nodes = agents.list_nodes().json()
-        identities = {each["name"]: {each.get("number"), each.get("address")} - {None, ""} for each in nodes}
-        reachable = {each["name"] for each in nodes if each["state"] in ("alive", "suspect")}
+        identities = {node["name"]: {node.get("number"), node.get("address")} - {None, ""} for node in nodes}
+        reachable = {node["name"] for node in nodes if node["state"] in ("alive", "suspect")}
         in_use = {identity for name in reachable for identity in identities[name]}
         return {name for name, known in identities.items() if name not in reachable and not known & in_use}
     return set()

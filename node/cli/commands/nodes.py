@@ -320,7 +320,7 @@ def _node_row(node: NodeDocument) -> list[Any]:
         notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
     if node.get("suspect"):
         notes.append(f"suspect: {node['suspect']} (`fofoca events` has the error)")
-    notes += [_format_reservation(each) for each in node.get("reservations") or ()]
+    notes += [_format_reservation(reservation) for reservation in node.get("reservations") or ()]
     notes += [f"orphans of {home}: {count}" for home, count in (node.get("orphans") or {}).items()]
     if labels.get(RUNTIME) == PLAIN_PROCESSES:
         notes.append("no containers")

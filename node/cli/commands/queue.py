@@ -143,7 +143,7 @@ def top(once: bool, wide: bool) -> None:
 def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     """Print the three tables of `top`. If `lines` is given, they share that many lines."""
     nodes, response = agents.list_nodes().json(), agents.list_jobs(state=",".join(ACTIVE_STATES))
-    jobs = active_first([each for each in response.json() if each["state"] in ACTIVE_STATES])
+    jobs = active_first([job for job in response.json() if job["state"] in ACTIVE_STATES])
     waiting = agents.get_queue(asked=1, count=SHOWN_IN_TOP).json()
     node_count, queue_count, job_count = len(nodes), SHOWN_IN_TOP, SHOWN_IN_TOP
     if lines is not None:
@@ -152,7 +152,7 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
         queue_count = min(len(waiting["jobs"]), (rows - node_count) // 2)
         job_count = rows - node_count - queue_count
     if node_count < len(nodes):
-        nodes.sort(key=lambda each: each["state"] == "alive" and not each.get("trouble"))
+        nodes.sort(key=lambda node: node["state"] == "alive" and not node.get("trouble"))
     print_nodes(nodes[:node_count], width)
     print(f"... and {len(nodes) - node_count} more nodes\n" if len(nodes) > node_count else "")
     print_queue(waiting, queue_count, width)
@@ -173,14 +173,14 @@ def _print_top_for_pipe(agents: Agents) -> None:
     jobs = response.json()
     rows = [
         [
-            each["id"],
-            each["name"],
-            each["owner"],
-            each["state"],
-            _counts(each["tasks"]),
-            *request_cells(each.get("asked")),
+            job["id"],
+            job["name"],
+            job["owner"],
+            job["state"],
+            _counts(job["tasks"]),
+            *request_cells(job.get("asked")),
         ]
-        for each in jobs[-SHOWN_IN_TOP:][::-1]
+        for job in jobs[-SHOWN_IN_TOP:][::-1]
     ]
     output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *REQUEST_COLUMNS], rows)
     if len(jobs) > len(rows):
@@ -257,8 +257,8 @@ def _print_csv(keys: list[str], sums: list[dict[str, Any]]) -> None:
 def _print_usage(keys: list[str], sums: list[dict[str, Any]]) -> None:
     head = [*(key.upper() for key in keys), "TASKS", "OK", "RUN", "CORE HOURS", "GIB HOURS", "CHARGED", "CPU USED"]
     extras = _extra_counters(keys, sums)
-    head += [f"{each.removesuffix('_ms').upper()} HOURS" for each in extras]
-    hours = ([f"{row[each] / 3_600_000:.2f}" for each in extras] for row in sums)
+    head += [f"{counter.removesuffix('_ms').upper()} HOURS" for counter in extras]
+    hours = ([f"{row[counter] / 3_600_000:.2f}" for counter in extras] for row in sums)
     output.print_table(
         head, [[row[key] for key in keys] + _usage_cells(row) + more for row, more in zip(sums, hours, strict=True)]
     )
@@ -266,12 +266,12 @@ def _print_usage(keys: list[str], sums: list[dict[str, Any]]) -> None:
 
 def _extra_counters(keys: list[str], sums: list[dict[str, Any]]) -> list[str]:
     """Return the counters of custom resources, such as `gpu_ms`. All rows have the same ones."""
-    return [each for row in sums[:1] for each in row if each not in (*keys, *COUNTERS)]
+    return [column for row in sums[:1] for column in row if column not in (*keys, *COUNTERS)]
 
 
 def _usage_cells(row: dict[str, Any]) -> list[Any]:
     hours = [row[name] / 3_600_000 for name in ("core_ms", "charged_ms", "cpu_ms")]
     gib_hours = row["memory_mib_s"] / 1024 / 3600
     run = output.duration(row["run_ms"] / 1000)
-    core, charged, used = (f"{each:.2f}" for each in hours)
+    core, charged, used = (f"{amount:.2f}" for amount in hours)
     return [row["attempts"], row["succeeded"], run, core, f"{gib_hours:.2f}", charged, used]

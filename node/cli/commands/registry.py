@@ -112,7 +112,11 @@ def _put(host: str, body: RegistryOrderBody) -> None:
     agents = connect.agents()
     name = _checked_host(host)
     if "beside" in body:  # append, because a registry reveals its redirect hosts one at a time and needs all of them
-        known = (each["beside"] for each in agents.list_registries().json() if each["host"] == registry_host(host))
+        known = (
+            registry["beside"]
+            for registry in agents.list_registries().json()
+            if registry["host"] == registry_host(host)
+        )
         body["beside"] = list(dict.fromkeys([*next(known, []), *(body["beside"] or ())]))
     agents.put_registry(name, body)
 

@@ -113,7 +113,7 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
         signal.signal(signal.SIGTERM, previous_handler)
     if finished_job["state"] != "succeeded" and not quiet:
         print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
-    return job_exit_code(finished_job) or (INCOMPLETE if any(each.incomplete for each in outputs) else 0)
+    return job_exit_code(finished_job) or (INCOMPLETE if any(output.incomplete for output in outputs) else 0)
 
 
 def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
@@ -230,7 +230,7 @@ class _OutputThread(threading.Thread):
                 follow_all(streams)
             except (AgentUnreachable, ApiProblem) as error:
                 last_response_at = max(
-                    (each.last_response_at for each in streams if each.last_response_at), default=last_response_at
+                    (stream.last_response_at for stream in streams if stream.last_response_at), default=last_response_at
                 )
                 if not is_retryable(error, last_response_at):
                     print(f"fofoca: The rest of {self._name} is unavailable: {error}", file=sys.stderr)

@@ -75,7 +75,7 @@ def print_logs(name: str, follow: bool, owner: str | None) -> None:
     from node.cli.commands.logs import logs  # slow to import, and the other commands here do not need it
 
     runs = connect.agents().get_schedule(name, owner=owner).json()["runs"]
-    if not (jobs := [each["job"] for each in runs if each["job"]]):
+    if not (jobs := [run["job"] for run in runs if run["job"]]):
         raise CommandError(f"The schedule {name} has not started a job yet. Run `fofoca schedule show {name}`.")
     click.get_current_context().invoke(logs, source=JobTasks(jobs[-1]), follow=follow)
 
@@ -100,11 +100,11 @@ def _add_action_command(name: Literal["pause", "resume", "run", "rm"], text: str
     def command(names: tuple[str, ...], owner: str | None) -> None:
         agents = connect.agents()
 
-        def apply_action(each: str) -> None:
+        def apply_action(schedule_name: str) -> None:
             if name == "rm":
-                agents.remove_schedule(each, owner=owner)
+                agents.remove_schedule(schedule_name, owner=owner)
                 return
-            status = agents.control_schedule(each, name, owner=owner).json()
+            status = agents.control_schedule(schedule_name, name, owner=owner).json()
             print(status["runs"][-1]["job"] if name == "run" else summary(status))
 
         for_each(names, apply_action)

@@ -102,7 +102,7 @@ class DeployCommand(job.NamedJobCommand):
         if PER_SERVICE_ARGS not in ctx.meta:
             return super().invoke(ctx)
         words = ctx.meta.pop(PER_SERVICE_ARGS)
-        deployments = [self.read(each, ctx.parent) for each in words]
+        deployments = [self.read(service_words, ctx.parent) for service_words in words]
         given = deployments[0].context.params
         # With --detach, a script may deploy a project before the nodes for it have joined.
         deploy_project(deployments, plan=given["plan"], require_nodes=given["plan"] or not given["detach"])
@@ -129,10 +129,10 @@ def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
     """Warn about a project's services that a deployment has left alone, because the file may have dropped them."""
     project, agents = deployments[0].project, connect.agents()
     with contextlib.suppress(ApiProblem, AgentUnreachable):  # The deployment itself has succeeded.
-        listed = [each for each in agents.list_services().json() if project and each.get("project") == project]
+        listed = [service for service in agents.list_services().json() if project and service.get("project") == project]
         owner = listed and (deployments[0].owner or agents.get_identity().json()["user"])
-        names = {each["name"] for each in listed if each["owner"] == owner}
-        if others := sorted(names - {qualified_name(project, each.name) for each in deployments}):
+        names = {service["name"] for service in listed if service["owner"] == owner}
+        if others := sorted(names - {qualified_name(project, deployment.name) for deployment in deployments}):
             advice = "To remove those that the file no longer defines, run `fofoca compose up --remove-orphans`."
             output.print_warnings({"warnings": [f"These services are unchanged: {', '.join(others)}. {advice}"]})
 
@@ -268,7 +268,10 @@ def _deployment(context: click.Context) -> Deployment:
         body["literal_labels"] = True
     if given["owner"] and (
         given["contents"]
-        or any(Path(each.partition("=")[2]).exists() for each in (*given["folders"], *given["read_only_folders"]))
+        or any(
+            Path(assignment.partition("=")[2]).exists()
+            for assignment in (*given["folders"], *given["read_only_folders"])
+        )
     ):
         raise CommandError(
             "Local directories cannot be deployed for another user. Deploy as that user, without --owner."
@@ -302,7 +305,7 @@ def _refuse_job_options(context: click.Context) -> None:
 
 def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
     """Apply the owners and modes that a Compose file gives its secrets."""
-    matches = (re.fullmatch(r"(.+):([0-9]{0,5}):([0-9]{0,5}):(all|owner)", each) for each in entries)
+    matches = (re.fullmatch(r"(.+):([0-9]{0,5}):([0-9]{0,5}):(all|owner)", entry) for entry in entries)
     access = {match[1]: match for match in matches if match}
     for secret in body.get("files", {}).get("secrets", ()):
         if match := access.get(secret["name"]):
@@ -317,7 +320,7 @@ def _has_reserved_names(body: dict[str, Any]) -> bool:
     The label `compose=PROJECT` remains another spelling of --project.
     """
     labels, variables = body.get("placement", {}).get("labels", ()), body.get("env", {})
-    return any(each.startswith(migrations.RESERVED_PREFIXES) for each in labels) or bool(
+    return any(label.startswith(migrations.RESERVED_PREFIXES) for label in labels) or bool(
         variables.keys() & migrations.VOLUME_VARIABLES
     )
 
@@ -337,11 +340,11 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
     rows = [
         [
-            each["name"], each["owner"], each["version"], display_state(each), ready_count(each),
-            each["image"], " ".join(each["publish"]),
-            _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else "",
+            service["name"], service["owner"], service["version"], display_state(service), ready_count(service),
+            service["image"], " ".join(service["publish"]),
+            _describe_problem(agents, service) if len(services) <= EXPLAINED_MAX else "",
         ]
-        for each in services
+        for service in services
     ]  # fmt: skip
     if (width := table_width(wide)) is None:
         output.print_table(head, rows)
@@ -357,7 +360,7 @@ def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
     """
     with contextlib.suppress(ApiProblem, AgentUnreachable):
         service = agents.get_service(service["name"], owner=service["owner"]).json()
-    reasons = (each["reason"] for each in service["instances"])
+    reasons = (instance["reason"] for instance in service["instances"])
     activity = service["doing"] if not service["instances"] and service["replicas"] else ""
     final_failure = service.get("final_failure", "")
     return next(filter(None, (_describe_failed_deployment(service), *reasons, activity, final_failure)), "")
@@ -408,8 +411,10 @@ class ScaleCommand(click.Command):
     """A command that also accepts Docker's `NAME=N`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        words = (each.split("=") if re.fullmatch(r"[a-z][\w-]*=[0-9]+", each) else [each] for each in args)
-        return super().parse_args(ctx, [each for parts in words for each in parts])
+        words = (
+            argument.split("=") if re.fullmatch(r"[a-z][\w-]*=[0-9]+", argument) else [argument] for argument in args
+        )
+        return super().parse_args(ctx, [word for parts in words for word in parts])
 
 
 @service.command("scale", cls=ScaleCommand, short_help="Change the number of instances.")

@@ -107,14 +107,18 @@ def settings() -> None:
 def show_settings(name: str | None) -> list[SettingDocument]:
     """Show all settings of the cluster, those of one kind, or one setting."""
     known = connect.agents().list_settings().json()
-    selected = [each for each in known if name in (None, each["kind"], f"{each['kind']}/{each['name']}")]
+    selected = [
+        partition
+        for partition in known
+        if name in (None, partition["kind"], f"{partition['kind']}/{partition['name']}")
+    ]
     if name is not None and not selected:
         raise CommandError(f"There is no setting {name!r}. Run `fofoca settings ls` to list the settings.")
     return selected
 
 
 def format_fields(setting: Mapping[str, object]) -> str:
-    return " ".join(_format_field(*each) for each in _fields_of(setting).items() if _has_effect(*each))
+    return " ".join(_format_field(*field) for field in _fields_of(setting).items() if _has_effect(*field))
 
 
 @settings.command("set", short_help="Create a setting or change its fields.")
@@ -128,7 +132,7 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
     key = _kind_and_name(name)
-    values = dict(_parse_field(each) for each in fields)
+    values = dict(_parse_field(field) for field in fields)
     if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
         values["qos"] = ",".join(values["qos"])
     agents = connect.agents()
@@ -149,7 +153,7 @@ def load_settings(file: Any) -> None:
     expected = f"{file.name} is not a valid settings file. Use a JSON list as printed by `fofoca settings show --json`."
     try:
         entries = parse_json(read_stream(file, FILE_BYTES_MAX))
-        named = {(str(each["kind"]), str(each["name"])): _fields_of(each) for each in entries}
+        named = {(str(entry["kind"]), str(entry["name"])): _fields_of(entry) for entry in entries}
     except BadText as error:
         raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None
     except (ValueError, KeyError, TypeError):
@@ -197,7 +201,7 @@ def reserve(
     """
     start_unix_s = parse_timestamp(start, "start", time.time())
     body: dict[str, Any] = {
-        "nodes": [each for part in nodes.split(",") if (each := part.strip())],
+        "nodes": [stripped for part in nodes.split(",") if (stripped := part.strip())],
         "users": list(users),
         "accounts": list(accounts),
         "start_unix_s": start_unix_s,
@@ -240,9 +244,9 @@ def _parse_field(text: str) -> tuple[str, Any]:
     if not value:
         return field, None
     if field in LISTS:
-        return field, [part for each in value.split(LISTS[field]) if (part := each.strip())]
+        return field, [part for element in value.split(LISTS[field]) if (part := element.strip())]
     if field in RESOURCE_LISTS:
-        return field, dict(_parse_resource(field, each) for each in value.split(","))
+        return field, dict(_parse_resource(field, element) for element in value.split(","))
     if field in ("parent", "default_qos", "description", "organization"):
         return field, value
     if field in NAMES:

@@ -40,11 +40,11 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     if copies is None:
         return []
     by_node: dict[str, list[str]] = {}
-    lost = [f"{each['name']} (was on {each['node']})" for each in copies if each.get("lost")]
-    behind = [f"{each['name']} ({each['backup']})" for each in copies if each.get("backup") in ("late", "failing")]
-    for each in (each for each in copies if not each.get("lost") and not each.get("backup_unix_s")):
-        kind = KIND_TEXTS.get(each["kind"], each["kind"])
-        by_node.setdefault(each["node"], []).append(f"{kind} {each['name']}")
+    lost = [f"{copy['name']} (was on {copy['node']})" for copy in copies if copy.get("lost")]
+    behind = [f"{copy['name']} ({copy['backup']})" for copy in copies if copy.get("backup") in ("late", "failing")]
+    for copy in (copy for copy in copies if not copy.get("lost") and not copy.get("backup_unix_s")):
+        kind = KIND_TEXTS.get(copy["kind"], copy["kind"])
+        by_node.setdefault(copy["node"], []).append(f"{kind} {copy['name']}")
     lines = ["Losing a host's disk loses the task logs and events that are stored there."]
     if by_node:
         lines.append("It also loses this data, which has no second copy:")
@@ -52,7 +52,7 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     if behind:
         names = abbreviate_list(behind, NAMES_SHOWN_MAX)
         lines.append(f"The backups of these volumes are late or failing: {names}. Run `fofoca volume backup ls`.")
-    if hosts := sorted({each["node"] for each in copies if each.get("lost") and each.get("backup_unix_s")}):
+    if hosts := sorted({copy["node"] for copy in copies if copy.get("lost") and copy.get("backup_unix_s")}):
         lines += (f"Restore the volumes of {host} with `fofoca volume restore --lost-host {host}`." for host in hosts)
     if lost:
         lines += [

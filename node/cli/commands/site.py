@@ -113,22 +113,22 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
         raise CommandError("Specify either site keys or --application.")
     agents = connect.agents()
     sites = agents.list_sites(owner=owner).json()
-    if unknown := sorted(set(keys) - {each["key"] for each in sites}):
+    if unknown := sorted(set(keys) - {site["key"] for site in sites}):
         raise CommandError(f"Site {unknown[0]} not found. Run `fofoca site ls` to list the sites.")
-    chosen = [each for each in sites if each["key"] in keys or each["application"].partition(";")[0] == application]
+    chosen = [site for site in sites if site["key"] in keys or site["application"].partition(";")[0] == application]
     for start in range(0, len(chosen), at_once):
         batch = chosen[start : start + at_once]
-        for each in batch:
-            agents.restart_site(each["key"])
-        for each in batch:
-            if reason := _wait_for_restart(agents, each):
+        for document in batch:
+            agents.restart_site(document["key"])
+        for document in batch:
+            if reason := _wait_for_restart(agents, document):
                 remaining = len(chosen) - start - at_once
                 raise CommandError(
-                    f"Cannot restart site {each['key']}: {reason.rstrip('.')}. "
+                    f"Cannot restart site {document['key']}: {reason.rstrip('.')}. "
                     f"{max(0, remaining)} more sites were not restarted.",
                     TASK_FAILED,
                 )
-            print(each["key"])
+            print(document["key"])
 
 
 def _wait_for_restart(agents: Agents, before: SiteDocument) -> str:

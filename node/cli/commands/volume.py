@@ -214,10 +214,10 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
     nodes = volume_nodes(owner)
     for service in connect.agents().list_services(owner=owner or caller()).json():
         mounted = service.get("volumes", ())
-        if set(names) & set(mounted) and (others := [each for each in mounted if nodes.get(each, node) != node]):
+        if set(names) & set(mounted) and (others := [volume for volume in mounted if nodes.get(volume, node) != node]):
             _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
     for container in sorted(set(map(container_of, names)) - {""}):
-        if len({at for each, at in nodes.items() if container_of(each) == container}) > 1:
+        if len({at for volume, at in nodes.items() if container_of(volume) == container}) > 1:
             _warn(
                 f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
                 f"container move {container} {node}` to move them all."
@@ -261,7 +261,7 @@ def caller() -> str:
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
     """Return the node of each volume that a user has. The default user is the caller."""
-    return {name: each["node"] for name, each in volumes_by_name(owner).items()}
+    return {name: volume["node"] for name, volume in volumes_by_name(owner).items()}
 
 
 def volumes_by_name(owner: str | None) -> dict[str, VolumeDocument]:

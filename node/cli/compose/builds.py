@@ -30,7 +30,7 @@ LEFT_OUT = (
 def read_build(image: str, value: Any, file: ComposeFile) -> Build:
     """Return the build of an interpolated `build` field. Raises ComposeFieldError."""
     declared = {"context": value} if isinstance(value, str) else table_of(value)
-    others = [key for key, each in declared.items() if each and key not in HONOURED and not key.startswith("x-")]
+    others = [key for key, setting in declared.items() if setting and key not in HONOURED and not key.startswith("x-")]
     if refused := [key for key in others if key not in LEFT_OUT]:
         raise ComposeFieldError(f"build.{refused[0]} is not supported. The supported keys are {', '.join(HONOURED)}.")
     if others:
@@ -42,7 +42,7 @@ def read_build(image: str, value: Any, file: ComposeFile) -> Build:
         raise ComposeFieldError(f"build.context: {context!r} is not supported. Clone the repository, and use its path.")
     directory, given = file.directory / os.path.expanduser(context), declared.get("args") or {}
     if not isinstance(given, dict):
-        pairs = (str(each).partition("=") for each in list_of(given))
+        pairs = (str(argument).partition("=") for argument in list_of(given))
         given = {name: text if equals else None for name, equals, text in pairs}
     values = {str(name): file.variables.get(name) if text is None else text for name, text in given.items()}
     return Build(

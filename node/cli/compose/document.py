@@ -90,7 +90,7 @@ class _Reader:
             raise CommandError(
                 f"{ancestors[0]}: include: The chain has more than {CHAIN_MAX} steps, which is the limit."
             )
-        document = _with_tags_of(original, {key: each for key, each in original.items() if key != "include"})
+        document = _with_tags_of(original, {key: value for key, value in original.items() if key != "include"})
         variables = [str(Path(path).with_name(".env"))]
         for other_path in dict.fromkeys(_included(path, original["include"])):
             if other_path in (path, *ancestors):
@@ -102,7 +102,7 @@ class _Reader:
             parts = {name: other.get(name) or {} for name in SECTIONS}
             parts["services"] = self.services(other_path, other, required=False)
             moved = {
-                name: {key: _rebase_paths(directory, each) for key, each in part.items()}
+                name: {key: _rebase_paths(directory, definition) for key, definition in part.items()}
                 for name, part in parts.items()
             }
             document = _merge("", moved, document)
@@ -164,13 +164,13 @@ def _checked(path: str, document: Any) -> Table:
 
 
 def _included(path: str, included: Any) -> Iterator[str]:
-    for each in list_of(included):
-        if isinstance(each, dict) and (others := [key for key in each if key != "path"]):
+    for include in list_of(included):
+        if isinstance(include, dict) and (others := [key for key in include if key != "path"]):
             raise CommandError(
                 f"{path}: include: {others[0]} is not supported. An included file always uses its own directory and "
                 "the .env file there."
             )
-        for name in list_of(each.get("path") if isinstance(each, dict) else each):
+        for name in list_of(include.get("path") if isinstance(include, dict) else include):
             yield os.path.normpath(Path(path).parent / str(name))
 
 
@@ -184,13 +184,13 @@ def _rebase_paths(directory: str, declared: Any) -> Any:
         context = str(table.get("context") or ".")
         moved["build"] = table | {"context": context if "://" in context else os.path.join(directory, context)}
     if declared.get("volumes"):
-        moved["volumes"] = [_rebase_mount(directory, each) for each in list_of(declared["volumes"])]
+        moved["volumes"] = [_rebase_mount(directory, mount) for mount in list_of(declared["volumes"])]
     return declared | moved
 
 
 def _rebase_path(directory: str, path: Any) -> Any:
     if isinstance(path, list):
-        return [_rebase_path(directory, each) for each in path]
+        return [_rebase_path(directory, element) for element in path]
     if isinstance(path, dict):
         return path | {"path": _rebase_path(directory, path.get("path"))}
     return os.path.join(directory, str(path))
@@ -214,17 +214,17 @@ def _with_tags_of(original: Table, changed: Table) -> Table:
 def _merge(name: str, base: Any, override: Any) -> Any:
     """Merge two values of the field `name` by Compose's rules. `override` takes precedence over `base`."""
     if name == "build" and isinstance(base, dict) != isinstance(override, dict):
-        base, override = ({"context": each} if isinstance(each, str) else each for each in (base, override))
+        base, override = ({"context": value} if isinstance(value, str) else value for value in (base, override))
     if name in MAPPING_FIELDS or name == "args":
         base, override = _table(base), _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
-        base = {key: each for key, each in base.items() if key not in getattr(override, "replaced", ())}
-        return base | {key: _merge(key, base[key], each) if key in base else each for key, each in override.items()}
+        base = {key: value for key, value in base.items() if key not in getattr(override, "replaced", ())}
+        return base | {key: _merge(key, base[key], value) if key in base else value for key, value in override.items()}
     if name == "volumes" and isinstance(base, list):
-        return [*{_target(each): each for each in (*base, *list_of(override))}.values()]
+        return [*{_target(mount): mount for mount in (*base, *list_of(override))}.values()]
     if isinstance(base, list) and name not in REPLACED_LISTS:
-        present = {_identity(each) for each in base}
-        return base + [each for each in list_of(override) if _identity(each) not in present]
+        present = {_identity(element) for element in base}
+        return base + [element for element in list_of(override) if _identity(element) not in present]
     return base if override is None and isinstance(base, dict) else override
 
 
@@ -243,5 +243,5 @@ def _target(mount: Any) -> str:
 def _table(value: Any) -> Any:
     if not isinstance(value, list):
         return value
-    pairs = (str(each).partition("=") for each in value)
+    pairs = (str(assignment).partition("=") for assignment in value)
     return {name: text if equals else None for name, equals, text in pairs}

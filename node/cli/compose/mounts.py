@@ -59,8 +59,8 @@ def declaration(section: str, name: str, file: ComposeFile) -> Table:
 def volumes(value: Any, file: ComposeFile) -> Table:
     """Translate a service's mounts. An anonymous volume becomes a volume that only this service uses."""
     options: dict[str, list[str]] = defaultdict(list)
-    mounts = [_mount(each) for each in list_of(value)]
-    outer = tuple(f"{each.target}/" for each in mounts if each.source)
+    mounts = [_mount(entry) for entry in list_of(value)]
+    outer = tuple(f"{mount.target}/" for mount in mounts if mount.source)
     for mount in mounts:
         _check_options(mount, file)
         if mount.kind == "tmpfs":
@@ -188,8 +188,8 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
 
 def _is_content(mount: Mount, file: ComposeFile) -> bool:
     """Return whether a local path never changes in the cluster, and needs no mount points inside it."""
-    targets = (_mount(each).target for each in file.services[file.service].get("volumes", ()))
-    is_nested = any(each.startswith(f"{mount.target}/") for each in targets)
+    targets = (_mount(entry).target for entry in file.services[file.service].get("volumes", ()))
+    is_nested = any(target.startswith(f"{mount.target}/") for target in targets)
     is_unwritten = _copy(mount, file)[0] == "read-only-folder"
     return is_unwritten and not is_nested and _local_path(mount, file).exists()
 
@@ -197,7 +197,7 @@ def _is_content(mount: Mount, file: ComposeFile) -> bool:
 def _is_empty(path: Path) -> bool:
     """Return whether there is nothing to copy. Docker would create a missing directory."""
     return not path.exists() or (
-        path.is_dir() and all(each.name in (".gitkeep", ".gitignore") for each in path.iterdir())
+        path.is_dir() and all(child.name in (".gitkeep", ".gitignore") for child in path.iterdir())
     )
 
 
@@ -208,9 +208,9 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     copy, so that adding `:ro` to a mount later cannot overwrite the data that a service wrote before.
     """
     local_path = _local_path(mount, file)
-    mounts = [(name, _mount(each)) for name, service in file.services.items() for each in service.get("volumes", ())]
-    writable = [(name, each) for name, each in mounts if each.kind == "bind" and not each.read_only]
-    writers = [(name, each) for name, each in writable if _local_path(each, file) == local_path]
+    mounts = [(name, _mount(entry)) for name, service in file.services.items() for entry in service.get("volumes", ())]
+    writable = [(name, other) for name, other in mounts if other.kind == "bind" and not other.read_only]
+    writers = [(name, other) for name, other in writable if _local_path(other, file) == local_path]
     if not writers:
         digest = zlib.crc32(os.fsencode(os.path.normpath(mount.source))) & 0xFFFFFF
         return "read-only-folder", f"{_volume_name(mount.source)[:22]}-ro-{digest:06x}".lstrip("-")
@@ -218,12 +218,12 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
         service, writer = writers[0] if mount.read_only else (file.service, mount)
         return "folder", _private_volume_name(service, writer.target)
     name = _volume_name_for_directory(writers[0][1] if mount.read_only else mount)
-    others = [each.source for _, each in mounts if each.kind == "volume" and each.source == name]
-    for _, each in writable:
-        path = _local_path(each, file)
+    others = [other.source for _, other in mounts if other.kind == "volume" and other.source == name]
+    for _, other in writable:
+        path = _local_path(other, file)
         others += (
-            [each.source]
-            if _volume_name_for_directory(each) == name and path != local_path and not path.is_file()
+            [other.source]
+            if _volume_name_for_directory(other) == name and path != local_path and not path.is_file()
             else []
         )
     if others:
@@ -265,7 +265,9 @@ def _mount(entry: Any) -> Mount:
         raise ComposeFieldError(f"{target}: type: {kind!r} is not supported. Use volume, bind or tmpfs.")
     if not target or (kind == "bind" and not source):
         raise ComposeFieldError(f"{entry!r} is not valid. Specify a {'source' if target else 'target'}.")
-    if other := next((each for each in ("volume", "bind", "tmpfs") if each != kind and entry.get(each)), None):
+    if other := next(
+        (other_kind for other_kind in ("volume", "bind", "tmpfs") if other_kind != kind and entry.get(other_kind)), None
+    ):
         raise ComposeFieldError(f"{target}: `{other}` does not apply to a mount of type {kind}")
     settings = table_of(entry.get(kind) or {})
     mode = "ro" if parse_bool(entry.get("read_only") or "false") else "rw"
@@ -283,8 +285,8 @@ def _strip_trailing_slash(target: str) -> str:
 
 def tmpfs(value: Any, file: ComposeFile) -> Table:
     mounts = []
-    for each in list_of(value):
-        target, _, text = str(each).partition(":")
+    for entry in list_of(value):
+        target, _, text = str(entry).partition(":")
         options = {name: setting for name, _, setting in (option.partition("=") for option in text.split(","))}
         mounts.append(f"{target}:{options.pop('size', TMPFS_SIZE)}")
         file.ignored += [f"the option {name} of {target}" for name in options if name not in ("", "rw")]
@@ -381,6 +383,6 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
 
 def _references(value: Any) -> Iterator[tuple[str, str, Table]]:
     """Yield (name, target, all keys) for each secret or config. The target is "" if it is not set."""
-    for each in list_of(value):
-        table = each if isinstance(each, dict) else {"source": each}
+    for reference in list_of(value):
+        table = reference if isinstance(reference, dict) else {"source": reference}
         yield str(table["source"]), str(table.get("target") or ""), table

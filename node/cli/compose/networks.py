@@ -12,10 +12,14 @@ from node.cli.options.project import VARIABLE
 
 def networks(file: ComposeFile) -> Table:
     """Return the options for a service's networks. They are left out if they could not separate anything."""
-    joined = {name: list(each.get("networks") or ["default"]) for name, each in file.services.items()}
+    joined = {name: list(service.get("networks") or ["default"]) for name, service in file.services.items()}
     declared = {key: _checked(key, file) for key in joined[file.service]}
-    shared = {key: resource_name(key, each) for key, each in declared.items() if is_external(each) or each.get("name")}
-    distinct = {frozenset(each) for each in joined.values()}
+    shared = {
+        key: resource_name(key, network)
+        for key, network in declared.items()
+        if is_external(network) or network.get("name")
+    }
+    distinct = {frozenset(network_names) for network_names in joined.values()}
     separates = any(one.isdisjoint(other) for one, other in combinations(distinct, 2))
     isolate = project_flag(file, "isolate")
     segments = [shared.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]

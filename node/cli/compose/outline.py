@@ -37,7 +37,10 @@ def find_files() -> list[str]:
     for path in (directory / name for directory in (here, *here.parents) for name in DEFAULT_FILES):
         if os.path.isfile(path):
             overrides = (path.with_suffix(f".override{suffix}") for suffix in COMPOSE_SUFFIXES)
-            return [os.path.relpath(each) for each in (path, *[each for each in overrides if each.is_file()][:1])]
+            return [
+                os.path.relpath(file)
+                for file in (path, *[override for override in overrides if override.is_file()][:1])
+            ]
     return []
 
 
@@ -45,7 +48,7 @@ class Outline:
     """The structure of a project. The constructor and all methods raise CommandError for an invalid file."""
 
     def __init__(self, paths: Sequence[str], in_project: str) -> None:
-        if other := next((each for each in paths if not each.lower().endswith(COMPOSE_SUFFIXES)), None):
+        if other := next((path for path in paths if not path.lower().endswith(COMPOSE_SUFFIXES)), None):
             raise CommandError(f"{other}: The name of a Compose file must end in .yaml or .yml.")
         self.paths = list(paths)
         with self._errors():
@@ -68,7 +71,7 @@ class Outline:
     def enabled(self) -> list[str]:
         """Return the services that the active profiles select, in dependency order."""
         enabled = translation.enabled_services(self.paths[0], self._shared, self._loaded.variables)
-        return [each for each in self.services if each in enabled]
+        return [service for service in self.services if service in enabled]
 
     def with_dependencies(self, names: Iterable[str]) -> list[str]:
         """Return the services and all that they depend on, in dependency order."""
@@ -76,7 +79,7 @@ class Outline:
         for name in reversed(self.services):
             if name in selected:
                 selected.update(translation.dependencies_of(self._shared[name]))
-        return [each for each in self.services if each in selected]
+        return [service for service in self.services if service in selected]
 
     def dependencies(self, name: str) -> list[str]:
         return translation.dependencies_of(self._shared[name])

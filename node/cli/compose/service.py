@@ -51,7 +51,7 @@ DEFAULT_MEMORY_LIMIT = "2G"
 """The memory limit of a service whose file sets none. Databases need more than the default request."""
 PROFILES = "COMPOSE_PROFILES"
 DIRECT_FIELDS = {
-    **{each.compose: each.name for each in (*OPTIONS, *SERVICE_OPTIONS) if each.compose},
+    **{option.compose: option.name for option in (*OPTIONS, *SERVICE_OPTIONS) if option.compose},
     "scale": "replicas",
 }
 """Maps Compose fields to the options that accept their values unchanged."""
@@ -112,7 +112,7 @@ def load_project(paths: Sequence[str], in_project: str) -> LoadedProject:
     if profiles := project.selected(project.PROFILES):
         variables[PROFILES] = ",".join(profiles)
     variables[project.VARIABLE] = in_project or _project(path, document.get("name"), variables)
-    shared = {key: shared_fields(path, key, each, variables) for key, each in declared.items()}
+    shared = {key: shared_fields(path, key, service, variables) for key, service in declared.items()}
     return LoadedProject(document, declared, shared, variables)
 
 
@@ -125,15 +125,23 @@ def read_compose(
     OSError, BadText or CommandError.
     """
     path, (document, entry, services, variables) = paths[0], load_project(paths, in_project)
-    original_names, project_name = {normalize_name(each): each for each in services}, str(variables[project.VARIABLE])
-    if twice := next((each for each in services if original_names[normalize_name(each)] != each), None):
+    original_names, project_name = (
+        {normalize_name(original_name): original_name for original_name in services},
+        str(variables[project.VARIABLE]),
+    )
+    if twice := next(
+        (original_name for original_name in services if original_names[normalize_name(original_name)] != original_name),
+        None,
+    ):
         raise CommandError(f"{path}: the services {twice} and {original_names[normalize_name(twice)]} would both be "
                            "named "
                            f"{normalize_name(twice)}. Rename one of them.")  # fmt: skip
     enabled = (
         services
         if name
-        else enabled_services(path, {key: services[each] for key, each in original_names.items()}, variables)
+        else enabled_services(
+            path, {key: services[original_name] for key, original_name in original_names.items()}, variables
+        )
     )
     if not name and len(original_names) > 1:
         raise SeveralServices(sort_by_dependencies(path, enabled))
@@ -145,8 +153,8 @@ def read_compose(
     file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
     options["alias"] = _aliases(services, str(original_names[chosen]))
-    conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}
-    awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
+    conditions = {_dependency_condition(definition, str(original_names[chosen])) for definition in services.values()}
+    awaited = next((condition for condition in (COMPLETED, HEALTHY, STARTED) if condition in conditions), "")
     if name in ("", *services, *original_names):
         return ComposeService(chosen, options, project_name, awaited, dependencies_of(service))
     return ComposeService(name, options, in_project, awaited)
@@ -157,17 +165,17 @@ def _aliases(services: Table, name: str) -> list[str]:
     declared = services[name] if isinstance(services[name], dict) else {}
     networks = declared.get("networks")
     aliases = [declared.get("container_name"), str(declared.get("hostname") or "").partition(".")[0]]
-    for each in networks.values() if isinstance(networks, dict) else ():
-        aliases += list_of(each.get("aliases") or []) if isinstance(each, dict) else []
-    links = (link for each in services.values() for link in _links(each))
+    for network in networks.values() if isinstance(networks, dict) else ():
+        aliases += list_of(network.get("aliases") or []) if isinstance(network, dict) else []
+    links = (link for service in services.values() for link in _links(service))
     aliases += [alias for service, alias in links if service == name]
-    return sorted({normalize_name(each) for each in aliases if each} - {normalize_name(name)})
+    return sorted({normalize_name(alias) for alias in aliases if alias} - {normalize_name(name)})
 
 
 def _links(service: Any) -> list[tuple[str, str]]:
     """Return (service, alias) for each of a service's links. The alias is "" if none is given."""
     declared = service.get("links") if isinstance(service, dict) else None
-    return [(name, alias) for name, _, alias in (str(each).partition(":") for each in list_of(declared or []))]
+    return [(name, alias) for name, _, alias in (str(link).partition(":") for link in list_of(declared or []))]
 
 
 def _dependency_condition(service: Any, name: str) -> str:
@@ -213,8 +221,14 @@ def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, st
 def enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
     """Return the services that have no profile or a profile listed in COMPOSE_PROFILES."""
     active_profiles = set((variables.get(PROFILES) or "").split(","))
-    profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
-    disabled = [name for name, each in profiles.items() if each and not active_profiles & {"*", *each}]
+    profiles = {
+        name: list_of(service.get("profiles") or []) for name, service in services.items() if isinstance(service, dict)
+    }
+    disabled = [
+        name
+        for name, service_profiles in profiles.items()
+        if service_profiles and not active_profiles & {"*", *service_profiles}
+    ]
     if disabled:
         print(f"fofoca: {path}: Skipping services that need --profile or {PROFILES}: {', '.join(disabled)}",
               file=sys.stderr)  # fmt: skip
@@ -223,15 +237,15 @@ def enabled_services(path: str, services: Table, variables: Mapping[str, str | N
             f"{path}: No service is enabled, because all services have profiles. "
             f"Select them with --profile or {PROFILES}."
         )
-    enabled = {name: each for name, each in services.items() if name not in disabled}
+    enabled = {name: service for name, service in services.items() if name not in disabled}
     _check_dependencies(path, enabled, disabled)
     return enabled
 
 
 def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None:
     """Raise CommandError if a service requires another service that will not start, as Compose does."""
-    for name, each in services.items():
-        declared = (isinstance(each, dict) and each.get("depends_on")) or ()
+    for name, service in services.items():
+        declared = (isinstance(service, dict) and service.get("depends_on")) or ()
         for needed in declared:
             dependency = (declared[needed] if isinstance(declared, dict) else None) or {}
             if normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
@@ -258,12 +272,12 @@ def normalize_name(name: Any) -> str:
 def dependencies_of(service: Table) -> list[str]:
     """Return the names of the services that must start before a service."""
     needed = (*(service.get("depends_on") or ()), *(other for other, _ in _links(service)))
-    return [normalize_name(each) for each in needed]
+    return [normalize_name(dependency) for dependency in needed]
 
 
 def sort_by_dependencies(path: str, services: Table) -> list[str]:
     """Return the service names in dependency order."""
-    dependencies = {name: dependencies_of(each) for name, each in services.items()}
+    dependencies = {name: dependencies_of(service) for name, service in services.items()}
     try:
         return [name for name in TopologicalSorter(dependencies).static_order() if name in services]
     except CycleError:
@@ -276,7 +290,9 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     try:
         field_name = "environment"
         declared = interpolate(table_of(service).get(field_name) or {}, file.variables)
-        file.environment = dict(each.split("=", 1) for each in _environment(declared, file)["env"] if "=" in each)
+        file.environment = dict(
+            variable.split("=", 1) for variable in _environment(declared, file)["env"] if "=" in variable
+        )
         for field_name, entry in table_of(service).items():
             field = (
                 None if field_name.startswith("x-") and field_name not in FIELDS else interpolate(entry, file.variables)
@@ -390,13 +406,13 @@ def _combine_options(options: Table) -> Table:
 
 def command_words(value: Any) -> list[str]:
     try:
-        return [str(each) for each in value] if isinstance(value, list) else shlex.split(str(value))
+        return [str(word) for word in value] if isinstance(value, list) else shlex.split(str(value))
     except ValueError as error:
         raise ComposeFieldError(f"{value!r} is not valid. Use shell syntax for the arguments ({error}).") from None
 
 
 def _environment(value: Any, file: ComposeFile) -> Table:
-    pairs = value.items() if isinstance(value, dict) else (str(each).split("=", 1) for each in list_of(value))
+    pairs = value.items() if isinstance(value, dict) else (str(variable).split("=", 1) for variable in list_of(value))
     return {"env": [_variable(name, *rest, file=file) for name, *rest in pairs]}
 
 
@@ -407,21 +423,21 @@ def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
 
 
 def _env_file(value: Any, file: ComposeFile) -> Table:
-    long = [each if isinstance(each, dict) else {"path": each} for each in list_of(value)]
+    long = [entry if isinstance(entry, dict) else {"path": entry} for entry in list_of(value)]
     if len(long) > FILES_MAX:
         raise ComposeFieldError(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
     variables: dict[str, str | None] = {}
-    for each in long:
-        path = file.directory / str(each.get("path"))
-        if parse_bool(each.get("required", "true")) or path.exists():
+    for entry in long:
+        path = file.directory / str(entry.get("path"))
+        if parse_bool(entry.get("required", "true")) or path.exists():
             known = {**variables, **file.variables, **file.environment}
-            one_of(each.get("format") or "raw", ("raw",))
-            variables |= read_lines(f"{path}") if each.get("format") == "raw" else _read_variables(path, known)
-    return {"env-file": [_variable(name, each, file=file) for name, each in variables.items()]}
+            one_of(entry.get("format") or "raw", ("raw",))
+            variables |= read_lines(f"{path}") if entry.get("format") == "raw" else _read_variables(path, known)
+    return {"env-file": [_variable(name, text, file=file) for name, text in variables.items()]}
 
 
 def _ports(value: Any, _: ComposeFile) -> Table:
-    return {"publish": [each for entry in list_of(value) for each in _published(entry)]}
+    return {"publish": [port for entry in list_of(value) for port in _published(entry)]}
 
 
 def _published(entry: Any) -> Iterator[str]:
@@ -429,7 +445,7 @@ def _published(entry: Any) -> Iterator[str]:
     if isinstance(entry, dict):
         local = ":local" if entry.get("mode") == "host" else ""
         parts = [entry.get(name) for name in ("host_ip", "published", "target")]
-        text = ":".join(str(each) for each in parts if each) + f"/{entry.get('protocol') or 'tcp'}"
+        text = ":".join(str(part) for part in parts if part) + f"/{entry.get('protocol') or 'tcp'}"
     else:
         text, local = str(entry), ""
     match = _PORT.fullmatch(text)
@@ -457,7 +473,7 @@ def _ingress(value: Any, _: ComposeFile) -> Table:
     if unknown := sorted(table_of(value).keys() - {"ingress"}):
         raise ComposeFieldError(f"{unknown[0]} is not supported. The supported key is ingress.")
     rules = value.get("ingress") or []
-    return {"ingress": [str(each) for each in (rules if isinstance(rules, list) else [rules])] or None}
+    return {"ingress": [str(rule) for rule in (rules if isinstance(rules, list) else [rules])] or None}
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
@@ -486,9 +502,9 @@ def _sysctls(value: Any, file: ComposeFile) -> Table:
     """Translate the network sysctls and ignore the rest, which either apply to the whole node or require a recent
     kernel.
     """
-    declared = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
-    file.ignored += [f"sysctl {each.partition('=')[0]}" for each in declared if not each.startswith("net.")]
-    return {"sysctl": [each for each in declared if each.startswith("net.")]}
+    declared = [f"{name}={setting}" for name, setting in value.items()] if isinstance(value, dict) else list_of(value)
+    file.ignored += [f"sysctl {sysctl.partition('=')[0]}" for sysctl in declared if not sysctl.startswith("net.")]
+    return {"sysctl": [sysctl for sysctl in declared if sysctl.startswith("net.")]}
 
 
 def _deploy(value: Any, file: ComposeFile) -> Table:
@@ -497,10 +513,12 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
     if is_global and (declared.get("replicas") or file.declared.get("scale")):
         raise ComposeFieldError("A global service runs one instance on each node. Remove `replicas` and `scale`.")
     placement, update = (table_of(declared.get(name) or {}) for name in ("placement", "update_config"))
-    constraints = [str(each).strip() for each in placement.get("constraints") or ()]
-    rules = [_constraint(each) for each in constraints if not _ALWAYS_MET.fullmatch(each)]
-    file.ignored += [f"the constraint {each}" for each in constraints if each.startswith("node.role")]
-    spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
+    constraints = [str(constraint).strip() for constraint in placement.get("constraints") or ()]
+    rules = [_constraint(constraint) for constraint in constraints if not _ALWAYS_MET.fullmatch(constraint)]
+    file.ignored += [f"the constraint {constraint}" for constraint in constraints if constraint.startswith("node.role")]
+    spread = [
+        str(preference.get("spread")).removeprefix("node.labels.") for preference in placement.get("preferences") or ()
+    ]
     at_once = update.get("parallelism")
     stop_first = one_of(update.get("order") or "start-first", ("start-first", "stop-first")) == "stop-first"
     file.ignored += [f"the spread over {label}" for label in spread[1:]]
@@ -528,7 +546,7 @@ def _constraint(text: str) -> str:
 def _resources(declared: Table) -> Table:
     limits, reservations = (table_of(declared.get(name) or {}) for name in ("limits", "reservations"))
     devices = reservations.get("devices") or ()
-    if any("gpu" not in (each.get("capabilities") or ()) for each in devices):
+    if any("gpu" not in (device.get("capabilities") or ()) for device in devices):
         raise ComposeFieldError("Only GPUs can be reserved as devices. Use `capabilities: [gpu]`.")
     amounts = {
         "limit-cpu": limits.get("cpus"),
@@ -538,19 +556,19 @@ def _resources(declared: Table) -> Table:
         "memory": reservations.get("memory"),
         **_gpus(devices),
     }
-    return {key: each for key, each in amounts.items() if each}
+    return {key: amount for key, amount in amounts.items() if amount}
 
 
 def _gpus(devices: Any) -> Table:
-    if devices == "all" or any(each.get("count", "all") == "all" for each in devices):
+    if devices == "all" or any(device.get("count", "all") == "all" for device in devices):
         raise ComposeFieldError("Specify the number of GPUs, such as `count: 1`. Each task gets dedicated GPUs.")
-    return {"extra": [f"gpu:{each['count']}" for each in devices]}
+    return {"extra": [f"gpu:{device['count']}" for device in devices]}
 
 
 def _ulimits(value: Any, _: ComposeFile) -> Table:
     pairs = table_of(value).items()
-    both = {name: (each["soft"], each["hard"]) if isinstance(each, dict) else (each,) for name, each in pairs}
-    return {"rlimit": [f"{name}={':'.join(map(_bound, each))}" for name, each in both.items()]}
+    both = {name: (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit,) for name, limit in pairs}
+    return {"rlimit": [f"{name}={':'.join(map(_bound, bounds))}" for name, bounds in both.items()]}
 
 
 def _bound(value: Any) -> str:
@@ -566,7 +584,9 @@ def _hostname(value: Any, file: ComposeFile) -> Table:
 
 def _extra_hosts(value: Any, _: ComposeFile) -> Table:
     if isinstance(value, dict):
-        return {"add-host": [f"{name}={each}" for name, addresses in value.items() for each in list_of(addresses)]}
+        return {
+            "add-host": [f"{name}={address}" for name, addresses in value.items() for address in list_of(addresses)]
+        }
     return {"add-host": list_of(value)}
 
 

@@ -40,20 +40,20 @@ def _text(value: Any) -> str:
 
 
 def _texts(value: Any) -> list[str]:
-    return [_text(each) for each in list_of(value)]
+    return [_text(element) for element in list_of(value)]
 
 
 def _tables(value: Any) -> Table:
     """Return a list of names, or a table of names with settings, as a table of tables."""
     if isinstance(value, dict):
-        return {name: table_of(each or {}) for name, each in table_of(value).items()}
+        return {name: table_of(table or {}) for name, table in table_of(value).items()}
     return {name: {} for name in _texts(value)}
 
 
 def _dependencies(value: Any) -> Table:
     dependencies = _tables(value)
-    for each in dependencies.values():
-        one_of(each.get("condition") or STARTED, (STARTED, HEALTHY, COMPLETED))
+    for dependency in dependencies.values():
+        one_of(dependency.get("condition") or STARTED, (STARTED, HEALTHY, COMPLETED))
     return dependencies
 
 

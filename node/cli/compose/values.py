@@ -58,7 +58,7 @@ class ComposeFile:
 def table_of(value: Any) -> Table:
     if not isinstance(value, dict):
         raise ComposeFieldError(f"{value!r} is not valid. The value must be a mapping.")
-    return {str(key): each for key, each in value.items()}
+    return {str(key): child for key, child in value.items()}
 
 
 def list_of(value: Any) -> list[Any]:
@@ -90,12 +90,12 @@ def interpolate(value: Any, known: Mapping[str, str | None], *, blank: bool = Fa
             )
         return text
 
-    def fill(each: Any) -> Any:
-        if isinstance(each, dict):
-            return {key: fill(inner) for key, inner in each.items()}
-        if isinstance(each, list):
-            return [fill(inner) for inner in each]
-        return _interpolated(each, known, variable) if isinstance(each, str) else each
+    def fill(part: Any) -> Any:
+        if isinstance(part, dict):
+            return {key: fill(inner) for key, inner in part.items()}
+        if isinstance(part, list):
+            return [fill(inner) for inner in part]
+        return _interpolated(part, known, variable) if isinstance(part, str) else part
 
     return fill(value)
 

@@ -67,7 +67,7 @@ class _StringLoader(yaml.SafeLoader):
         if not isinstance(event, yaml.AliasEvent):
             self.size = self.size.plus(Size(1, 0 if is_collection else len(node.value)))
             own = Size(self.size.values - before.values, self.size.characters - before.characters)
-            below = max((self._measured[each][1] for each in _children(node)), default=0)
+            below = max((self._measured[child][1] for child in _children(node)), default=0)
             self._measured[node] = own, below + is_collection
         elif node in self._measured:
             self.size = self.size.plus(self._measured[node][0])
@@ -113,7 +113,7 @@ _StringLoader.yaml_implicit_resolvers = {
 
 def _children(node: yaml.Node) -> list[yaml.Node]:
     if isinstance(node, yaml.MappingNode):
-        return [each for pair in node.value for each in pair]
+        return [child for pair in node.value for child in pair]
     return node.value if isinstance(node, yaml.SequenceNode) else []
 
 
@@ -142,5 +142,5 @@ def size_of(value: Any) -> Size:
     """Return the size of a parsed value."""
     if not isinstance(value, dict | list):
         return Size(1, len(value or ""))
-    sizes = [size_of(each) for each in ([*value, *value.values()] if isinstance(value, dict) else value)]
-    return Size(1 + sum(each.values for each in sizes), sum(each.characters for each in sizes))
+    sizes = [size_of(child) for child in ([*value, *value.values()] if isinstance(value, dict) else value)]
+    return Size(1 + sum(size.values for size in sizes), sum(size.characters for size in sizes))

@@ -72,7 +72,7 @@ def _print_all(context: click.Context, _option: click.Parameter, requested: bool
 
 def live_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that can be changed on an active job."""
-    rows = command_line_rows(each for each in OPTIONS if each.live)
+    rows = command_line_rows(option for option in OPTIONS if option.live)
     return _apply_options(command, (_click_option(row, show_default=False) for row in rows))
 
 
@@ -140,9 +140,9 @@ class JobCommand(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the common options. For --help-all, also write the other options, grouped by topic."""
         records = {
-            each.name: record
-            for each in self.get_params(ctx)
-            if isinstance(each, click.Option) and (record := each.get_help_record(ctx))
+            option.name: record
+            for option in self.get_params(ctx)
+            if isinstance(option, click.Option) and (record := option.get_help_record(ctx))
         }
         known = {name for names in groups().values() for name in names}
         ungrouped = [name for name in records if name not in known]

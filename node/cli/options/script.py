@@ -57,8 +57,8 @@ def script_body(
     try:
         text = check_script(path.read_bytes())
         parsed, *others = script_components(text)
-        for each in (parsed, *others):
-            check_support(each, SBATCH)
+        for component in (parsed, *others):
+            check_support(component, SBATCH)
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
@@ -78,7 +78,9 @@ def script_body(
         login=login_environment,
         limits=current_limits(),
     )
-    return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])
+    return job_body(
+        expand_host_files(options), submission, [expand_host_files(component.values) for component in others]
+    )
 
 
 def _with_partition_memory(directives: Mapping[str, str], partition: str) -> dict[str, str]:
@@ -116,4 +118,4 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     ignored = ignored_options(directives, SBATCH)
     if warnings and strict:
         raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
-    output.print_warnings({"warnings": [*warnings, *(f"{path}: {each}" for each in ignored)]})
+    output.print_warnings({"warnings": [*warnings, *(f"{path}: {warning}" for warning in ignored)]})

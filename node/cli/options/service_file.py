@@ -58,10 +58,10 @@ def read_service_file(
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
     options = {
-        name.removeprefix("--"): each
-        for each in command.params
-        if isinstance(each, click.Option)
-        for name in each.opts
+        name.removeprefix("--"): option
+        for option in command.params
+        if isinstance(option, click.Option)
+        for name in option.opts
         if name.startswith("--")
     }
     unknown = next((name for name in values if name not in options and name not in NON_OPTION_KEYS), None)
@@ -75,7 +75,7 @@ def read_service_file(
 def _read(
     paths: Sequence[str], name: str, project: str, copy_directories: bool
 ) -> tuple[str, dict[str, Any], str, str, Sequence[str]]:
-    if all(each.lower().endswith(COMPOSE_SUFFIXES) for each in paths):
+    if all(path.lower().endswith(COMPOSE_SUFFIXES) for path in paths):
         from node.cli.compose.service import read_compose  # slow import that is rarely needed
 
         return read_compose(paths, name, project, copy_directories=copy_directories)
@@ -109,9 +109,9 @@ def _words(path: str, command: Any) -> tuple[str, ...]:
 def option_value(path: str, name: str, value: Any, option: click.Option) -> Any:
     """Convert a file value to its command-line form. A repeatable option gets a list."""
     if isinstance(value, dict) and option.multiple:
-        return [f"{key}={_text(path, f'{name}.{key}', each)}" for key, each in value.items()]
+        return [f"{key}={_text(path, f'{name}.{key}', child)}" for key, child in value.items()]
     if option.multiple:
-        return [_text(path, name, each) for each in (value if isinstance(value, list) else [value])]
+        return [_text(path, name, element) for element in (value if isinstance(value, list) else [value])]
     if isinstance(value, bool) != option.is_flag:
         raise CommandError(
             f"{path}: {name}: {value!r} is not valid. Use "

@@ -125,7 +125,7 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
     from sim.replay.jobs import AGENTS
 
     jobs = source.workload.details
-    recorded = {"memory": source.knows_memory, "GPUs": any(each.gpus for each in jobs)}
+    recorded = {"memory": source.knows_memory, "GPUs": any(job.gpus for job in jobs)}
     ignored = " and ".join(name for name, known in recorded.items() if known)
     pooled = [policy for policy in policies if policy != AGENTS or not on_nodes]
     if ignored and pooled:

@@ -59,6 +59,6 @@ def services(output: str, **options: Any) -> None:
     containers = draw(**options)
     with open_result(output) as out:
         out.write("cpu_milli,memory_mib,creation_time,deletion_time\n")
-        for each in containers:
-            departure_s = "" if each.stay_s == inf else f"{each.arrive_s + each.stay_s:.3f}"
-            out.write(f"{each.cpu_milli},{each.memory_mib},{each.arrive_s:.3f},{departure_s}\n")
+        for container in containers:
+            departure_s = "" if container.stay_s == inf else f"{container.arrive_s + container.stay_s:.3f}"
+            out.write(f"{container.cpu_milli},{container.memory_mib},{container.arrive_s:.3f},{departure_s}\n")

@@ -52,8 +52,8 @@ def place_on_nodes(
     )
     print_findings(pod_findings)
     runs: dict[str, list[PlacementOutcome]] = {}
-    for policy, each in itertools.product(policies, range(seed, seed + seeds)):
-        runs.setdefault(policy, []).append(play(policy, each))
+    for policy, run_seed in itertools.product(policies, range(seed, seed + seeds)):
+        runs.setdefault(policy, []).append(play(policy, run_seed))
         if not runs[policy][-1].complete:
             break
     if report:
@@ -138,7 +138,7 @@ def _make_replay(
         raise CommandError(f"--arrivals: {arrivals!r} is not valid. Use a percentage or 'trace'.") from None
     if mapping is not None or matches_format(first_lines(pods)):
         tasks, findings = read_tasks(pods, mapping, strict)
-        demands = [each.demand for each in tasks]
+        demands = [task.demand for task in tasks]
     else:
         demands, findings = read_pods(pods, strict)
 
@@ -165,18 +165,18 @@ def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[st
     return {
         "policy": policy,
         **about,
-        "allocated_fraction": mean([each.allocated_fraction for each in outcomes]),
-        "peak_allocated_fraction": mean([each.peak_fraction for each in outcomes]),
-        "gpu_allocated_fraction": mean([each.allocated.gpu for each in outcomes]),
-        "cpu_allocated_fraction": mean([each.allocated.cpu for each in outcomes]),
-        "memory_allocated_fraction": mean([each.allocated.memory for each in outcomes]),
-        "fragmented_fraction": mean([each.fragmented_fraction for each in outcomes]),
-        "arrived_fraction": mean([each.arrived_fraction for each in outcomes]),
-        "pods": mean([each.pods for each in outcomes]),
-        "placed": mean([each.placed for each in outcomes]),
-        "refused": mean([each.refused for each in outcomes]),
-        "nodes_used": mean([each.nodes_used for each in outcomes]),
-        "seeds": {str(each.seed): each.allocated_fraction for each in outcomes},
+        "allocated_fraction": mean([outcome.allocated_fraction for outcome in outcomes]),
+        "peak_allocated_fraction": mean([outcome.peak_fraction for outcome in outcomes]),
+        "gpu_allocated_fraction": mean([outcome.allocated.gpu for outcome in outcomes]),
+        "cpu_allocated_fraction": mean([outcome.allocated.cpu for outcome in outcomes]),
+        "memory_allocated_fraction": mean([outcome.allocated.memory for outcome in outcomes]),
+        "fragmented_fraction": mean([outcome.fragmented_fraction for outcome in outcomes]),
+        "arrived_fraction": mean([outcome.arrived_fraction for outcome in outcomes]),
+        "pods": mean([outcome.pods for outcome in outcomes]),
+        "placed": mean([outcome.placed for outcome in outcomes]),
+        "refused": mean([outcome.refused for outcome in outcomes]),
+        "nodes_used": mean([outcome.nodes_used for outcome in outcomes]),
+        "seeds": {str(outcome.seed): outcome.allocated_fraction for outcome in outcomes},
         "complete": complete,
     }
 

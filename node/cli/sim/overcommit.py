@@ -31,14 +31,14 @@ AUTO_COMPARISON = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
 TRACE = "trace"
 DAY_S = 86_400.0
 FIGURES: dict[str, Callable[[OvercommitResult], str]] = {
-    "PERMITTED": lambda each: str(each.ratios),
-    "USABLE CPU": lambda each: f"{each.cpu_committed:.2f}",
-    output.heading("OVERLOADED", "TOO LITTLE"): lambda each: f"{each.cpu_over:.3%}",
-    output.heading("UNMET CPU", "NOT HAD"): lambda each: f"{each.cpu_short:.3%}",
-    "MEMORY": lambda each: f"{each.memory_committed:.2f}",
-    "KILLED": lambda each: str(each.oom_kills),
-    "EVICTED": lambda each: str(each.evicted),
-    "REFUSED": lambda each: str(each.refused),
+    "PERMITTED": lambda result: str(result.ratios),
+    "USABLE CPU": lambda result: f"{result.cpu_committed:.2f}",
+    output.heading("OVERLOADED", "TOO LITTLE"): lambda result: f"{result.cpu_over:.3%}",
+    output.heading("UNMET CPU", "NOT HAD"): lambda result: f"{result.cpu_short:.3%}",
+    "MEMORY": lambda result: f"{result.memory_committed:.2f}",
+    "KILLED": lambda result: str(result.oom_kills),
+    "EVICTED": lambda result: str(result.evicted),
+    "REFUSED": lambda result: str(result.refused),
 }
 """The table columns for runs with learned ratios.
 
@@ -109,12 +109,12 @@ def _play_all(
     if output_paths["csv"]:
         from sim.replay.tasks import write_csv
 
-        for each in results:
-            name = f"{each.policy}-{each.ratios}".replace(":", "-") if len(results) > 1 else ""
+        for result in results:
+            name = f"{result.policy}-{result.ratios}".replace(":", "-") if len(results) > 1 else ""
             with open_result(output_paths["csv"], name) as out:
-                write_csv(out, each.landed)
+                write_csv(out, result.landed)
     _print(results, as_json, *files)
-    return all(each.complete for each in results)
+    return all(result.complete for result in results)
 
 
 def parse_ratios(text: str) -> list[Ratios]:
@@ -207,33 +207,33 @@ def read_scenario_failures(scenario: Scenario, text: str | None, seed: int) -> t
     submit_s, begin_s = scenario.source.workload.submit_s, scenario.source.begin_unix_s
     outages, findings = read_failures(text, [host.name for host in scenario.hosts], submit_s[0], submit_s[-1], seed)
     relative = [
-        each._replace(down_s=max(0.0, each.down_s - begin_s), up_s=each.up_s - begin_s)
-        if each.down_s > SECONDS_SINCE_1970
-        else each
-        for each in outages
+        outage._replace(down_s=max(0.0, outage.down_s - begin_s), up_s=outage.up_s - begin_s)
+        if outage.down_s > SECONDS_SINCE_1970
+        else outage
+        for outage in outages
     ]
-    return [each for each in relative if each.up_s > 0], findings
+    return [outage for outage in relative if outage.up_s > 0], findings
 
 
 def _print(results: Sequence[OvercommitResult], as_json: bool, *files: Findings) -> None:
     runs = [
         {
-            **{name: value for name, value in each._asdict().items() if name != "landed"},
-            "ratios": each.ratios._asdict(),
-            "curve": [point._asdict() for point in each.curve],
-            "nodes": [node._asdict() for node in each.nodes],
+            **{name: value for name, value in result._asdict().items() if name != "landed"},
+            "ratios": result.ratios._asdict(),
+            "curve": [point._asdict() for point in result.curve],
+            "nodes": [node._asdict() for node in result.nodes],
         }
-        for each in results
+        for result in results
     ]
     if as_json:
         about = findings_document(*files)
         output.print_json({**runs[0], **about} if len(runs) == 1 else {"runs": runs, **about})
         return
-    if any(isinstance(ratio, str) for each in results for ratio in each.ratios):
-        output.print_table(list(FIGURES), [[text(each) for text in FIGURES.values()] for each in results])
+    if any(isinstance(ratio, str) for result in results for ratio in result.ratios):
+        output.print_table(list(FIGURES), [[text(result) for text in FIGURES.values()] for result in results])
         return
     names = [name for name in runs[0] if name not in ("policy", "ratios", "complete", "curve", "nodes")]
-    titles = [f"{each.policy} {each.ratios}" for each in results]
+    titles = [f"{result.policy} {result.ratios}" for result in results]
     output.print_table(["", *titles], [[name, *(_cell(run[name]) for run in runs)] for name in names])
 
 

@@ -124,7 +124,7 @@ def plan(
         raise no_goal
     request = _with_service_growth(request, service_growth, inputs)
     findings.append(Findings("--node-type"))
-    warn_about_node_sizes([each.node for each in offers], findings[-1])
+    warn_about_node_sizes([offer.node for offer in offers], findings[-1])
     print_findings(*findings, rows="jobs")
     with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
         shares: list[float] = []

@@ -39,12 +39,14 @@ def _check_not_in_use(path: str, option: str = "") -> None:
     context = click.get_current_context(silent=True)
     if context is None:
         return
-    for each in context.command.params:
-        value = context.params.get(each.name or "")
-        if option in each.opts or not isinstance(value, str) or not _FILE_METAVAR.search(each.metavar or ""):
+    for parameter in context.command.params:
+        value = context.params.get(parameter.name or "")
+        if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(parameter.metavar or ""):
             continue
         if _is_same_file(path, value):
-            other = each.opts[-1] if isinstance(each, click.Option) else each.human_readable_name.strip("[]")
+            other = (
+                parameter.opts[-1] if isinstance(parameter, click.Option) else parameter.human_readable_name.strip("[]")
+            )
             problem = f"Cannot write {path}, because that would overwrite the file of {other}. Choose another name."
             raise CommandError(f"{option}: {problem}" if option else problem)
 

@@ -124,7 +124,7 @@ def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...],
 
 def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], options: dict[str, Any]) -> bool:
     nodes, pods, cluster = options.pop("nodes"), options.pop("pods"), options.pop("cluster")
-    node_wise = any(each is not None for each in (nodes, pods)) or (cluster is not None and trace is None)
+    node_wise = any(path is not None for path in (nodes, pods)) or (cluster is not None and trace is None)
     inapplicable: tuple[str, ...] = BATCH_OPTIONS if node_wise else NODE_OPTIONS
     if not node_wise:
         inapplicable = tuple(name for name in inapplicable if name not in SHARED_OPTIONS)
@@ -190,7 +190,7 @@ def _batch(
     source = read_batch(trace, processors, strong == "strong", strict, mapping, slurm=slurm)
     policies = policies or [default_policy(source, on_nodes=shape is not None and homes is None)]
     if shape is not None and homes is None:
-        note_ignored_requests(source, [each for each in policies if each != AGENTS], "--cluster", on_nodes=False)
+        note_ignored_requests(source, [policy for policy in policies if policy != AGENTS], "--cluster", on_nodes=False)
     print_findings(source.bad, rows="jobs")
     scenario = Scenario(source, shape, rules, clairvoyant=clairvoyant)
     outages, failure_findings = read_scenario_failures(scenario, failures, seed)
@@ -269,14 +269,14 @@ def _write_files(
     from sim.results.measures import write_csv
     from sim.traces.swf import write_swf
 
-    for each in schedules:
-        label = each.policy if len(schedules) > 1 else ""
+    for schedule in schedules:
+        label = schedule.policy if len(schedules) > 1 else ""
         if files["schedule"]:
             with open_result(files["schedule"], label) as out:
-                write_swf(out, each.workload, each.processors, each.starts_s)
+                write_swf(out, schedule.workload, schedule.processors, schedule.starts_s)
         if files["csv"]:
             with open_result(files["csv"], label) as out:
-                write_csv(out, each)
+                write_csv(out, schedule)
     if files["report"]:
         from sim.results.report import batch_report
         from sim.results.validation import validate
@@ -295,7 +295,7 @@ def _print(
     from sim.results.measures import Summary, summarise
     from sim.results.validation import validate
 
-    summaries = [summarise(each) for each in schedules]
+    summaries = [summarise(schedule) for schedule in schedules]
     if as_json:
         about = {
             "trace": source.workload.name,
@@ -304,11 +304,11 @@ def _print(
             "validation": validate(schedules[0]).document(),
             **findings_document(*findings),
         }
-        runs = [each._asdict() for each in summaries]
+        runs = [summary._asdict() for summary in summaries]
         print_json({**runs[0], **about} if len(runs) == 1 else {**about, "runs": runs})
         return
-    rows = [[name, *(_cell(name, getattr(each, name)) for each in summaries)] for name in Summary._fields[1:]]
-    print_table(["", *(each.policy for each in summaries)], rows)
+    rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
+    print_table(["", *(summary.policy for summary in summaries)], rows)
 
 
 def _cell(name: str, value: Any) -> str:

@@ -76,8 +76,8 @@ def read_inputs(
     rules: Settings = ()
     if site is not None:
         nodes, rules = cluster_of(site), to_settings(site.settings, findings.path)
-        for each in site.not_taken:
-            findings.assume(f"not imported: {each}")
+        for setting in site.not_taken:
+            findings.assume(f"not imported: {setting}")
         if assoc is None and qos is None and settings is None:
             findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
     elif live is None:
@@ -96,7 +96,9 @@ def read_inputs(
         return Inputs(Scenario(source, nodes, services=services), "the cluster's services", [findings], live_history)
     rules = rules if settings is None else read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
-    fits_pool = max(source.workload.needs) <= nodes.processors and all(each.speed == 1 for each in nodes.types)
+    fits_pool = max(source.workload.needs) <= nodes.processors and all(
+        node_type.speed == 1 for node_type in nodes.types
+    )
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
     scenario = Scenario(source, nodes, rules, policy, services=services)
     if policy == AGENTS:
@@ -153,7 +155,7 @@ def _history(tasks: Sequence[EndedTask], live: Live | None, strict: bool) -> Bat
     from sim.traces.batch_trace import BatchTrace
     from sim.traces.history import write_history
 
-    if not any(each.kind == "batch" and each.started_unix_s for each in tasks):
+    if not any(task.kind == "batch" and task.started_unix_s for task in tasks):
         return BatchTrace(Workload("history"), 0, Findings("history"), {})
     with TemporaryDirectory() as directory:
         path = Path(directory, "history")

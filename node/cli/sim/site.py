@@ -68,8 +68,8 @@ def site(
         raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
     read = read_site(conf, assoc, qos)
-    for each in read.not_taken:
-        print(f"not imported: {each}", file=sys.stderr)
+    for setting in read.not_taken:
+        print(f"not imported: {setting}", file=sys.stderr)
     settings = to_settings(read.settings, conf)
     cluster = cluster_of(read)
     _write(Path(output), cluster, rules_of(read), read.settings)
@@ -121,7 +121,7 @@ def _included(directory: Path, name: str) -> str | None:
         directory / Path(name).name,
         directory / name,
     )
-    return next((read_text(each) for each in candidates if each.is_file()), None)
+    return next((read_text(path) for path in candidates if path.is_file()), None)
 
 
 def cluster_of(read: SlurmSite) -> Cluster:
@@ -130,16 +130,16 @@ def cluster_of(read: SlurmSite) -> Cluster:
     return Cluster(
         tuple(
             NodeType(
-                name=each.names[0],
-                cpu=each.processors,
-                memory=f"{each.memory_mib}M",
-                count=len(each.names),
-                gpus=each.gpus,
-                model=each.gpu_model,
-                labels=dict.fromkeys(each.features, ""),
-                names=each.names,
+                name=group.names[0],
+                cpu=group.processors,
+                memory=f"{group.memory_mib}M",
+                count=len(group.names),
+                gpus=group.gpus,
+                model=group.gpu_model,
+                labels=dict.fromkeys(group.features, ""),
+                names=group.names,
             )
-            for each in read.nodes
+            for group in read.nodes
         )
     )
 
@@ -163,7 +163,7 @@ def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[
     if len(settings) > ENTRIES_MAX:
         limit_text = f"a live cluster accepts at most {ENTRIES_MAX:,}"
         print(f"settings.json has {len(settings):,} settings, but {limit_text}", file=sys.stderr)
-    counts = f"{cluster.processors} processors on {sum(each.count for each in cluster.types)} nodes"
+    counts = f"{cluster.processors} processors on {sum(node_type.count for node_type in cluster.types)} nodes"
     print(f"{cluster_path}, {settings_path}: {counts}, {len(settings)} settings", file=sys.stderr)
 
 
@@ -198,8 +198,8 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
     print_findings(source.bad, rows="jobs")
     print_validation(validate(first))
     played = {now.name: first, **(_what_ifs(others) if first.complete else {})}
-    changes = [each for each in (now, *others) if each.name in played]
-    schedules = [played[each.name] for each in changes]
+    changes = [alternative for alternative in (now, *others) if alternative.name in played]
+    schedules = [played[alternative.name] for alternative in changes]
     columns = waits_columns(schedules)
     _print_results(read, source, changes, schedules, columns, len(others) + 1, **out)
     return len(changes) > len(others)
@@ -226,7 +226,7 @@ def _print_results(
     from sim.results.validation import validate
     from sim.results.waits import rows_of
 
-    note_lines = [f"not imported: {each}" for each in read.not_taken] + format_findings(source.bad, rows="jobs")
+    note_lines = [f"not imported: {setting}" for setting in read.not_taken] + format_findings(source.bad, rows="jobs")
     if not schedules[0].complete or len(changes) < planned:
         note_lines.insert(0, "The replay was interrupted, so some scenarios are missing.")
     if report is not None:
@@ -234,7 +234,7 @@ def _print_results(
             out.write(site_report(read.name, source, changes, schedules, columns, note_lines))
     answers = answers_of(changes, columns)
     if as_json:
-        waits = {name: {key: each._asdict() for key, each in groups.items()} for name, groups in columns.items()}
+        waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
         about = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
         print_json({"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **about})
         return

@@ -160,13 +160,13 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
         except ValueError as error:
             raise CommandError(f"--node-type {text!r}: {error}") from None
     # A type without a price would count as free and always win.
-    unpriced = [each.name for each, text in zip(parsed, texts, strict=True) if "price=" not in text]
-    if unpriced and any(each.price for each in parsed):
+    unpriced = [node_type.name for node_type, text in zip(parsed, texts, strict=True) if "price=" not in text]
+    if unpriced and any(node_type.price for node_type in parsed):
         raise CommandError(
             f"--node-type {unpriced[0]} has no price, so it cannot be compared with the other types. "
             "Add price=NUMBER to every type."
         )
-    if len({each.name for each in parsed}) < len(parsed):
+    if len({node_type.name for node_type in parsed}) < len(parsed):
         raise CommandError("Two --node-type options have the same name. Give each type its own name.")
     findings = Findings("--node-type")
     if any("count=" in text for text in texts):
@@ -193,7 +193,7 @@ def _batch(
     from sim.replay.jobs import AGENTS, check_policy
 
     check_policy(policy)
-    cores = [each.cpu_milli // 1000 for each in types]
+    cores = [node_type.cpu_milli // 1000 for node_type in types]
     if not all(cores):
         raise BadValue(
             "node-type", types[cores.index(0)].name, "A node type for a batch trace needs at least one whole core."
@@ -203,11 +203,11 @@ def _batch(
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
-    widest = max((each.nodes for each in source.workload.details), default=0)
-    ample = [max(AMPLE, widest, -(-trials.largest // each)) for each in cores]
+    widest = max((details.nodes for details in source.workload.details), default=0)
+    ample = [max(AMPLE, widest, -(-trials.largest // node_cores)) for node_cores in cores]
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
-        cluster = Cluster(tuple(each.with_count(count) for each, count in zip(types, fleet, strict=True)))
+        cluster = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
         return cluster if uses_agents_queue and on_nodes else cluster.processors
 
     @cache
@@ -229,7 +229,7 @@ def _batch(
     print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
-        if sum(count * each for count, each in zip(fleet, cores, strict=True)) < trials.largest:
+        if sum(count * node_cores for count, node_cores in zip(fleet, cores, strict=True)) < trials.largest:
             return None
         # The cached first check rules out node types that are too small without building ever larger clusters.
         unlimited = tuple(most if count else 0 for count, most in zip(fleet, ample, strict=True))
@@ -249,12 +249,12 @@ def _unfit_types(
 
     note_split_jobs(source, types)
     unfit = []
-    for index, each in enumerate(types):
-        alone = trials.queue(0, Cluster((each.with_count(ample[index]),))).refusals(source.workload)
+    for index, node_type in enumerate(types):
+        alone = trials.queue(0, Cluster((node_type.with_count(ample[index]),))).refusals(source.workload)
         if (count := alone.total() - always_rejected) > 0:
             unfit.append(index)
-            example = describe_oversized(source, [each])
-            print(f"Node type {each.name} alone cannot run {count} jobs. {example}".strip(), file=sys.stderr)
+            example = describe_oversized(source, [node_type])
+            print(f"Node type {node_type.name} alone cannot run {count} jobs. {example}".strip(), file=sys.stderr)
     return unfit
 
 
@@ -270,23 +270,26 @@ def _nodes(
     visits, findings = read_tasks(pods, mapping, strict)
     print_findings(findings)
     trials = NodeInputs(visits)
-    unplaced = [trials.never_placed(each.specs(1), policy) for each in types]
-    hopeless = trials.never_placed([each.specs(1)[0] for each in types], policy)
+    unplaced = [trials.never_placed(node_type.specs(1), policy) for node_type in types]
+    hopeless = trials.never_placed([node_type.specs(1)[0] for node_type in types], policy)
     unfit = [index for index, count in enumerate(unplaced) if count > hopeless]
     for index in unfit:
         print(f"Node type {types[index].name} alone cannot run {unplaced[index]} tasks.", file=sys.stderr)
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
-        specs = [spec for each, count in zip(types, fleet, strict=True) for spec in each.specs(count)]
+        specs = [spec for node_type, count in zip(types, fleet, strict=True) for spec in node_type.specs(count)]
         return parallel_map(lambda number: trials.run(number, specs, policy), inputs)
 
     return judge, 1, unfit, findings
 
 
 def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
-    if [each.name for each in types] == [PROCESSOR] and fleet[0] > 1:
+    if [node_type.name for node_type in types] == [PROCESSOR] and fleet[0] > 1:
         return f"{fleet[0]} processors"
-    return " + ".join(f"{count} {each.name}" for each, count in zip(types, fleet, strict=True) if count) or "nothing"
+    return (
+        " + ".join(f"{count} {node_type.name}" for node_type, count in zip(types, fleet, strict=True) if count)
+        or "nothing"
+    )
 
 
 def _print(
@@ -296,7 +299,7 @@ def _print(
     if as_json:
         output.print_json(
             {
-                "nodes": {each.name: count for each, count in zip(types, sizing.best.counts, strict=True)},
+                "nodes": {node_type.name: count for node_type, count in zip(types, sizing.best.counts, strict=True)},
                 "price": sizing.price,
                 "share": sizing.best.share,
                 "inputs": resamples + 1,
@@ -308,7 +311,7 @@ def _print(
             }
         )
         return
-    priced = any(each.price for each in types)
+    priced = any(node_type.price for node_type in types)
     _print_trials(sizing.trials, types, as_json, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
@@ -317,10 +320,10 @@ def _print(
         [output.heading("METRIC", "FIGURE"), "VALUE"],
         [[name, _format_metric(sizing.best.figures[name])] for name in figures],
     )
-    for each in sizing.missed:
-        values = ", ".join(f"{target.figure} {_format_metric(each.figures[target.figure])}" for target in targets)
+    for trial in sizing.missed:
+        values = ", ".join(f"{target.figure} {_format_metric(trial.figures[target.figure])}" for target in targets)
         print(
-            f"\nA larger size misses the targets: {_format_fleet(types, each.counts)} meets them for {each.share:.0%} "
+            f"\nA larger size misses the targets: {_format_fleet(types, trial.counts)} meets them for {trial.share:.0%} "
             "of the "
             f"inputs. On the trace: {values}"
         )
@@ -331,7 +334,7 @@ def _format_metric(value: float) -> str:
 
 
 def _trials(trials: Sequence[Trial]) -> list[dict[str, Any]]:
-    return [{"nodes": list(each.counts), "share": each.share, "figures": dict(each.figures)} for each in trials]
+    return [{"nodes": list(trial.counts), "share": trial.share, "figures": dict(trial.figures)} for trial in trials]
 
 
 def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: bool, resamples: int) -> None:
@@ -340,7 +343,7 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
         return
     rows = [
         [_format_fleet(types, trial.counts), f"{trial.share:.0%}"]
-        for trial in sorted(trials, key=lambda each: each.counts)
+        for trial in sorted(trials, key=lambda candidate: candidate.counts)
         if trial.figures or len(types) == 1  # Mixes that cannot run every job were not replayed.
     ]
     passed = output.heading(f"INPUTS PASSED (OF {resamples + 1})", f"MEET THE TARGETS, OF {resamples + 1} INPUTS")

@@ -195,13 +195,17 @@ def _batch(
     slurm = NO_RULES
     if on.cluster is not None:
         full_cluster, slurm = read_cluster_and_rules(on.cluster, cluster_findings)
-        clusters = {each.processors: each for each in (_scale(full_cluster, share) for share in on.shares)}
+        clusters = {cluster.processors: cluster for cluster in (_scale(full_cluster, share) for share in on.shares)}
         sizes = list(clusters)
-        for each in clusters.values():
+        for cluster in clusters.values():
             if lost := [
-                new.name for old, new in zip(full_cluster.types, each.types, strict=True) if old.count and not new.count
+                new.name
+                for old, new in zip(full_cluster.types, cluster.types, strict=True)
+                if old.count and not new.count
             ]:
-                cluster_findings.assume(f"at {each.node_count} nodes, the count of {', '.join(lost)} is rounded to 0")
+                cluster_findings.assume(
+                    f"at {cluster.node_count} nodes, the count of {', '.join(lost)} is rounded to 0"
+                )
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
     sizes = sizes or [source.processors]
     policies = policies or [default_policy(source, on_nodes=bool(clusters))]
@@ -214,10 +218,12 @@ def _batch(
     if AGENTS in policies and min(sizes) >= trials.largest:
         queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))
         record_rejected_jobs(queue, source, source.bad)
-        for each in clusters.values():
-            more = trials.queue(0, each).refusals(source.workload).total() - queue.refusals(source.workload).total()
+        for cluster in clusters.values():
+            more = trials.queue(0, cluster).refusals(source.workload).total() - queue.refusals(source.workload).total()
             if more > 0:
-                source.bad.assume(f"the results for {each.node_count} nodes exclude {more} jobs that do not fit there")
+                source.bad.assume(
+                    f"the results for {cluster.node_count} nodes exclude {more} jobs that do not fit there"
+                )
     print_findings(source.bad, cluster_findings, rows="jobs")
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
@@ -259,9 +265,13 @@ def _node_wise(
     trials, full_cluster = NodeInputs(visits), read_cluster(cluster, cluster_findings)
     print_findings(findings, cluster_findings)
     clusters = {share: _scale(full_cluster, share) for share in shares}
-    ratios = {str(each): each for each in parse_ratios(overcommit)}
+    ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}
     use, usage_findings = read_usage(usage, 0)
-    assumed = [assumption for each in (findings, cluster_findings, *usage_findings) for assumption in each.assumed]
+    assumed = [
+        assumption
+        for source_findings in (findings, cluster_findings, *usage_findings)
+        for assumption in source_findings.assumed
+    ]
 
     def work(run: Parameters) -> Mapping[str, Any]:
         specs = clusters[run["nodes"]].specs

@@ -74,13 +74,13 @@ def what_if(
 
     if types and not added:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
-    named = {each.name: each for each in map(_node_type, types)}
+    named = {node_type.name: node_type for node_type in map(_node_type, types)}
     copy = read_live(file) if file else snapshot_client.fetch_snapshot()
     by_resource = _ratios(ratios)
     changes = machine.Changes(
         drain={
             name: parse_duration(after, "--drain") if after else None
-            for name, _, after in (each.partition(":") for each in drains)
+            for name, _, after in (drain.partition(":") for drain in drains)
         },
         remove=tuple(dict.fromkeys(removed)),
         add=tuple(_addition(text, copy, cluster, named) for text in added),
@@ -136,8 +136,8 @@ def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeT
     match = _ADD.fullmatch(text)
     if match is None:
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
-    known: dict[str, NodeType] = {each.name: each for each in map(_type_of_node, copy.nodes)}
-    known |= {each.name: each for each in read_cluster(cluster).types} if cluster else {}
+    known: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, copy.nodes)}
+    known |= {node_type.name: node_type for node_type in read_cluster(cluster).types} if cluster else {}
     known |= named
     if match[2] not in known:
         hint = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
@@ -200,11 +200,11 @@ def document(copy: Live, comparison: Comparison) -> dict[str, Any]:
 
 def _future(future: Future) -> dict[str, Any]:
     return {
-        "jobs": [each._asdict() for each in future.waits],
-        "new_jobs": [each._asdict() for each in future.new_jobs],
+        "jobs": [wait._asdict() for wait in future.waits],
+        "new_jobs": [wait._asdict() for wait in future.new_jobs],
         "refused": future.refused,
-        "moved": [each._asdict() for each in future.moved],
-        "nodes": [each._asdict() for each in future.loads],
+        "moved": [move._asdict() for move in future.moved],
+        "nodes": [load._asdict() for load in future.loads],
         "until_s": future.until_s,
         "complete": future.complete,
     }
@@ -219,33 +219,33 @@ def _print(copy: Live, comparison: Comparison, horizon_s: float) -> None:
 
 
 def _print_moved(then: Future, horizon_s: float) -> None:
-    stranded = [each for each in then.moved if not each.now]
+    stranded = [move for move in then.moved if not move.now]
     if then.moved:
         print(f"\n{len(then.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
         rows = [
-            [each.task, each.name, each.owner, each.was, each.now or "-",
-             _format_delay(each.in_s) if each.now else "lost" if each.lost else _not_started(then, horizon_s)]
-            for each in sorted(then.moved, key=lambda each: bool(each.now))
+            [move.task, move.name, move.owner, move.was, move.now or "-",
+             _format_delay(move.in_s) if move.now else "lost" if move.lost else _not_started(then, horizon_s)]
+            for move in sorted(then.moved, key=lambda moved: bool(moved.now))
         ]  # fmt: skip
         renamed = (("OLD NODE", "WAS ON"), ("NEW NODE", "THEN ON"), ("RESTARTS", "STARTS ANEW"))
         _table(["TASK", "NAME", "OWNER", *(output.heading(*names) for names in renamed)], rows)
 
 
 def _print_waits(comparison: Comparison, horizon_s: float) -> None:
-    before = {each.job: each for each in comparison.now.waits}
+    before = {wait.job: wait for wait in comparison.now.waits}
     if comparison.then.waits:
         print("\nStart times of pending jobs (first task - last task):")
         rows = [
             [
-                each.job,
-                each.name,
-                each.owner,
-                each.waiting,
-                _format_start_range(before[each.job], comparison.now, horizon_s),
-                _format_start_range(each, comparison.then, horizon_s),
-                ",".join(each.nodes[:4]),
+                wait.job,
+                wait.name,
+                wait.owner,
+                wait.waiting,
+                _format_start_range(before[wait.job], comparison.now, horizon_s),
+                _format_start_range(wait, comparison.then, horizon_s),
+                ",".join(wait.nodes[:4]),
             ]
-            for each in comparison.then.waits
+            for wait in comparison.then.waits
         ]
         _table(["JOB", "NAME", "OWNER", "TASKS", "NOW", "THEN", "THEN ON"], rows)
 
@@ -254,8 +254,8 @@ def _print_new(then: Future, horizon_s: float) -> None:
     if then.new_jobs:
         print("\nThe new jobs would start:")
         rows = [
-            [each.name, each.waiting, each.started, _format_start_range(each, then, horizon_s), _format_nodes(each)]
-            for each in then.new_jobs
+            [wait.name, wait.waiting, wait.started, _format_start_range(wait, then, horizon_s), _format_nodes(wait)]
+            for wait in then.new_jobs
         ]
         _table(["NAME", "TASKS", "PLACED", "START", "ON"], rows)
     for text in then.refused:
@@ -263,8 +263,8 @@ def _print_new(then: Future, horizon_s: float) -> None:
 
 
 def _print_loads(comparison: Comparison) -> None:
-    now = {each.node: each for each in comparison.now.loads}
-    then = {each.node: each for each in comparison.then.loads}
+    now = {load.node: load for load in comparison.now.loads}
+    then = {load.node: load for load in comparison.then.loads}
     span = output.duration(comparison.then.until_s)
     print(f"\nCommitted share of allocatable resources (now -> then; after settling, and mean over {span}):")
     fields = ("cpu", "cpu_mean", "memory", "memory_mean", "tasks")
@@ -283,7 +283,7 @@ def _table(head: list[str], rows: list[list[Any]]) -> None:
 
 def _change(now: CommittedLoad | None, then: CommittedLoad | None, field: str) -> str:
     form = "d" if field == "tasks" else ".0%"
-    before, after = (f"{getattr(each, field):{form}}" if each is not None else "-" for each in (now, then))
+    before, after = (f"{getattr(load, field):{form}}" if load is not None else "-" for load in (now, then))
     return before if before == after else f"{before} -> {after}"
 
 

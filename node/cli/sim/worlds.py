@@ -91,8 +91,8 @@ def world(
         raise CommandError(f"--homes: {homes} is not valid. The value must not exceed --nodes ({nodes}).")
     tried = failed = 0
     try:
-        for each in range(seed, seed + seeds):
-            result = run_world(each, nodes, homes, jobs, gossip=gossip, traced=trace)
+        for run_seed in range(seed, seed + seeds):
+            result = run_world(run_seed, nodes, homes, jobs, gossip=gossip, traced=trace)
             tried += 1
             failed += not result.passed
             if seeds > 1 and sys.stderr.isatty():

@@ -150,9 +150,9 @@ def _own_names(spec: JobSpec) -> list[str]:
     if spec.service is None or not (project := spec.project):
         return []
     names = (spec.service.name.removeprefix(qualified_name(project, "")), *spec.deploy.aliases)
-    taken = {each.partition("=")[0] for each in spec.networking.hosts}
+    taken = {entry.partition("=")[0] for entry in spec.networking.hosts}
     spellings = dict.fromkeys(spelling for name in names for spelling in (name, name.replace("-", "_")))
-    return [each for each in spellings if each not in taken]
+    return [spelling for spelling in spellings if spelling not in taken]
 
 
 def _host(text: str) -> tuple[str, str]:

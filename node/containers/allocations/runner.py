@@ -155,7 +155,9 @@ class AllocationRunner:
         if self._services.network is not None:
             self._services.network.recover(wanted.keys() | self._removing)
         self._services.grants.keep_only(wanted)
-        await self._services.work.keep_only({name: each.spec.files.archives for name, each in wanted.items()})
+        await self._services.work.keep_only(
+            {name: allocation.spec.files.archives for name, allocation in wanted.items()}
+        )
         await self._services.limiter.keep_only(wanted.keys() | self._removing)
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():

@@ -83,7 +83,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         variables |= job_components.variables(components, nodes, str(number))
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
             layout = job_components.parse_components(components)
-            counts = [each.cpus_per_node for each in layout for _ in range(each.nodes)]
+            counts = [component.cpus_per_node for component in layout for _ in range(component.nodes)]
             variables["SLURM_JOB_CPUS_PER_NODE"] = format_repeated_counts(counts)
     return {
         **variables,

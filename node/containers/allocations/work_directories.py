@@ -71,8 +71,8 @@ class WorkDirectories:
         """
         requested, name, owner = allocation.spec.files, str(allocation.id), allocation.owner
         inputs: Archives = []
-        for each in requested.inputs:
-            inputs += await self._artifacts_of(owner, each)
+        for job_input in requested.inputs:
+            inputs += await self._artifacts_of(owner, job_input)
         inputs = list(dict.fromkeys(inputs))  # An array and its rerun both provide the repeated tasks.
         inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
         await self.remove(name)  # left by an agent that exited during this setup
@@ -81,7 +81,7 @@ class WorkDirectories:
         if requested.contents:
             root_id = host_ids[0] - ids[0] if is_unmapped else 0
             self._contents[name] = [
-                await self._content_mount(name, owner, each, root_id) for each in requested.contents
+                await self._content_mount(name, owner, content, root_id) for content in requested.contents
             ]
         if not requested.has_work_directory:
             return
@@ -96,7 +96,7 @@ class WorkDirectories:
         copied = requested.uploads[shared_count:]
         if copied and not (shared_count or self._mounted) and await self._link_packages(name, owner, copied[0]):
             copied = copied[1:]
-        for digest, below in (*((each, "") for each in copied), *inputs):
+        for digest, below in (*((archive, "") for archive in copied), *inputs):
             await self._extract(LayerKey(owner, digest, file_ids), directory, below)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
@@ -186,7 +186,7 @@ class WorkDirectories:
         digest = problem = ""
         seen_as = WORK_TARGET if self._mounted else str(directory.absolute())
         try:
-            matches = {each: await trio.to_thread.run_sync(find_matches, directory, each) for each in patterns}
+            matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
             if names := [name for paths in matches.values() for name in paths]:
                 digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names, seen_as)))
             if allocation.spec.gang is None or allocation.id.index == 0:

@@ -78,7 +78,7 @@ def ensure_compiled(program: Program, cache: Path, works: Callable[[Path], bool]
     if prebuilt.exists() and works(prebuilt):
         return prebuilt if prebuilt == binary or is_public(prebuilt) else _copy_to_cache(prebuilt, binary)
     tries = ((compiler, flags) for compiler in filter(shutil.which, program.compilers) for flags in program.flag_sets)
-    return binary if works(binary) or any(_compile(program, *each, binary, works) for each in tries) else None
+    return binary if works(binary) or any(_compile(program, *attempt, binary, works) for attempt in tries) else None
 
 
 def _copy_to_cache(prebuilt: Path, binary: Path) -> Path:

@@ -70,7 +70,7 @@ def get(path: str) -> None:
     if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
         raise OSError("not a regular file or directory")
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", bufsize=BLOCK_BYTES, format=tarfile.PAX_FORMAT) as tar:
-        tar.add(source, arcname=os.path.basename(source) or ".", filter=lambda each: _filter_entry(each, source))
+        tar.add(source, arcname=os.path.basename(source) or ".", filter=lambda member: _filter_entry(member, source))
 
 
 def _filter_entry(entry: tarfile.TarInfo, source: str) -> tarfile.TarInfo | None:

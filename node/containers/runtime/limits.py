@@ -26,10 +26,10 @@ class AdditionalLimits:
 def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
     """Describe the first rlimit of a process that differs from `rlimits`. Return None if all match or it has exited."""
     with suppress(ProcessLookupError):
-        for each in rlimits:
-            actual = resource.prlimit(pid, _number(each.name))
-            if actual != _pair(each):
-                return f"rlimit {each.name} is {actual[0]}:{actual[1]} instead of {each.soft}:{each.ceiling}"
+        for rlimit in rlimits:
+            actual = resource.prlimit(pid, _number(rlimit.name))
+            if actual != _pair(rlimit):
+                return f"rlimit {rlimit.name} is {actual[0]}:{actual[1]} instead of {rlimit.soft}:{rlimit.ceiling}"
     return None
 
 
@@ -40,8 +40,8 @@ def set_rlimits(rlimits: Iterable[Rlimit], pids: Iterable[int]) -> None:
     """
     for pid in pids:
         with suppress(ProcessLookupError):
-            for each in rlimits:
-                _set(pid, each)
+            for rlimit in rlimits:
+                _set(pid, rlimit)
 
 
 def _set(pid: int, rlimit: Rlimit) -> None:

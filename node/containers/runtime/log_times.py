@@ -79,7 +79,7 @@ def time_marks_between(directory: Path, stream: Stream, start: int, end: int) ->
         if first < end and start < first + length:
             with _open_marks(path, first) as marks:
                 position = max(0, bisect_right(marks, start, key=_offset) - 1)
-                between += takewhile(lambda each: each.offset < end, (marks[at] for at in range(position, len(marks))))
+                between += takewhile(lambda mark: mark.offset < end, (marks[at] for at in range(position, len(marks))))
     return between
 
 

@@ -17,7 +17,7 @@ _LIMITS = ("memory_bytes", "cpu_milli", "cpu_limit_milli", "pids_max", "oom_scor
 _SIGNALS = ("time_limit_s", "stop_grace_s", "stop_signal", "warn_signal", "warn_s", "warn_alone", "warn_steps")
 _FREE = {*_APPLIED_AS_THE_USER, *_CHOSEN_BY_THE_NODE, *_LIMITS, *_SIGNALS, "stdin_open", "files", "privileges"}
 _DEFAULTS = ContainerSpec(name="defaults", argv=("true",))
-_FIXED = tuple(each.name for each in fields(ContainerSpec) if each.name not in _FREE)
+_FIXED = tuple(field.name for field in fields(ContainerSpec) if field.name not in _FREE)
 
 
 def is_eligible(spec: ContainerSpec) -> bool:

@@ -241,7 +241,7 @@ class SessionHolder:
             if has_update or now_s >= until_s:
                 texts = [bytes(buffer.data) for buffer in self.buffers]
                 _respond(client, self.code if finished else RUNNING, *texts)
-        self.reading = [] if has_update else [each for each in self.reading if now_s < each[1]]
+        self.reading = [] if has_update else [reader for reader in self.reading if now_s < reader[1]]
 
 
 def _receive_exactly(client: socket, length: int) -> bytearray:
@@ -300,11 +300,11 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
             os._exit(127)
     for end in {*child_fds}:
         os.close(end)
-    for each in {*parent_fds}:
-        os.set_blocking(each, False)
+    for fd in {*parent_fds}:
+        os.set_blocking(fd, False)
         if not size[0]:  # larger pipes save round trips; the kernel may refuse
             with Suppressed(OSError):
-                fcntl.fcntl(each, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which is named only since Python 3.10
+                fcntl.fcntl(fd, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which is named only since Python 3.10
     return pid, parent_fds[0], list(parent_fds[1:])
 
 

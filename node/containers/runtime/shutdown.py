@@ -18,13 +18,15 @@ from node.containers.runtime.directory import ContainerDirectory, all_directorie
 
 
 def running_containers(containers: Path) -> list[ContainerDirectory]:
-    return [each for each in all_directories(containers) if each.is_locked()] if containers.is_dir() else []
+    return (
+        [directory for directory in all_directories(containers) if directory.is_locked()] if containers.is_dir() else []
+    )
 
 
 async def stop_all(containers: Iterable[ContainerDirectory]) -> None:
     async with trio.open_nursery() as nursery:
-        for each in containers:
-            nursery.start_soon(_stop, each)
+        for container in containers:
+            nursery.start_soon(_stop, container)
 
 
 async def _stop(container: ContainerDirectory) -> None:
@@ -36,5 +38,9 @@ async def _stop(container: ContainerDirectory) -> None:
 
 def invisible_containers(containers: Iterable[ContainerDirectory]) -> list[str]:
     """Return the names of the containers whose supervisor is not visible in this pid namespace."""
-    supervisors = ((each, each.supervisor_pid()) for each in containers)
-    return [each.name for each, pid in supervisors if pid and not supervisor.holds_lock(each, pid) and each.is_locked()]
+    supervisors = ((container, container.supervisor_pid()) for container in containers)
+    return [
+        directory.name
+        for directory, pid in supervisors
+        if pid and not supervisor.holds_lock(directory, pid) and directory.is_locked()
+    ]

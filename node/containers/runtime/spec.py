@@ -67,16 +67,16 @@ class FileMounts:
 
     @property
     def volume_directories(self) -> list[VolumeMount]:
-        return [each for each in self.volumes if not each.is_file and each.target != ROOT_MOUNT]
+        return [volume for volume in self.volumes if not volume.is_file and volume.target != ROOT_MOUNT]
 
     @property
     def root_volume(self) -> VolumeMount | None:
         """The volume that holds the writable layer of the root file system."""
-        return next((each for each in self.volumes if each.target == ROOT_MOUNT), None)
+        return next((volume for volume in self.volumes if volume.target == ROOT_MOUNT), None)
 
     @property
     def volume_files(self) -> list[VolumeMount]:
-        return [each for each in self.volumes if each.is_file]
+        return [volume for volume in self.volumes if volume.is_file]
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,7 +395,7 @@ def check(spec: ContainerSpec) -> None:
         f"Base images require a rootfs, and must be fewer than {STACK_MAX} absolute paths.",
     )
     for name, ids in (("user", spec.user), ("groups", spec.groups + spec.added_groups)):
-        _require(all(0 <= each < USER_RANGE for each in ids), name, ids, f"Ids must be below {USER_RANGE}.")
+        _require(all(0 <= id_ < USER_RANGE for id_ in ids), name, ids, f"Ids must be below {USER_RANGE}.")
     plain = all(map(SYSCTL.fullmatch, spec.sysctls)) and not (spec.sysctls and spec.host_network)
     _require(
         plain,

@@ -70,7 +70,7 @@ class Workers(WorkerEnvironment):
         return RangeDirectory(self._root / name)
 
     def directories(self) -> list[RangeDirectory]:
-        return [RangeDirectory(each.path) for each in all_directories(self._root)]
+        return [RangeDirectory(directory.path) for directory in all_directories(self._root)]
 
     def purge(self) -> None:
         for directory in self.directories():

@@ -105,7 +105,7 @@ class CaddyProcess:
     def apply(self, config: bytes, acme_root: str, files: Mapping[str, bytes]) -> None:
         """Start or reload Caddy if necessary, after writing `files` to its storage. Raises Conflict or OSError."""
         is_running = self.is_running()
-        applied = [read_text_or_empty(each) for each in (self._config, self._directory / ACME_ROOT)]
+        applied = [read_text_or_empty(path) for path in (self._config, self._directory / ACME_ROOT)]
         if is_running and not files and applied == [config.decode(), acme_root]:
             return
         self._prepare()

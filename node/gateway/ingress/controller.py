@@ -85,7 +85,7 @@ class IngressController:
                 status is not None and is_reachable_host(status) and not self._directory.problems.get(node)
             ):
                 self._usable_s[node] = now_s
-        return choose_issuer(nodes, {each: now_s - self._usable_s[each] for each in nodes})
+        return choose_issuer(nodes, {node: now_s - self._usable_s[node] for node in nodes})
 
     def _upstream(self, route: Route) -> str:
         if route.service == SITES:

@@ -78,7 +78,8 @@ class IngressDirectory:
     def requested_routes(self) -> list[Route]:
         """Return the rules of all services, those of the oldest service first, and then those for sites."""
         services = sorted(
-            (each.service for each in self._machine.services("", trio.current_time())), key=lambda each: each.born
+            (service.service for service in self._machine.services("", trio.current_time())),
+            key=lambda service: service.born,
         )
         return [
             Route(*rule, service.owner, service.name)
@@ -96,8 +97,8 @@ class IngressDirectory:
             if domains is not None and self.names.get(host) is None and not is_within(host, domains):
                 allowed = f"only these domains: {', '.join(domains)}" if domains else "no domain"
                 raise NotPermitted(f"Cannot use the host name {host}: an operator allows {owner} {allowed}.")
-        new = [each for each in hosts if self.names.get(each) is None]
-        if new and len(new) + sum(each == owner for _, each in self.names.items()) > NAMES_PER_OWNER_MAX:
+        new = [host for host in hosts if self.names.get(host) is None]
+        if new and len(new) + sum(host_owner == owner for _, host_owner in self.names.items()) > NAMES_PER_OWNER_MAX:
             raise Conflict(f"A user can have {NAMES_PER_OWNER_MAX} host names. Release some with `fofoca ingress rm`.")
         return new
 
@@ -141,8 +142,8 @@ class IngressDirectory:
         """Release a host name, delete its uploaded certificate, and return its former owner."""
         if (owner := self.names.get(host)) is None or not (operator or owner == user):
             raise NotFound(f"You have no host name {host[:253]}. Run `fofoca ingress ls`.")
-        users = [each.service for each in self.requested_routes() if (each.host, each.owner) == (host, owner)]
-        if (users := [each for each in users if each != SITES]) and owner == user:
+        users = [route.service for route in self.requested_routes() if (route.host, route.owner) == (host, owner)]
+        if (users := [service for service in users if service != SITES]) and owner == user:
             raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
         removals = [
             self.names.change(host, lambda _: None),
@@ -159,7 +160,7 @@ class IngressDirectory:
 
     def uploaded(self) -> dict[str, Certificate]:
         stored = self.credentials.group(UPLOADED)
-        return {host: msgspec.json.decode(each, type=Certificate) for host, each in stored.items()}
+        return {host: msgspec.json.decode(encoded, type=Certificate) for host, encoded in stored.items()}
 
     def caddy_files(self) -> dict[str, bytes]:
         """Return the shared files of Caddy's storage by path."""
@@ -221,7 +222,7 @@ def certificates_in(contents: Mapping[str, bytes]) -> dict[str, Certificate]:
         for path, chain in files.items()
         if path.startswith("certificates/") and path.endswith(".crt")
     }
-    return {host: each for host, each in pairs.items() if validity_of(each) is not None}
+    return {host: certificate for host, certificate in pairs.items() if validity_of(certificate) is not None}
 
 
 def _is_unexpired(certificate: Certificate | None) -> bool:
@@ -256,8 +257,10 @@ def _check_certificate(host: str, certificate: Certificate) -> None:
 
     if validity_of(certificate) is None:
         raise InvalidValue("chain", "(not shown)", "Use a PEM certificate and its own PEM key without a passphrase.")
-    extensions = (each.value for each in x509.load_pem_x509_certificate(certificate.chain.encode()).extensions)
-    alternatives = (each for each in extensions if isinstance(each, x509.SubjectAlternativeName))
-    names = [name.lower() for each in alternatives for name in each.get_values_for_type(x509.DNSName)]
+    extensions = (
+        extension.value for extension in x509.load_pem_x509_certificate(certificate.chain.encode()).extensions
+    )
+    alternatives = (extension for extension in extensions if isinstance(extension, x509.SubjectAlternativeName))
+    names = [name.lower() for alternative in alternatives for name in alternative.get_values_for_type(x509.DNSName)]
     if host not in names and f"*.{host.partition('.')[2]}" not in names:
         raise InvalidValue("chain", ", ".join(names)[:200], f"Use a certificate for {host}.")

@@ -250,9 +250,9 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
                         *(("cron", word) for word in app.cron), ("cron_every", app.cron_every),
                         *((f"env.{key}", value) for key, value in app.env.items())):  # fmt: skip
         errors += [
-            (field, text, f"The placeholder {{{each}}} is not an option of this application.")
-            for each in _FIELD.findall(text)
-            if each not in app.options
+            (field, text, f"The placeholder {{{placeholder}}} is not an option of this application.")
+            for placeholder in _FIELD.findall(text)
+            if placeholder not in app.options
         ]
     for field, parse in (("memory", parse_size), ("cpu", parse_cpu), ("idle", parse_duration),
                          ("frozen", parse_duration), ("ready_timeout", parse_duration),

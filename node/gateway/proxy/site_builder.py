@@ -73,9 +73,9 @@ def _faults(name: str, app: App) -> Iterator[InvalidConfig]:
 
     Each invalid field is reset to its default in order to find the next error.
     """
-    defaults = {each.name: each.default for each in msgspec.structs.fields(App) if isinstance(each.default, str)}
+    defaults = {field.name: field.default for field in msgspec.structs.fields(App) if isinstance(field.default, str)}
     others = [f"{name};{option}={value}" for option, values in app.options.items() for value in values[1:]]
-    for application in (name, *(each for each in others if not each.endswith(ANY_NUMBER))):
+    for application in (name, *(variant for variant in others if not variant.endswith(ANY_NUMBER))):
         while (fault := _fault(name, application, app)) is not None:
             yield fault
             field = fault.field.rpartition(".")[2]

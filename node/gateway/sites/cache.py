@@ -81,7 +81,9 @@ class SiteCache:
                 requests = requests if view.fingerprint == cached.view.fingerprint else ()
                 view = cached.view
             if view.fingerprint == cached.view.fingerprint:  # Otherwise a request has changed the site.
-                requests = (*(each for each in cached.requests if each not in requests), *requests)[-REQUESTS_MAX:]
+                requests = (*(request for request in cached.requests if request not in requests), *requests)[
+                    -REQUESTS_MAX:
+                ]
             self._remove_from_hosts(cached.view)
         self._sites[view.key] = _CachedSite(view, trio.current_time() + SITE_TTL_S, requests)
         self._sites.move_to_end(view.key)
@@ -111,8 +113,8 @@ class SiteCache:
         for key, cached in list(self._sites.items()):
             if cached.view.keeper == node and cached.view.phase is not SitePhase.AWAKE:
                 self.forget(key)
-        for each in self._hosts.values():
-            each.until_s = 0.0
+        for host in self._hosts.values():
+            host.until_s = 0.0
 
     def _fresh(self, key: str) -> _CachedSite | None:
         cached = self._sites.get(key)

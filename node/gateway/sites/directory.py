@@ -281,7 +281,7 @@ class SiteDirectory:
         for name in (host, WILDCARD + host.partition(".")[2]):
             async with self._finding:
                 responses, unresponsive = await self._call_all(calls.FIND, name)
-            if sites := sites_of_host_owner(name, [view for each in responses.values() for view in each]):
+            if sites := sites_of_host_owner(name, [view for views in responses.values() for view in views]):
                 return sites[0].owner
             if unresponsive:
                 raise PeerUnreachable(unresponsive[0], f"it did not respond, and might control a site for {host}")
@@ -312,7 +312,9 @@ class SiteDirectory:
                 log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
 
-        responses = {node: each for node, each in (await call_nodes(nodes, call_one)).items() if each is not None}
+        responses = {
+            node: response for node, response in (await call_nodes(nodes, call_one)).items() if response is not None
+        }
         return responses, sorted(set(nodes) - set(responses))
 
     async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
@@ -366,7 +368,7 @@ class SiteDirectory:
     def _reachable(self, site: Site) -> Site:
         """Return the site with its port published, if other nodes cannot reach containers by their own addresses."""
         networking = site.spec.networking
-        if not self._published or any(each.port == site.port for each in networking.publish):
+        if not self._published or any(port.port == site.port for port in networking.publish):
             return site
         networking = msgspec.structs.replace(networking, publish=(*networking.publish, Publish(site.port)))
         return msgspec.structs.replace(site, spec=msgspec.structs.replace(site.spec, networking=networking))

@@ -94,7 +94,7 @@ class UseReporter:
 
     async def _send(self) -> None:
         now = trio.current_time()
-        repeated = [each for each, use in self._uses.items() if use.open and now - use.sent_s > SITE_USE_REPEAT_S]
+        repeated = [key for key, use in self._uses.items() if use.open and now - use.sent_s > SITE_USE_REPEAT_S]
         by_controller: dict[str, list[str]] = defaultdict(list)
         for key, controller in self._unsent | set(repeated):
             by_controller[controller].append(key)

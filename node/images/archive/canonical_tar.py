@@ -50,7 +50,7 @@ class CanonicalTar:
 
     def file_offsets(self, first: int, count: int) -> list[tuple[RootfsEntry, int]]:
         """Return `count` non-empty files, beginning with number `first`, each with the offset of its content."""
-        files = (each for each in zip(self._entries, self._starts[1:], strict=True) if each[0].size_bytes)
+        files = (pair for pair in zip(self._entries, self._starts[1:], strict=True) if pair[0].size_bytes)
         return [
             (entry, end - entry.size_bytes - len(_padding(entry.size_bytes)))
             for entry, end in itertools.islice(files, first, first + count)

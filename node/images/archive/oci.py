@@ -158,16 +158,16 @@ def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
     A manifest without a platform is used only if no other one matches. Raises ArchiveError if none matches.
     """
     ranked = [
-        ((each.platform is None, rank), each)
-        for each in manifests
-        if (rank := platforms.rank(each.platform or Platform())) is not None
+        ((descriptor.platform is None, rank), descriptor)
+        for descriptor in manifests
+        if (rank := platforms.rank(descriptor.platform or Platform())) is not None
     ]
     if not ranked:
-        others = ", ".join(sorted({str(each.platform) for each in manifests}))[:200]
+        others = ", ".join(sorted({str(descriptor.platform) for descriptor in manifests}))[:200]
         raise ArchiveError(
             f"The image is not available for {platforms.host_platform()}. Available platforms: {others or 'none'}."
         )
-    return min(ranked, key=lambda each: each[0])[1]
+    return min(ranked, key=lambda pair: pair[0])[1]
 
 
 def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
@@ -193,25 +193,27 @@ def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
 
 def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
     """Return the image that best matches this host. The first one wins a tie."""
-    ranked = [(rank, each) for each in images if (rank := platforms.rank(each.platform)) is not None]
-    count = len({each.image for _, each in ranked})
+    ranked = [(rank, image) for image in images if (rank := platforms.rank(image.platform)) is not None]
+    count = len({archived.image for _, archived in ranked})
     if count != 1:
-        others = sorted({str(each.platform) for each in images} - {""})
-        names = list(dict.fromkeys(each.name for _, each in ranked if each.name)) or (others if not ranked else [])
+        others = sorted({str(image.platform) for image in images} - {""})
+        names = list(dict.fromkeys(archived.name for _, archived in ranked if archived.name)) or (
+            others if not ranked else []
+        )
         name_list = f" ({', '.join(names[:8])[:200]})" if names else ""
         raise ArchiveError(
             f"The archive contains {count} images for {platforms.host_platform()}{name_list}. "
             "Export exactly one image, by name and tag."
         )
-    return min(ranked, key=lambda each: each[0])[1]
+    return min(ranked, key=lambda pair: pair[0])[1]
 
 
 def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_ArchivedImage]:
     """Yield the images of an OCI layout. The blobs for other platforms may be missing."""
-    for top, each in _flatten_index(archive, index):
-        platform = each.platform
+    for top, descriptor in _flatten_index(archive, index):
+        platform = descriptor.platform
         if platform is None:
-            manifest = _decode(_blob(archive, each), _Manifest)
+            manifest = _decode(_blob(archive, descriptor), _Manifest)
             kind = manifest.config.media_type
             if kind and not kind.endswith(_CONFIGURATION_TYPES):
                 continue  # a signature or a bill of materials
@@ -220,7 +222,7 @@ def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_Archive
             image=top.image_name or ("" if top.platform else top.digest),
             name=top.image_name,
             platform=platform,
-            files=partial(_files_of, archive, each),
+            files=partial(_files_of, archive, descriptor),
         )
 
 
@@ -228,17 +230,17 @@ def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descripto
     """Return the manifests that an index lists directly or through nested indexes, each with its top-level entry."""
     manifests: list[tuple[Descriptor, Descriptor]] = []
     seen: set[str] = set()
-    level = [(each, each) for each in index.manifests or ()]
+    level = [(descriptor, descriptor) for descriptor in index.manifests or ()]
     for _ in range(INDEX_DEPTH_MAX + 1):
         deeper: list[tuple[Descriptor, Descriptor]] = []
-        for top, each in level:
-            if each.digest in seen:
+        for top, descriptor in level:
+            if descriptor.digest in seen:
                 continue
-            seen.add(each.digest)
-            if _is_index(archive, each):
-                deeper += [(top, inner) for inner in _decode(_blob(archive, each), _Index).manifests or ()]
+            seen.add(descriptor.digest)
+            if _is_index(archive, descriptor):
+                deeper += [(top, inner) for inner in _decode(_blob(archive, descriptor), _Index).manifests or ()]
             else:
-                manifests.append((top, each))
+                manifests.append((top, descriptor))
         level = deeper
     if level:
         raise ArchiveError(f"The image's indexes are nested more than {INDEX_DEPTH_MAX} levels deep.")
@@ -351,7 +353,7 @@ def declared_volumes(config_file: ArchiveFile) -> tuple[str, ...]:
 
 def _volumes(run: _RunConfig) -> tuple[str, ...]:
     """Return the paths of the image's `VOLUME` instructions, up to `VOLUMES_MAX`."""
-    paths = {posixpath.normpath(f"/{each.lstrip('/')}")[:PATH_LENGTH_MAX] for each in run.volumes or ()}
+    paths = {posixpath.normpath(f"/{path.lstrip('/')}")[:PATH_LENGTH_MAX] for path in run.volumes or ()}
     return tuple(sorted(paths - {"/"})[:VOLUMES_MAX])
 
 

@@ -278,7 +278,7 @@ class RootfsBuilder:
     def _remove(self, path: bytes, spared: Container[bytes] = ()) -> bool:
         """Recursively remove `path`, except for the paths in `spared`. Return whether everything was removed."""
         inside = [join_path(path, name) for name in self._children.get(path, ())]
-        left = [each for each in inside if not self._remove(each, spared)]
+        left = [child for child in inside if not self._remove(child, spared)]
         node = self._nodes.get(path)
         if node is None:
             return not left
@@ -421,7 +421,7 @@ def _capability_on_disk(capability: bytes) -> bytes:
 
 
 def _owners_on_disk(node: Inode) -> tuple[int, int]:
-    uid, gid = (each if each <= CONTAINER_ID_MAX else NOBODY for each in (node.uid, node.gid))
+    uid, gid = (owner_id if owner_id <= CONTAINER_ID_MAX else NOBODY for owner_id in (node.uid, node.gid))
     return uid, gid
 
 

@@ -54,7 +54,9 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
 
     def may_redirect_to(self, address: str) -> bool:
         """Return whether the registry may redirect to `address`, which includes the port if it is not the default."""
-        listed = any(address == each or (each[0] == "*" and address.endswith(each[1:])) for each in self.beside)
+        listed = any(
+            address == pattern or (pattern[0] == "*" and address.endswith(pattern[1:])) for pattern in self.beside
+        )
         return listed or is_known_host(self.host, address)
 
 
@@ -64,7 +66,7 @@ def check(registry: Registry) -> None:
         HOST.fullmatch(registry.host), "host", registry.host, "Use HOST or HOST:PORT, as at the start of an image name."
     )
     for field, values, pattern in (("beside", registry.beside, PATTERN), ("mirrors", registry.mirrors, MIRROR)):
-        wrong = next((each for each in values if not pattern.fullmatch(each)), None)
+        wrong = next((value for value in values if not pattern.fullmatch(value)), None)
         _require(wrong is None, field, wrong, "Use host names without https://.")
         _require(len(values) <= HOSTS_MAX, field, len(values), f"Specify at most {HOSTS_MAX} hosts.")
     pem = registry.authorities
@@ -109,7 +111,7 @@ _decode = msgspec.msgpack.Decoder(list[Registry]).decode
 
 def decode(data: bytes) -> list[Registry]:
     """Decode the output of `encode_list`, dropping invalid entries. Raises ValueError if the data is malformed."""
-    return [each for each in _decode(data) if _is_valid(each)]
+    return [registry for registry in _decode(data) if _is_valid(registry)]
 
 
 def _is_valid(registry: Registry) -> bool:

@@ -365,7 +365,7 @@ async def _build_refusal(
     host, status = endpoint.registry.host, response.status_code
     try:
         errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
-        detail = "; ".join(each.message or each.code for each in errors)[:300]
+        detail = "; ".join(error.message or error.code for error in errors)[:300]
     except (msgspec.DecodeError, UnicodeDecodeError, RegistryRefused, RegistryUnavailable):
         detail = ""
     detail = printable(detail) or f"status {status}"

@@ -118,7 +118,7 @@ class ClusterPulls:
         if until_s < trio.current_time():
             digest = await self._resolve(origin_of(name), tag)
             now = trio.current_time()
-            self._resolved = {each: value for each, value in self._resolved.items() if value[1] >= now}
+            self._resolved = {cached_key: value for cached_key, value in self._resolved.items() if value[1] >= now}
             self._resolved[key] = digest, now + RESOLVED_TTL_S
         return f"{key}@{digest}"
 

@@ -38,5 +38,5 @@ _HOSTS = {
 
 def is_known_host(registry: str, address: str) -> bool:
     """Return whether `address` is known to serve tokens or layers for a registry."""
-    patterns = (each for name, hosts in _HOSTS.items() if fnmatchcase(registry, name) for each in hosts)
-    return any(fnmatchcase(address, each) for each in patterns)
+    patterns = (pattern for name, hosts in _HOSTS.items() if fnmatchcase(registry, name) for pattern in hosts)
+    return any(fnmatchcase(address, pattern) for pattern in patterns)

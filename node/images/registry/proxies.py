@@ -19,7 +19,7 @@ def proxy_for(scheme: str, host: str, port: int | None, environment: Mapping[str
 
     proxy, port = variable(f"{scheme}_proxy") or variable("all_proxy"), port or (443 if scheme == "https" else 80)
     exceptions = variable("no_proxy").lower().replace(",", " ").split()
-    if not proxy or any(_matches(each, host.lower().rstrip("."), port) for each in exceptions):
+    if not proxy or any(_matches(pattern, host.lower().rstrip("."), port) for pattern in exceptions):
         return ""
     return proxy if "://" in proxy else f"http://{proxy}"
 

@@ -15,7 +15,9 @@ class SharedRegistries:
         self.forbid = allowed.forbid
 
     def entries(self) -> Sequence[Registry]:
-        return sorted((each for each in self._allowed.entries() if each.allowed), key=lambda each: each.host)
+        return sorted(
+            (registry for registry in self._allowed.entries() if registry.allowed), key=lambda registry: registry.host
+        )
 
     def find(self, host: str) -> Registry:
         return self._allowed.find(host) or Registry(host)

@@ -76,7 +76,7 @@ async def _alarms(etcd: EtcdClient) -> Finding:
         response = await etcd.call("/v3/maintenance/alarm", {"action": "GET"})
     except EtcdError as error:
         return Finding("etcd alarms", Severity.NOTE, str(error))
-    names = sorted({str(each.get("alarm", "")) for each in response.get("alarms", ())})
+    names = sorted({str(alarm.get("alarm", "")) for alarm in response.get("alarms", ())})
     meaning = "etcd rejects writes until the cause is fixed and the alarm is disarmed"
     fix = "etcdctl compact REVISION, etcdctl defrag, etcdctl alarm disarm"
     return finding("etcd alarms", ", ".join(names) or "none", not names, Severity.ERROR, meaning, fix)

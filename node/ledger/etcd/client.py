@@ -248,8 +248,8 @@ async def transact(
     body = {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
     response = await etcd.call("/v3/kv/txn", body, member_timeout_s)
     values: list[bytes | None] = []
-    for each in response.get("responses", ()):
-        if "response_range" in each:
-            rows = each["response_range"].get("kvs", ())
+    for result in response.get("responses", ()):
+        if "response_range" in result:
+            rows = result["response_range"].get("kvs", ())
             values.append(data(rows[0], "value") if rows else None)
     return bool(response.get("succeeded", False)), values

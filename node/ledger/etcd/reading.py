@@ -91,7 +91,7 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
             response = await etcd.call("/v3/kv/range", request)
             if revision == "0":  # A later page's header has the newest revision, not the one that was read.
                 revision = response["header"]["revision"]
-            page = [(data(each, "key"), data(each, "value")) for each in response.get("kvs", ())]
+            page = [(data(row, "key"), data(row, "value")) for row in response.get("kvs", ())]
             pairs += [(name.removeprefix(prefix), value) for name, value in page]
             if response.get("more"):
                 key, shared = page[-1][0] + b"\0", commonprefix([page[0][0], page[-1][0]]) or b""  # noqa: RUF071

@@ -37,11 +37,14 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
     reissued if the address has changed. This call blocks and may raise OSError.
     """
     authorities = [_authority(key) for key in keys]
-    names = {_name(each) for each in authorities}
+    names = {_name(authority) for authority in authorities}
     node_certificates = _read(directory / NODE_CERTIFICATE)
-    issuer = next((each for each in authorities if any(_name(each) == own.issuer for own in node_certificates)), None)
+    issuer = next(
+        (authority for authority in authorities if any(_name(authority) == own.issuer for own in node_certificates)),
+        None,
+    )
     is_valid = issuer is not None and _covers(node_certificates[0], address)
-    if is_valid and {each.subject for each in _read(directory / AUTHORITIES)} == names:
+    if is_valid and {certificate.subject for certificate in _read(directory / AUTHORITIES)} == names:
         return False
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not is_valid:
@@ -49,7 +52,7 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
         certificate = _certificate(key, issuer or authorities[0], address).public_bytes(PEM)
         secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         write_durably(directory / NODE_CERTIFICATE, certificate + secret, mode=0o600)
-    trusted = b"".join(_certificate(each, each, None).public_bytes(PEM) for each in authorities)
+    trusted = b"".join(_certificate(authority, authority, None).public_bytes(PEM) for authority in authorities)
     write_durably(directory / AUTHORITIES, trusted, mode=0o600)
     return True
 
@@ -86,7 +89,7 @@ def _certificate(
         .add_extension(x509.BasicConstraints(ca=address is None, path_length=None), critical=True)
     )
     if address is not None:
-        addresses = [x509.IPAddress(ipaddress.ip_address(each)) for each in {address, "127.0.0.1"}]
+        addresses = [x509.IPAddress(ipaddress.ip_address(host)) for host in {address, "127.0.0.1"}]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = builder.add_extension(x509.SubjectAlternativeName(addresses), critical=False)
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)

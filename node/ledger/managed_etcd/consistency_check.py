@@ -46,7 +46,7 @@ class ConsistencyCheck:
             return False
         # `list_members` reads a key, which fails during the alarm.
         members = member_calls.read_members(await etcd.call("/v3/cluster/member/list", {}))
-        voters = [each for each in members if not each.is_learner]
+        voters = [member for member in members if not member.is_learner]
         former, self._verdict = self._verdict, compare_hashes(await self._hashes(voters), len(voters))
         verdict, suspect = self._verdict
         self._due_s = trio.current_time() + INTERVAL_S
@@ -66,9 +66,9 @@ class ConsistencyCheck:
 
     async def _hashes(self, voters: Sequence[ListedMember]) -> dict[str, DataHash]:
         probes = await member_calls.probe_members(self._locator, list(voters))
-        revision = min((each.revision for each in probes.values()), default=0)
+        revision = min((probe.revision for probe in probes.values()), default=0)
         hashes = {}
-        for member in (each for each in voters if each.id in probes):
+        for member in (member for member in voters if member.id in probes):
             etcd = self._locator.member_client(member.client_url)
             etcd.timeout_s = HASH_TIMEOUT_S
             try:
@@ -89,4 +89,4 @@ class ConsistencyCheck:
 
 
 def _name(members: Sequence[ListedMember], id_: str) -> str:
-    return next((each.name for each in members if each.id == id_), "")
+    return next((member.name for member in members if member.id == id_), "")

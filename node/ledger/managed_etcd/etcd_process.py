@@ -59,7 +59,7 @@ class EtcdProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
         self._exit: tuple[Fault, str] | None = None
-        self.client_url, self.peer_url = (f"https://{join_address(address, each)}" for each in (port, port + 1))
+        self.client_url, self.peer_url = (f"https://{join_address(address, url_port)}" for url_port in (port, port + 1))
 
     @property
     def has_data(self) -> bool:

@@ -98,7 +98,7 @@ def promotion_warning(versions: Iterable[tuple[int, ...]]) -> str:
 
     etcd 3.6 treats such a member as a learner again (https://github.com/etcd-io/etcd/issues/19557).
     """
-    affected = [each for each in versions if (3, 5, 1) <= each <= (3, 5, 19)]
+    affected = [version for version in versions if (3, 5, 1) <= version <= (3, 5, 19)]
     if not affected:
         return ""
     return (

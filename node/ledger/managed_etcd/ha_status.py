@@ -136,7 +136,9 @@ class HaStatusTable:
         for member in self._members():
             name, status = member.name, self.of(member.name)
             port = status.port if status else 0
-            client_url, peer_url = (f"https://{join_address(member.address[0], each)}" for each in (port, port + 1))
+            client_url, peer_url = (
+                f"https://{join_address(member.address[0], url_port)}" for url_port in (port, port + 1)
+            )
             hosts[name] = HostView(name, status, name in alive, self._is_draining(name), client_url, peer_url)
         return hosts
 
@@ -154,17 +156,19 @@ class HaStatusTable:
             for name, _ in (location.members if location.etcd else ())
         ]
         names = {member.node for member in members}
-        versions = [each.etcd_version for name in names if (each := statuses.get(name))]
+        versions = [member_status.etcd_version for name in names if (member_status := statuses.get(name))]
         reasons = {
-            name: each.ineligible_reason or version_conflict(each.etcd_version, versions) if each else NO_STATUS
-            for name, each in sorted(statuses.items())
+            name: node_status.ineligible_reason or version_conflict(node_status.etcd_version, versions)
+            if node_status
+            else NO_STATUS
+            for name, node_status in sorted(statuses.items())
             if name in alive - names and location.etcd
         }
         eligible = [name for name, reason in reasons.items() if not reason]
-        eligible.sort(key=lambda name: not ((each := statuses[name]) and each.member_of))
+        eligible.sort(key=lambda name: not ((member_status := statuses[name]) and member_status.member_of))
         safe = {location.etcd, EXTERNAL_ETCD} - {""}
         # An agent that is starting has no status yet. Its ledger may or may not be in etcd.
-        unprotected = [name for name, each in statuses.items() if each is not None and each.record not in safe]
+        unprotected = [name for name, status in statuses.items() if status is not None and status.record not in safe]
         moving = [
             name
             for name in alive

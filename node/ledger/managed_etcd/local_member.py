@@ -140,7 +140,7 @@ class LocalMember:
                 await trio.to_thread.run_sync(self.process.record_id, probe.id)
             case Action.TAKE_LEADERSHIP if probe:
                 log.info("taking the etcd leadership, because no agent runs on the leader's host")
-                for leader in (each for each in await self.list_members() or () if each.id == probe.leader):
+                for leader in (member for member in await self.list_members() or () if member.id == probe.leader):
                     await member_calls.transfer_leadership(self.place, leader, probe.id)
 
     async def list_members(self) -> list[ListedMember] | None:

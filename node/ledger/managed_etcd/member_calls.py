@@ -58,7 +58,7 @@ async def probe_all(locator: ManagedLocator, urls: Mapping[str, str]) -> dict[st
 
 async def probe_members(locator: ManagedLocator, members: list[ListedMember]) -> dict[str, MemberProbe]:
     """Return the members' responses by ID. A different member that has taken over an address does not count."""
-    probes = await probe_all(locator, {each.id: each.client_url for each in members})
+    probes = await probe_all(locator, {member.id: member.client_url for member in members})
     return {id_: response for id_, response in probes.items() if response.id == id_}
 
 
@@ -66,13 +66,13 @@ def read_members(response: Mapping[str, Any]) -> list[ListedMember]:
     """Return the member list in the response to a membership call."""
     return [
         ListedMember(
-            id=str(each["ID"]),
-            peer_url=each["peerURLs"][0],
-            name=each.get("name", ""),
-            client_url=next(iter(each.get("clientURLs", ())), ""),
-            is_learner=each.get("isLearner", False),
+            id=str(member["ID"]),
+            peer_url=member["peerURLs"][0],
+            name=member.get("name", ""),
+            client_url=next(iter(member.get("clientURLs", ())), ""),
+            is_learner=member.get("isLearner", False),
         )
-        for each in response["members"]
+        for member in response["members"]
     ]
 
 
@@ -126,4 +126,4 @@ async def mark_retiring(etcd: EtcdClient, member_id: str) -> None:
 async def retiring_members(etcd: EtcdClient) -> set[str]:
     """Return the IDs of the members that are marked as retiring. May raise EtcdError."""
     response = await etcd.call("/v3/kv/range", {"key": RETIRING, "range_end": after_prefix(RETIRING)})
-    return {data(each, "key").removeprefix(RETIRING).decode() for each in response.get("kvs", ())}
+    return {data(row, "key").removeprefix(RETIRING).decode() for row in response.get("kvs", ())}

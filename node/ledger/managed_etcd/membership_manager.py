@@ -66,14 +66,14 @@ class MembershipManager:
         probes = await member_calls.probe_members(self._locator, members)
         retiring = await member_calls.retiring_members(etcd)
         hosts, removed = self._statuses.hosts(), self._statuses.removed()
-        retiring = {*retiring, *(each.id for each in members if host_of(each, hosts) in removed)}
+        retiring = {*retiring, *(member.id for member in members if host_of(member, hosts) in removed)}
         view = ClusterView(self._locator.now, hosts, members, probes, leader, retiring)
         change = self._reconciler.step(trio.current_time(), view)
         if change is not None:
             response = await etcd.call(*_request(change, hosts))
             members = member_calls.read_members(response) if "members" in response else members
             host, text = describe_change(change, hosts)
-            warning = etcd_program.promotion_warning(each.version for each in probes.values())
+            warning = etcd_program.promotion_warning(probe.version for probe in probes.values())
             if warning and isinstance(change, Promote):
                 text = f"{text}. {warning}"
             log.info("changed the etcd membership", host=host, change=text)

@@ -53,7 +53,7 @@ async def hand_over(config: AgentConfig, report: Callable[[str], None], force: b
     finally:
         await etcd.close()
     await local.place.adopt(updated_location(local.place.now, members, time.time()))
-    names = sorted(each.name for each in members if not each.is_learner)
+    names = sorted(member.name for member in members if not member.is_learner)
     if names != [config.node_name]:
         await trio.to_thread.run_sync(local.process.remove)
     report(f"Job records are stored on {', '.join(names)}.")
@@ -85,7 +85,7 @@ async def _step(
     """Perform one step, and return whether the retirement is complete."""
     membership = local.process.membership()
     member_id = membership.member_id if membership else ""
-    member_id = member_id or next((each.id for each in members if each.name == config.node_name), "")
+    member_id = member_id or next((member.id for member in members if member.name == config.node_name), "")
     probes = await member_calls.probe_members(local.place, members)
     prefix, cluster = config.ledger.etcd_prefix, config.cluster.name
     homes = await list_homes(etcd, prefix, cluster, skip=[config.node_name])
@@ -93,11 +93,11 @@ async def _step(
     step = retirement_step(member_id, members, probes, running, waited_s)
     if step is Retirement.DONE:
         return True
-    me = next(each for each in members if each.id == member_id)
-    others = [each for each in members if each is not me and each.id in probes and not each.is_learner]
+    me = next(member for member in members if member.id == member_id)
+    others = [member for member in members if member is not me and member.id in probes and not member.is_learner]
     if others and member_id in probes and probes[member_id].leader == member_id:
         # The reconciler runs on the leader's host, and this host's agent is stopped.
-        successor = max(others, key=lambda each: each.name in running)
+        successor = max(others, key=lambda member: member.name in running)
         await member_calls.transfer_leadership(local.place, me, successor.id)
     elif step is Retirement.WAIT:
         await member_calls.mark_retiring(etcd, member_id)

@@ -43,15 +43,17 @@ async def reclaim_space(
     anyway in that case. Otherwise, defragmentation waits until all members are healthy.
     """
     full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
-    healthy = [each for each in members if each.id in probes]
+    healthy = [member for member in members if member.id in probes]
     if full and healthy:
         log.error("etcd ran out of space; compacting and defragmenting it")
-        compaction = {"revision": str(max(each.revision for each in probes.values())), "physical": True}
+        compaction = {"revision": str(max(probe.revision for probe in probes.values())), "physical": True}
         with suppress(EtcdError):  # it may already be compacted
             await _maintain(locator, healthy[0], "/v3/kv/compaction", compaction)
-    wasteful = [each for each in healthy if len(healthy) == len(members) and probes[each.id].unused_bytes > WASTE_BYTES]
-    for each in healthy if full else wasteful[:1]:
-        await _maintain(locator, each, "/v3/maintenance/defragment", {})
+    wasteful = [
+        member for member in healthy if len(healthy) == len(members) and probes[member.id].unused_bytes > WASTE_BYTES
+    ]
+    for member in healthy if full else wasteful[:1]:
+        await _maintain(locator, member, "/v3/maintenance/defragment", {})
     for alarm in full:
         await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
 

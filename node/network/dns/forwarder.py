@@ -34,7 +34,7 @@ class Forwarder:
         result: bytes | None = None
         now_s = trio.current_time()
         self._unresponsive_until_s = {
-            each: end_s for each, end_s in self._unresponsive_until_s.items() if end_s > now_s
+            server: end_s for server, end_s in self._unresponsive_until_s.items() if end_s > now_s
         }
 
         async def attempt(server: str, failed: trio.Event) -> None:

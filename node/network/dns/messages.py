@@ -87,7 +87,7 @@ def build_response(
     ttl_s: int = TTL_S,
 ) -> bytes:
     """Build a response with the addresses of the requested record type, in the given order."""
-    wanted = [each for each in addresses if question.kind in (ANY, AAAA if ":" in each else A)]
+    wanted = [address for address in addresses if question.kind in (ANY, AAAA if ":" in address else A)]
     if len(wanted) * RECORD_BYTES_MIN > bytes_max:  # Avoids building thousands of records that cannot be sent.
         return _render(question, code, bytes_max, truncated=True)
     return _render(question, code, bytes_max, _address_sets(question.query.question[0].name, wanted, ttl_s))
@@ -116,7 +116,7 @@ def build_srv_response(
 def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRset]:
     from dns import rrset
 
-    families = ([_address_record(each) for each in addresses if (":" in each) == six] for six in (False, True))
+    families = ([_address_record(address) for address in addresses if (":" in address) == six] for six in (False, True))
     return [rrset.from_rdata_list(name, ttl_s, records) for records in families if records]
 
 
@@ -146,12 +146,12 @@ def _render(
     response = renderer.Renderer(query.id, int(header) | code, bytes_max)
     response.add_question(asked.name, asked.rdtype, asked.rdclass)
     try:
-        for each in answers:
-            response.add_rrset(renderer.ANSWER, each, want_shuffle=False)
+        for rrset in answers:
+            response.add_rrset(renderer.ANSWER, rrset, want_shuffle=False)
     except exception.TooBig:
         return _render(question, code, bytes_max, truncated=True)
     with suppress(exception.TooBig):  # Additional records are optional.
-        for each in additional:
-            response.add_rrset(renderer.ADDITIONAL, each, want_shuffle=False)
+        for rrset in additional:
+            response.add_rrset(renderer.ADDITIONAL, rrset, want_shuffle=False)
     response.write_header()
     return bytes(response.get_wire())

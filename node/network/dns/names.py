@@ -56,7 +56,7 @@ class Requester(msgspec.Struct, frozen=True):
         node, _, rest = name.partition(".")
         if rest != f"job-{self.job}.{DOMAIN}":
             return None
-        node_index = next((at for at, each in enumerate(self.gang_nodes) if each.lower() == node), None)
+        node_index = next((at for at, gang_node in enumerate(self.gang_nodes) if gang_node.lower() == node), None)
         return (
             NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))
             if node_index is not None
@@ -117,6 +117,6 @@ def parse_tasks(name: str) -> ServiceQuery | None:
 def find(query: NameQuery, owner: str, tasks: Iterable[TaskAddresses]) -> list[str]:
     """Return the addresses of the owner's tasks that match the query, ordered by index and without duplicates."""
     matches = [
-        each for each in tasks if (each.owner, each.job) == (owner, query.job) and query.index in (None, each.index)
+        task for task in tasks if (task.owner, task.job) == (owner, query.job) and query.index in (None, task.index)
     ]
-    return list(dict.fromkeys(address for each in sorted(matches) for address in each.addresses))
+    return list(dict.fromkeys(address for task in sorted(matches) for address in task.addresses))

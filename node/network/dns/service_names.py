@@ -84,18 +84,18 @@ class ServiceNames:
         return [
             address
             for _, served in self._matching(query, requester_owner)
-            for node, each in served
-            for address in self._reachable_addresses(node, each)
+            for node, instance in served
+            for address in self._reachable_addresses(node, instance)
         ]
 
     def targets(self, query: ServiceQuery, requester_owner: str) -> list[SrvTarget]:
         """Return the SRV targets of the instances for the published ports that the query selects."""
-        instances = [(owner, *each) for owner, served in self._matching(query, requester_owner) for each in served]
+        instances = [(owner, *pair) for owner, served in self._matching(query, requester_owner) for pair in served]
         random.shuffle(instances)
         return [
-            SrvTarget(f"job-{each.id.job}.{query.name}.{dns_name(owner)}.{DOMAIN}", port, tuple(addresses))
-            for owner, node, each in instances[:TARGETS_MAX]
-            for port, addresses in self._addresses_by_port(query, node, each).items()
+            SrvTarget(f"job-{instance.id.job}.{query.name}.{dns_name(owner)}.{DOMAIN}", port, tuple(addresses))
+            for owner, node, instance in instances[:TARGETS_MAX]
+            for port, addresses in self._addresses_by_port(query, node, instance).items()
         ]
 
     # --- internals
@@ -109,23 +109,25 @@ class ServiceNames:
         if query.owner in (None, dns_name(requester_owner)):
             owner = requester_owner
         else:
-            owners = (each for each in services if dns_name(each) == query.owner)
-            owner = min(owners, key=lambda each: (each != query.owner, each), default="")
-        seen = [(node, each) for node, each in services.get(owner, ()) if owner == requester_owner or each.open]
+            owners = (candidate for candidate in services if dns_name(candidate) == query.owner)
+            owner = min(owners, key=lambda candidate: (candidate != query.owner, candidate), default="")
+        seen = [
+            (node, instance) for node, instance in services.get(owner, ()) if owner == requester_owner or instance.open
+        ]
         if seen or (owner == requester_owner and owner in services):
-            yield owner, [each for each in seen if query.job in (0, each[1].id.job)]
+            yield owner, [pair for pair in seen if query.job in (0, pair[1].id.job)]
 
     def _reachable_addresses(self, node: str, instance: Instance) -> Iterator[str]:
         """Yield one address per IP version from the first interface, since the requester may not be in other
         networks.
         """
         is_remote = node != self._me
-        addresses = [each.address for each in instance.ports] if is_remote and not self._routed else instance.addresses
+        addresses = [port.address for port in instance.ports] if is_remote and not self._routed else instance.addresses
         for six in (False, True):
             usable = (
-                each
-                for each in addresses
-                if each and (":" in each) == six and not (is_remote and not has_route_to(each))
+                address
+                for address in addresses
+                if address and (":" in address) == six and not (is_remote and not has_route_to(address))
             )
             yield from islice(usable, 1)
 
@@ -144,11 +146,11 @@ def _ports(query: ServiceQuery, instance: Instance) -> list[tuple[str, int]]:
     A port is selected by number or by well-known name. An unmatched name selects the first port, and a query without a
     port selects all.
     """
-    ports = [each for each in instance.ports if query.protocol in ("", each.protocol)]
+    ports = [port for port in instance.ports if query.protocol in ("", port.protocol)]
     if query.port:
         number = int(query.port) if query.port.isdecimal() else 0
         with suppress(OSError):
             number = number or socket.getservbyname(query.port, query.protocol)
-        named = [each for each in ports if number in (each.port, each.container_port)]
+        named = [port for port in ports if number in (port.port, port.container_port)]
         ports = named[:1] if named or query.port.isdecimal() else ports[:1]
-    return [(each.protocol, each.port) for each in ports]
+    return [(port.protocol, port.port) for port in ports]

@@ -34,8 +34,8 @@ class AddressRoute(msgspec.Struct, frozen=True):
     @property
     def backends(self) -> Iterator[Backend]:
         """All backends. Port 0 stands for every port."""
-        yield from ((each, 0) for each in self.instances)
-        yield from (each for _, targets in self.ports for each in targets)
+        yield from ((address, 0) for address in self.instances)
+        yield from (target for _, targets in self.ports for target in targets)
 
 
 AddressRoutes = dict[str, AddressRoute]
@@ -87,16 +87,16 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
     """
     six = ":" in address
     instances = [
-        next((each for each in instance.addresses if (":" in each) == six), "")
+        next((instance_address for instance_address in instance.addresses if (":" in instance_address) == six), "")
         for node, instance in served
         if routed or node == me
     ]
     container_ports: dict[PortKey, set[Backend]] = {}
     published: dict[PortKey, set[Backend]] = {}
     for node, instance in served if not routed else ():
-        for port in (each for each in instance.ports if node == me or not each.loopback):
+        for port in (port for port in instance.ports if node == me or not port.loopback):
             targets = (
-                [(each, port.container_port) for each in instance.addresses]
+                [(instance_address, port.container_port) for instance_address in instance.addresses]
                 if node == me
                 else [(port.address, port.target_port)]
             )
@@ -104,7 +104,10 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
             container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
             published.setdefault((port.protocol, port.port), set()).update(at)
     ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}
-    return AddressRoute(tuple(sorted({each for each in instances if each})), tuple(sorted(ports.items())))
+    return AddressRoute(
+        tuple(sorted({instance_address for instance_address in instances if instance_address})),
+        tuple(sorted(ports.items())),
+    )
 
 
 def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -> Iterator[str]:

@@ -47,11 +47,13 @@ SYN_TIMEOUTS = """
 def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> Routes:
     """Return the routes to the ready instances. If two services publish the same port, the older service gets it."""
     by_port: dict[PortKey, list[tuple[str, Backend]]] = {}
-    ordered = sorted((each for each in served.values() if each), key=lambda each: each[0][1].born)
+    ordered = sorted(
+        (instances for instances in served.values() if instances), key=lambda instances: instances[0][1].born
+    )
     for instances in ordered:
         taken = set(by_port)
         for node, instance in instances:
-            closed = {(each.protocol, each.port) for each in instance.ports if each.local and node != me}
+            closed = {(port.protocol, port.port) for port in instance.ports if port.local and node != me}
             for key, backend in backends_of(instance, is_local=node == me):
                 if key not in taken and key not in closed:
                     by_port.setdefault(key, []).append((node, backend))
@@ -60,8 +62,8 @@ def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> 
 
 def loopback_ports(served: Mapping[str, Sequence[tuple[str, Instance]]]) -> set[PortKey]:
     """Return the ports that the kernel must not publish, because the agent serves them on loopback only."""
-    ports = (port for instances in served.values() for _, each in instances for port in each.ports)
-    return {(each.protocol, each.port) for each in ports if each.loopback}
+    ports = (port for instances in served.values() for _, instance in instances for port in instance.ports)
+    return {(port.protocol, port.port) for port in ports if port.loopback}
 
 
 def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
@@ -91,11 +93,11 @@ def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey
 def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
     """Prefer local instances, because they see the client's real address."""
     backends = sorted({(backend, node) for node, backend in pairs})
-    backends = [each for each in backends if each[1] == me] or backends
+    backends = [backend for backend in backends if backend[1] == me] or backends
     return ServiceRoute(
-        four=tuple(each for each, _ in backends if ":" not in each[0]),
-        six=tuple(each for each, _ in backends if ":" in each[0]),
-        remote=tuple(each for each, node in backends if node != me),
+        four=tuple(endpoint for endpoint, _ in backends if ":" not in endpoint[0]),
+        six=tuple(endpoint for endpoint, _ in backends if ":" in endpoint[0]),
+        remote=tuple(endpoint for endpoint, node in backends if node != me),
     )
 
 
@@ -160,7 +162,7 @@ def syn_timeout_rule(family: str) -> str:
 
 def _remote(table: str, remote: Iterable[Backend]) -> Iterator[str]:
     for version in ("4", "6"):
-        targets = sorted(each for each in remote if (":" in each[0]) == (version == "6"))
+        targets = sorted(endpoint for endpoint in remote if (":" in endpoint[0]) == (version == "6"))
         yield f"flush set inet {table} remote{version}"
         if targets:
             elements = ", ".join(f"{address} . {target_port}" for address, target_port in targets)

@@ -61,12 +61,12 @@ class Cursor:
         node_position.until = max(node_position.until, until)
 
     def __str__(self) -> str:
-        ends = sorted(each.until for each in self._nodes.values()) or [self._base]
+        ends = sorted(node.until for node in self._nodes.values()) or [self._base]
         middle = ends[len(ends) // 2]
         base = next(end for end in ends if end > middle - LAG_MAX_US)
         listed = (
-            f".{name}.{each.until - base}"
-            for name, each in sorted(self._nodes.items())
-            if not each.last <= base <= each.until
+            f".{name}.{position.until - base}"
+            for name, position in sorted(self._nodes.items())
+            if not position.last <= base <= position.until
         )
         return f"{base}{''.join(listed)}"

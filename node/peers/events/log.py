@@ -241,10 +241,10 @@ def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:
             # A position is never less than its timestamp, and positions are indexed.
             yield "position >= ? AND unix_s >= ?", (int(event_filter.since_unix_s * 1e6), event_filter.since_unix_s)
         if event_filter.kinds:
-            each = "kind = ? OR substr(kind, 1, ?) = ?"
+            clause = "kind = ? OR substr(kind, 1, ?) = ?"
             values = ((kind, len(kind) + 1, f"{kind}.") for kind in event_filter.kinds)
             yield (
-                f"({' OR '.join([each] * len(event_filter.kinds))})",
+                f"({' OR '.join([clause] * len(event_filter.kinds))})",
                 tuple(value for group in values for value in group),
             )
 

@@ -144,7 +144,7 @@ class Invitations:
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """Return a pool near this node's and of the same size that overlaps no pool, no host and no `networks`."""
-        assigned = [each.address_pool for issued in self._issued.values() for each in issued.responses.values()]
+        assigned = [welcome.address_pool for issued in self._issued.values() for welcome in issued.responses.values()]
         local = self._facts.local_pool
         # The new host may reach other hosts' networks only through its default route.
         hosts = [str(member["host"]) for member in self._facts.members()]

@@ -227,7 +227,7 @@ def _allocation(job: int, output: Output) -> SlurmAllocation:
         if data.endswith(b"\0\0"):
             break
     text = data.decode("utf-8", "surrogateescape")
-    variables = dict(each.partition("=")[::2] for each in text.split("\0") if each)
+    variables = dict(variable.partition("=")[::2] for variable in text.split("\0") if variable)
     if "SLURM_JOB_ID" not in variables:
         raise NodeError(f"Cannot start steps in job {job}: it does not run a batch script.")
     return SlurmAllocation.read(variables)

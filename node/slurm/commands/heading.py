@@ -9,5 +9,5 @@ from node.slurm.options.option_parser import ParsedOptions
 
 def print_date(parsed: ParsedOptions) -> None:
     """Print the current time in the cases where squeue and sinfo do."""
-    if "noheader" not in parsed and any(each in parsed for each in ("long", "iterate", "verbose")):
+    if "noheader" not in parsed and any(option in parsed for option in ("long", "iterate", "verbose")):
         print(time.strftime("%a %b %d %H:%M:%S %Y"))

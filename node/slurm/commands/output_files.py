@@ -30,7 +30,7 @@ def truncate_output_files(
     `names` are the step's nodes, and `variables` are the job's variables. Raises NodeError if a file cannot be opened.
     """
     patterns = [parsed.get(name) for name in ("output", "error")]
-    patterns = [each for each in patterns if each not in NO_FILES and not each.isdecimal()]
+    patterns = [pattern for pattern in patterns if pattern not in NO_FILES and not pattern.isdecimal()]
     mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
     if not patterns or mode.startswith("a"):
         return

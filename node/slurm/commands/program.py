@@ -57,7 +57,7 @@ def _restore_locale() -> None:
     if os.environ.get("LC_CTYPE") != "C.UTF-8":
         return
     with open("/proc/self/environ", "rb") as file:
-        given = [each for each in file.read().split(b"\0") if each.startswith(b"LC_CTYPE=")]
+        given = [variable for variable in file.read().split(b"\0") if variable.startswith(b"LC_CTYPE=")]
     del os.environ["LC_CTYPE"]
     if given:
         os.environb[b"LC_CTYPE"] = given[0].partition(b"=")[2]

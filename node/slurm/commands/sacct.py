@@ -224,7 +224,7 @@ def _passes_filters(parsed: ParsedOptions, record: AccountingRecord) -> bool:
         _within(parsed.get("nnodes"), line.node_count)
         and _within(parsed.get("ncpus"), line.cpus)
         and _has_time_limit(parsed, line.asked.get("time_limit_s") or inf)
-        and line.reason.lower() in [each.lower() for each in parsed.each("reason") or [line.reason]]
+        and line.reason.lower() in [reason.lower() for reason in parsed.each("reason") or [line.reason]]
         and set(parsed.each("constraints")) <= set(re.split(r"[&|()]", line.features))
         and _has_group(parsed.each("group") + parsed.each("gid"), line.asked.get("gid") or 0)
     )

@@ -113,10 +113,14 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
         raise OptionError(f"error: Unknown condition: {unknown[0]}={given[unknown[0]]}")
     if "withdeleted" in flags:
         print("sacctmgr: WithDeleted is ignored: deleted entries are not stored", file=sys.stderr)
-    rows = [row for row in _rows(kind, joined, flags) if all(_matches(row, *each, flags) for each in given.items())]
+    rows = [
+        row
+        for row in _rows(kind, joined, flags)
+        if all(_matches(row, *condition, flags) for condition in given.items())
+    ]
     if "tree" in flags:
         rows = [{**row, "account": row.get("indent", "") + row.get("account", "")} for row in rows]
-        columns = [each._replace(right=False) if each.column.header == "Account" else each for each in columns]
+        columns = [field._replace(right=False) if field.column.header == "Account" else field for field in columns]
     for text in record_table(columns, rows, parsed):
         print(text)
     return 0
@@ -136,7 +140,9 @@ def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
         return list((event_rows if kind == "event" else transaction_rows)(AgentClient()))
     if kind == "tres":
         extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
-        names = (tres_name(each).partition("/") for each in ("cpu", "memory", "nodes", "billing", *sorted(extras)))
+        names = (
+            tres_name(resource).partition("/") for resource in ("cpu", "memory", "nodes", "billing", *sorted(extras))
+        )
         return [{"type": type_, "name": name} for type_, _, name in names]
     tree = AccountTree(AgentClient().list_settings())
     if kind == "qos":

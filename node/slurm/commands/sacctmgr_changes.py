@@ -74,7 +74,7 @@ class Command:
 
     def _names(self, kind: str, text: str) -> list[str]:
         kind = "user" if kind == "coordinator" else kind
-        names = [self.tree.canonical(kind, each.strip()) for each in text.split(",") if each.strip()]
+        names = [self.tree.canonical(kind, name.strip()) for name in text.split(",") if name.strip()]
         for name in names:
             if kind == "user" and name != "*" and not USER_NAME.fullmatch(name):
                 raise OptionError(f"error: Invalid user name {name!r}. {USER_NAME_EXPECTED}")
@@ -91,7 +91,7 @@ class Command:
                 fields["qos"] = list(inherited_qos)
             if field in ("qos", "default_qos", "parent", "preempts"):
                 named = "account" if field == "parent" else "qos"
-                text = ",".join(self.tree.canonical(named, each) for each in text.split(","))
+                text = ",".join(self.tree.canonical(named, part) for part in text.split(","))
             set_word(kind, fields, word, operator, text)
         return Change(kind, name, fields)
 
@@ -124,11 +124,11 @@ def _change_once(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> 
         return 1
     if verb == "delete" and kind in ("account", "user"):
         _require_no_jobs(agent, command)
-    for each in _send(agent, changes, command.tree):
+    for change in _send(agent, changes, command.tree):
         if not quiet:
             # A deletion also modifies the settings that refer to the deleted entry.
-            action = "modify" if verb == "delete" and each.fields is not None else verb
-            print(f" {action.capitalize()} {each.kind} {each.name}")
+            action = "modify" if verb == "delete" and change.fields is not None else verb
+            print(f" {action.capitalize()} {change.kind} {change.name}")
     _warn_about_unknown_gres(agent, command)
     return 0
 
@@ -232,7 +232,7 @@ def _add_users(command: Command) -> Iterator[Change]:
     accounts = list(dict.fromkeys(filter(None, (*command.accounts, command.default_account))))
     if not accounts:
         raise OptionError("error: Need name of account to add user to.")
-    if missing := [each for each in accounts if not tree.has("account", each)]:
+    if missing := [account for account in accounts if not tree.has("account", account)]:
         raise OptionError(f"error: This account '{missing[0]}' doesn't exist. Add it with `sacctmgr add account`.")
     for user in command.names:
         for account in accounts:
@@ -263,13 +263,15 @@ def _modify_users(command: Command) -> Iterator[Change]:
     sets_qos = any(find_word("association", word).field.endswith("qos") for word, _, _ in command.assignments)
     for user, accounts in _selected(command).items():
         fields = tree.fields("user", user)
-        if command.accounts or sets_qos or any(tree.has("association", f"{each}:{user}") for each in accounts):
+        if command.accounts or sets_qos or any(tree.has("association", f"{account}:{user}") for account in accounts):
             for account in accounts if command.assignments else ():
                 yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
         else:
             fields = command.apply("user", user).fields or {}
         if default := command.default_account:
-            is_open = tree.has("account", default) and not any(each == default and name for each, name in tree.pairs)
+            is_open = tree.has("account", default) and not any(
+                account == default and name for account, name in tree.pairs
+            )
             if (default, user) not in tree.pairs and not is_open:
                 raise OptionError(f"error: User {user} is not in account {default}. Use `sacctmgr add user` first.")
             fields["account"] = default
@@ -282,15 +284,17 @@ def _deletions(command: Command) -> Iterator[Change]:
     if command.kind == "user":
         yield from _delete_users(command)
         return
-    for name in (each for each in command.names if tree.has(command.kind, each)):
+    for name in (name for name in command.names if tree.has(command.kind, name)):
         if command.kind == "qos":
             yield from _without_qos(tree, name)
         elif users := [user for user in tree.names("user") if tree.fields("user", user).get("account") == name]:
             raise OptionError(f"error: Cannot delete {name}: it is the default account of {', '.join(users)}.")
         yield Change(command.kind, name, None)
         if command.kind == "account":
-            members = (each for each in tree.names("association") if each.partition(":")[0] == name)
-            yield from (Change("association", each, None) for each in members)
+            members = (
+                association for association in tree.names("association") if association.partition(":")[0] == name
+            )
+            yield from (Change("association", association, None) for association in members)
 
 
 def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
@@ -300,7 +304,7 @@ def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
             if fields.get("default_qos") == qos:
                 raise OptionError(f"error: Cannot delete {qos}: it is the default QOS of {kind} {name}.")
             if qos in fields.get("qos", ()):
-                yield Change(kind, name, fields | {"qos": [each for each in fields["qos"] if each != qos]})
+                yield Change(kind, name, fields | {"qos": [qos_name for qos_name in fields["qos"] if qos_name != qos]})
 
 
 def _delete_users(command: Command) -> Iterator[Change]:
@@ -312,7 +316,7 @@ def _delete_users(command: Command) -> Iterator[Change]:
             closed[name] = fields | {"members_only": True}  # Otherwise it would be open to all users.
             yield Change("account", name, closed[name], is_optional=True)
     for user, accounts in selected.items():
-        remaining = [account for account, each in tree.pairs if each == user and account not in accounts]
+        remaining = [account for account, member in tree.pairs if member == user and account not in accounts]
         if remaining and tree.fields("user", user).get("account") in accounts:
             raise OptionError(
                 f"error: Cannot remove {user} from the default account. Set another DefaultAccount first."

@@ -47,8 +47,8 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
         raise OptionError(f"error: Cannot read {paths[0]}: {error.strerror}.") from None
     except (InvalidValue, BadText) as error:
         raise OptionError(f"error: {paths[0]}: {error}") from None
-    for each in skipped:
-        print(f"sacctmgr: not imported: {each}", file=sys.stderr)
+    for setting in skipped:
+        print(f"sacctmgr: not imported: {setting}", file=sys.stderr)
     settings_writer.replace_all(agent, changes)
     for key, _ in changes:
         if not quiet:
@@ -67,8 +67,8 @@ def dump(words: Sequence[str]) -> int:
     path = path or f"{name}.cfg"
     tree = AccountTree(AgentClient().list_settings())
     lines = format_dump(name, tree)
-    for each in omitted_from_dump(tree):
-        print(f"sacctmgr: not in the dump: {each}", file=sys.stderr)
+    for setting in omitted_from_dump(tree):
+        print(f"sacctmgr: not in the dump: {setting}", file=sys.stderr)
     try:
         Path(path).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
     except OSError as error:

@@ -50,8 +50,8 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    for each in (*given, *lines):
-        check_support(each, SBATCH)
+    for component in (*given, *lines):
+        check_support(component, SBATCH)
     environment_options = from_environment("SBATCH", SBATCH, os.environ)
     options, *others = (
         expand_host_files(
@@ -59,7 +59,9 @@ def main(arguments: Sequence[str]) -> int:
         )
         for of_script, typed in zip_longest(lines, given)
     )
-    print_warnings("sbatch", [line for each in (options, *others) for line in ignored_options(each, SBATCH)], options)
+    print_warnings(
+        "sbatch", [line for component in (options, *others) for line in ignored_options(component, SBATCH)], options
+    )
     if "verbose" in options:
         from node.slurm.options.steps import describe_options
 
@@ -99,9 +101,9 @@ def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
     while components[-1].words[:1] == [":"]:
         components.append(SBATCH.parse(components[-1].words[1:]))
     components[0].words = components[-1].words
-    for each in components[1:]:
-        if "wrap" in each:
-            components[0].values.setdefault("wrap", each.get("wrap"))
+    for component in components[1:]:
+        if "wrap" in component:
+            components[0].values.setdefault("wrap", component.get("wrap"))
     return components
 
 

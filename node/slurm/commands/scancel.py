@@ -215,7 +215,7 @@ def _signal(agent: AgentClient, job: int, selector: str, body: SignalBody) -> No
 
 
 def _is_starting(agent: AgentClient, job: int) -> bool:
-    return any(each["state"] == "pending" and not each["waits_for"] for each in agent.jobs(tasks="live", ids=job))
+    return any(listed["state"] == "pending" and not listed["waits_for"] for listed in agent.jobs(tasks="live", ids=job))
 
 
 def _failed(parsed: ParsedOptions, job: int, problem: ApiProblem) -> int:

@@ -190,7 +190,7 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: b
         resolved = ResolvedIds(jobs)
         reruns = resolved.unfinished_reruns((job, ranges))
         job, ranges = resolved.own_run((job, ranges))
-        selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
+        selected = [line for listed in jobs for line in lines(listed) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
         for rerun, elements in reruns:
@@ -216,8 +216,8 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction)
     """Freeze or thaw the running tasks of a job or of the selected elements. Raises ApiProblem on failure."""
     jobs = agent.jobs(ids=job, tasks="live")
     job, ranges = ResolvedIds(jobs).own_run((job, ranges))
-    running = [task["index"] for each in jobs for task in each["listed"] if task["state"] == "running"]
-    for index in [each for each in running if not ranges or ranges_contain(ranges, each)] or [
+    running = [task["index"] for listed in jobs for task in listed["listed"] if task["state"] == "running"]
+    for index in [index for index in running if not ranges or ranges_contain(ranges, index)] or [
         ranges[0][0] if ranges else 0
     ]:
         try:
@@ -270,7 +270,7 @@ def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, s
     """Expand abbreviated field names. Raises OptionError for a field that cannot be changed."""
     by_name = {}
     for name, value in given.items():
-        full_name = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
+        full_name = next((candidate for candidate in known if len(name) > 2 and candidate.lower().startswith(name)), "")
         if not full_name:
             advice = f". {ALTERNATIVES[name]}" if name in ALTERNATIVES else ""
             raise OptionError(f"error: Update of this parameter is not supported: {name}{advice}")
@@ -360,7 +360,12 @@ def _update_partition(name: str, given: dict[str, str]) -> int:
     given = {field.lower(): value for field, value in _expand_names(given, ("State", "MaxTime", "Default")).items()}
     agent = AgentClient()
     current = next(
-        (each for each in agent.list_settings() if (each["kind"], each["name"]) == ("partition", name)), None
+        (
+            partition
+            for partition in agent.list_settings()
+            if (partition["kind"], partition["name"]) == ("partition", name)
+        ),
+        None,
     )
     if current is None:
         print("Invalid partition name specified", file=sys.stderr)

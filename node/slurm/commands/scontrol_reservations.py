@@ -30,7 +30,7 @@ def create(words: Sequence[str]) -> int:
         body["nodes"] = [node["name"] for node in agent.list_nodes()]
     existing = _existing_names(agent)
     generated = (f"{(body['users'] or body['accounts'])[0]}_{number}" for number in count(1))
-    name = fields.get("ReservationName") or next(each for each in generated if each not in existing)
+    name = fields.get("ReservationName") or next(candidate for candidate in generated if candidate not in existing)
     if name in existing:
         raise OptionError(f"error: Duplicate reservation name {name}. Delete that reservation first.")
     agent.put_setting("reservation", name, body)
@@ -75,7 +75,9 @@ def _fields(words: Sequence[str]) -> dict[str, str]:
     """Parse `Name=value` words, whose names may be abbreviated to three letters. Raises OptionError."""
     fields = {}
     for name, _, value in (word.partition("=") for word in words):
-        field = next((each for each in FIELDS if len(name) > 2 and each.lower().startswith(name.lower())), "")
+        field = next(
+            (candidate for candidate in FIELDS if len(name) > 2 and candidate.lower().startswith(name.lower())), ""
+        )
         if not field:
             raise OptionError(f"error: {name!r} is not supported. Specify a reservation with {'=, '.join(FIELDS)}=")
         fields[field] = value
@@ -83,4 +85,4 @@ def _fields(words: Sequence[str]) -> dict[str, str]:
 
 
 def _existing_names(agent: AgentClient) -> set[str]:
-    return {each["name"] for each in agent.list_settings() if each["kind"] == "reservation"}
+    return {reservation["name"] for reservation in agent.list_settings() if reservation["kind"] == "reservation"}

@@ -70,7 +70,7 @@ def _config(_: str) -> str:
             values["SlurmdTimeout"] = f"{timeout_s:g} sec"
         elif setting["kind"] == "partition" and setting["default"] and not setting.get("requeue", True):
             values["JobRequeue"] = "0"
-    grace_s = next((each.get("stop_grace_max_s") for each in settings if each["kind"] == "policy"), None)
+    grace_s = next((setting.get("stop_grace_max_s") for setting in settings if setting["kind"] == "policy"), None)
     values |= {} if grace_s is None else {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
     values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
@@ -130,7 +130,7 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
         nodes = agent.list_nodes()
         all_partitions, names = partitions(nodes, settings), set(expand_hosts(value))
         if kind == "partition":
-            named_partitions = [each for each in all_partitions if value in ("", each.name)]
+            named_partitions = [partition for partition in all_partitions if value in ("", partition.name)]
             chosen = named_partitions
             shown = list(map(entries.partition_entry, named_partitions))
         else:
@@ -158,8 +158,8 @@ def _print(shown: Sequence[entries.Entry], one_line: bool, kind: str, value: str
         return 1
     if not shown:
         print("No licenses configured in Slurm." if kind == "license" else f"No {kind}s in the system")
-    for each in shown:
-        print(entries.text(each, one_line))
+    for entry in shown:
+        print(entries.text(entry, one_line))
     return 0
 
 

@@ -33,7 +33,7 @@ def top(words: Sequence[str]) -> int:
         print(f"Job is no longer pending execution, or is not eligible yet, for job {missing[0]}", file=sys.stderr)
         return 1
     scores = {job: queue[job]["waiting_s"] + queue[job]["priority_s"] for job in jobs}
-    priorities = {job: each["asked"].get("priority", 0) for job, each in jobs.items()}
+    priorities = {job: listed["asked"].get("priority", 0) for job, listed in jobs.items()}
     lowered: dict[int, int] = {}
     for position, first in enumerate(wanted):
         others = [job for job in jobs if job not in wanted[: position + 1] and _group(jobs[job]) == _group(jobs[first])]

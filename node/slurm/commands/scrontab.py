@@ -41,7 +41,7 @@ def main(arguments: Sequence[str]) -> int:
         if not installed:
             print(f"no crontab for {user}")
             return 1
-        print_file("".join(each["source"] for each in installed))
+        print_file("".join(schedule["source"] for schedule in installed))
     elif "remove" in parsed:
         _remove(agent, installed, owner)
     elif owner:
@@ -58,13 +58,13 @@ def main(arguments: Sequence[str]) -> int:
 
 def _installed(agent: AgentClient, user: str) -> list[ScheduleDocument]:
     """Return the schedules of the user's crontab, in entry order."""
-    entries = [each for each in agent.list_schedules(owner=user) if each["name"].startswith(PREFIX)]
-    return sorted(entries, key=lambda each: int(each["name"].removeprefix(PREFIX)))
+    entries = [schedule for schedule in agent.list_schedules(owner=user) if schedule["name"].startswith(PREFIX)]
+    return sorted(entries, key=lambda schedule: int(schedule["name"].removeprefix(PREFIX)))
 
 
 def _remove(agent: AgentClient, installed: Sequence[ScheduleDocument], owner: str | None = None) -> None:
-    for each in installed:
-        agent.remove_schedule(each["name"], owner=owner)
+    for schedule in installed:
+        agent.remove_schedule(schedule["name"], owner=owner)
 
 
 def _read(path: str) -> str:
@@ -85,7 +85,7 @@ def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument
                 agent.put_schedule(f"{PREFIX}{number}", body, test=test)
             except ApiProblem as problem:
                 raise OptionError(f"error: line {entry.line}: {problem}") from None
-    _remove(agent, [each for each in installed if int(each["name"].removeprefix(PREFIX)) > len(bodies)])
+    _remove(agent, [schedule for schedule in installed if int(schedule["name"].removeprefix(PREFIX)) > len(bodies)])
     if any(entry.variables.get("MAILTO") for entry, _ in bodies):
         warning = "MAILTO sends no mail. Each job writes its output to a file, which `#SCRON --output=FILE` selects."
         print(f"scrontab: warning: {warning}", file=sys.stderr)
@@ -110,7 +110,7 @@ def _edit(agent: AgentClient, installed: Sequence[ScheduleDocument]) -> int:
     """Open the crontab in the user's editor, repeating until it is valid or the user gives up."""
     editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
     with tempfile.NamedTemporaryFile("w+", prefix="scrontab-") as file:
-        file.write("".join(each["source"] for each in installed) or EXAMPLE)
+        file.write("".join(schedule["source"] for schedule in installed) or EXAMPLE)
         file.flush()
         while True:
             if subprocess.run(["sh", "-c", f'{editor} "$1"', "sh", file.name], check=False).returncode:

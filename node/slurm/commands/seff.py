@@ -52,11 +52,11 @@ def main(arguments: Sequence[str]) -> int:
 def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     from node.slurm.output.job_columns import group_name
 
-    shown = [each for each in lines(job) if matches_selector(each, job["id"], ranges)]
+    shown = [row for row in lines(job) if matches_selector(row, job["id"], ranges)]
     listed = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
     if not shown:
         return [f"Job not found: {job['id']}"]
-    line = next((each for each in shown if each.state in FAILURES), shown[0])
+    line = next((row for row in shown if row.state in FAILURES), shown[0])
     use = summarize_usage(listed)
     code, _, signal = line.exit_code.partition(":")
     code = code if signal == "0" else line.exit_code
@@ -73,8 +73,8 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     report.append(f"State: {line.state} (exit code {code})")
     return [
         *report,
-        *_efficiency(line, use, sum(each.core_s for each in shown)),
-        *(f"Advice: {each}" for each in advice(line.asked, use)),
+        *_efficiency(line, use, sum(row.core_s for row in shown)),
+        *(f"Advice: {suggestion}" for suggestion in advice(line.asked, use)),
     ]
 
 

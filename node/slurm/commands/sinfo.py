@@ -66,12 +66,12 @@ def _show(parsed: ParsedOptions) -> None:
     nodes = [node for node in agent.list_nodes() if _passes_filters(parsed, node)]
     shown = partitions(nodes, agent.list_settings())
     if "partition" in parsed:
-        shown = [each for each in shown if each.name in parsed.each("partition")]
+        shown = [partition for partition in shown if partition.name in parsed.each("partition")]
     if "json" in parsed:
         from node.slurm.output.documents import document
         from node.slurm.output.node_documents import node_document, sinfo_document
 
-        rows = [sinfo_document(each, node) for each in shown for node in each.nodes]
+        rows = [sinfo_document(partition, node) for partition in shown for node in partition.nodes]
         print(document(sinfo=rows, nodes=[node_document(node, shown) for node in nodes]))
         return
     print_date(parsed)
@@ -86,17 +86,17 @@ def _show(parsed: ParsedOptions) -> None:
 def _show_reservations(settings: Iterable[SettingDocument], *, header: bool) -> None:
     """Print the reservations with their nodes and times (`-T`)."""
     form = "{:<12}  {:>8}  {:>19}  {:>19}  {:>11}  {}"
-    reservations = [each for each in settings if each["kind"] == "reservation"]
+    reservations = [reservation for reservation in settings if reservation["kind"] == "reservation"]
     if not reservations:
         print("No reservations in the system")
         return
     if header:
         print(form.format("RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"))
-    for each in reservations:
-        start_s, end_s = each["start_unix_s"], each["end_unix_s"]
+    for reservation in reservations:
+        start_s, end_s = reservation["start_unix_s"], reservation["end_unix_s"]
         state = "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE"
         span = (format_timestamp(start_s), format_timestamp(end_s), format_elapsed(end_s - start_s))
-        print(form.format(each["name"], state, *span, compress_hosts(each["nodes"])))
+        print(form.format(reservation["name"], state, *span, compress_hosts(reservation["nodes"])))
 
 
 def _passes_filters(parsed: ParsedOptions, node: NodeDocument) -> bool:
@@ -121,9 +121,9 @@ def _groups(
 ) -> Iterable[NodeGroup]:
     """Yield the rows. Nodes that agree in all displayed columns share a row, even across partitions."""
     lines: dict[tuple[str, ...], NodeGroup] = {}
-    differing = [each.column for each in fields if each.column.header not in AGGREGATE_COLUMNS]
+    differing = [field.column for field in fields if field.column.header not in AGGREGATE_COLUMNS]
     for partition in shown:
-        if not partition.nodes and not any(each in parsed for each in NODE_SELECTORS):
+        if not partition.nodes and not any(option in parsed for option in NODE_SELECTORS):
             yield NodeGroup(partition, ())
         for node in sorted(partition.nodes, key=lambda node: 0 if "Node" in parsed else sinfo_rank(node)):
             single_node = NodeGroup(partition, (node,))
@@ -136,8 +136,8 @@ def _groups(
 
 def _widths(shown: Iterable[Partition]) -> tuple[int, int]:
     """Return the widths of the node and partition columns: the longest name, but at least 9."""
-    names = [len(node["name"]) for each in shown for node in each.nodes]
-    return max(9, *names, 0), max(9, *(len(each.name) + each.default for each in shown), 0)
+    names = [len(node["name"]) for partition in shown for node in partition.nodes]
+    return max(9, *names, 0), max(9, *(len(partition.name) + partition.default for partition in shown), 0)
 
 
 def _fields(parsed: ParsedOptions, widths: tuple[int, int]) -> Sequence[Field[NodeGroup]]:

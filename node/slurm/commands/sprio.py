@@ -62,7 +62,11 @@ COLUMNS: dict[str, Column[Factors]] = {
     "c": Column("CLUSTER", lambda _: cluster_name()),
     "T": Column("TRES", lambda _: ""),
     "N": _factor_column("NICE", "N"),
-    **{each: _factor_column(header, each) for letter, header in _FACTORS.items() for each in (letter, letter.lower())},
+    **{
+        variant: _factor_column(header, variant)
+        for letter, header in _FACTORS.items()
+        for variant in (letter, letter.lower())
+    },
 }
 
 
@@ -80,13 +84,13 @@ def _weights(tree: AccountTree) -> dict[str, float]:
 def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, weights: Mapping[str, float]) -> Factors:
     """Split the priority of a job. `queued` is its row in the leader's queue, and is empty if it is not eligible."""
     partition, qos = (
-        tree.fields(*each).get("priority", 0)
-        for each in (("partition", line.asked.get("partition", "")), ("qos", line.qos))
+        tree.fields(*key).get("priority", 0)
+        for key in (("partition", line.asked.get("partition", "")), ("qos", line.qos))
     )
     points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
     age_s = queued["waiting_s"] if queued else max(0.0, time.time() - line.job["submitted_unix_s"])
     share_s = queued.get("share_s", 0.0) if queued else 0.0
-    parts = {"A": age_s, "F": share_s, **{each: n * weights["N"] for each, n in points.items()}}
+    parts = {"A": age_s, "F": share_s, **{letter: n * weights["N"] for letter, n in points.items()}}
     return Factors(line, parts, weights)
 
 
@@ -100,10 +104,10 @@ def main(arguments: Sequence[str]) -> int:
     tree = AccountTree(agent.list_settings())
     weights = _weights(tree)
     if "weights" in parsed:
-        known = {id(COLUMNS[each]): str(round(weights[each.upper()])) for each in "AFPQafpq"}
-        texts = [(known | {id(COLUMNS["i"]): "Weights"}).get(id(each.column), "") for each in fields]
-        print("".join(each.text(each.column.header) for each in fields))
-        print("".join(each.text(text) for each, text in zip(fields, texts, strict=True)))
+        known = {id(COLUMNS[letter]): str(round(weights[letter.upper()])) for letter in "AFPQafpq"}
+        texts = [(known | {id(COLUMNS["i"]): "Weights"}).get(id(field.column), "") for field in fields]
+        print("".join(field.text(field.column.header) for field in fields))
+        print("".join(field.text(text) for field, text in zip(fields, texts, strict=True)))
         return 0
     query: dict[str, QueryValue] = {"ids": ",".join(str(job) for job, _ in wanted), "reruns": 1} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
@@ -126,7 +130,7 @@ def main(arguments: Sequence[str]) -> int:
     tiers = {job: queued.get("tier", 0) for job, queued in queue.items()}
     rows.sort(key=lambda row: (-tiers.get(row.line.job["id"], 0), -row.value("Y")))
     if "sort" in parsed:
-        keys = {each: partial(Factors.value, letter=each) for each in "YAFPQNyafpq"}
+        keys = {letter: partial(Factors.value, letter=letter) for letter in "YAFPQNyafpq"}
         rows = sort_items(rows, parsed.get("sort"), COLUMNS, keys)
     print_lines(table(fields, rows, header="noheader" not in parsed))
     return 0

@@ -96,7 +96,7 @@ def _show(parsed: ParsedOptions) -> int:
     if "steps" in parsed:
         shown = list(_steps(agent, parsed, shown))
     if "array" in parsed:
-        shown = [each for line in shown for each in one_row_per_element(line)]
+        shown = [row for line in shown for row in one_row_per_element(line)]
     if as_json:
         from node.slurm.output.documents import jobs_document
 
@@ -120,9 +120,9 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
 
     named, steps_of = parsed.each("steps"), StepFetcher(agent)
     for line in shown:
-        for each in running_steps(line, steps_of):
-            if not named or each.id in named or line.id in named:
-                yield each
+        for row in running_steps(line, steps_of):
+            if not named or row.id in named or line.id in named:
+                yield row
 
 
 def _words(parsed: ParsedOptions, name: str) -> list[str]:

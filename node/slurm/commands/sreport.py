@@ -59,9 +59,9 @@ def _by_account(used: Counter[tuple[str, str]], tree: AccountTree) -> Iterator[U
     totals: Counter[tuple[str, str]] = Counter()
     for (account, user), count in used.items():  # The row of root is the total, whatever the accounts' parents are.
         above = {*tree.path(account), *[ROOT] * has_root}
-        totals.update({(each, ""): count for each in above} | {(account, user): count})
+        totals.update({(ancestor, ""): count for ancestor in above} | {(account, user): count})
     for account, user in sorted(
-        totals, key=lambda pair: ([each for each in tree.path(pair[0])[::-1] if each != ROOT], pair[1])
+        totals, key=lambda pair: ([ancestor for ancestor in tree.path(pair[0])[::-1] if ancestor != ROOT], pair[1])
     ):
         yield UsageRow(account, user, totals[account, user])
 
@@ -171,10 +171,10 @@ def _day(unix_s: float) -> str:
 
 def _resources(tres: Sequence[str], usage: Iterable[UsageDocument]) -> list[str]:
     """Return the resources that `--tres` selects."""
-    if [each.lower() for each in tres] == ["all"]:
+    if [name.lower() for name in tres] == ["all"]:
         return [*_COUNTERS, *sorted({name for row in usage for name in row.get("extra_ms", ())})]
     try:
-        names = [resource_name(each) for each in tres]
+        names = [resource_name(name) for name in tres]
     except InvalidValue:
         names = ["nodes"]
     if "nodes" in names:
@@ -201,7 +201,7 @@ def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counte
     """Return one row per resource for each row of the report. The first resource determines the order."""
     first = next(iter(used.values()))
     whole = report._replace(rows=_by_user) if report.rows is not _by_account else report
-    amounts = {name: {row[:2]: row.used_s for row in whole.rows(each, tree)} for name, each in used.items()}
+    amounts = {name: {row[:2]: row.used_s for row in whole.rows(usage, tree)} for name, usage in used.items()}
     return [
         UsageRow(row.account, row.user, amounts[name][row[:2]], tres_name(name))
         for row in report.rows(first, tree)
@@ -218,8 +218,8 @@ def _totals(agent: AgentClient, used: Mapping[str, Counter[tuple[str, str]]], pe
         for name, count in size.get("extra", {}).items():
             capacity[name] += count
     return [
-        UsageRow("", "", each.total(), tres_name(name), max(each.total(), round(capacity[name] * period_s)))
-        for name, each in used.items()
+        UsageRow("", "", usage.total(), tres_name(name), max(usage.total(), round(capacity[name] * period_s)))
+        for name, usage in used.items()
     ]
 
 

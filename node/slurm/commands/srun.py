@@ -161,7 +161,7 @@ def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
         parsed.words = SRUN.parse(split_commands(components)[0]).words
     nodes = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
     others = (allocation_request("srun", SRUN.parse(words), SRUN, "") for words in split_commands(components)[1:])
-    nodes = nodes._replace(others=[each.options for each in others])
+    nodes = nodes._replace(others=[component.options for component in others])
     if "multi-prog" in parsed:
         multi_prog_command(parsed.words)  # validate before waiting for nodes
     agents = _agents()

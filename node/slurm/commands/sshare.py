@@ -88,8 +88,8 @@ def main(arguments: Sequence[str]) -> int:
 
 def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
     """Yield the whole cluster as `root`, and then each account followed by its users and its sub-accounts."""
-    known = {(each["account"], each["user"]): each for each in view["shares"]}
-    used = {pair: each["usage_s"] for pair, each in known.items()} | {("", ""): view["total_usage_s"]}
+    known = {(share["account"], share["user"]): share for share in view["shares"]}
+    used = {pair: share["usage_s"] for pair, share in known.items()} | {("", ""): view["total_usage_s"]}
     pairs = sorted({*used, *tree.pairs}, key=lambda pair: (tree.path(pair[0])[::-1], pair[1]))
     shares = {pair: tree.own(*pair).get("shares", 1) for pair in pairs}
     parents = {pair: pair[0] if pair[1] else "".join(tree.path(pair[0])[1:2]) for pair in pairs[1:]}
@@ -98,9 +98,9 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
         siblings[parent] += shares[pair]
     hidden = _hidden(parents, used)
     spent: dict[str, dict[str, float]] = {}
-    for each in view["quotas"]:
-        if each["dimension"].endswith("-minutes") and not each["dimension"].endswith("-run-minutes"):
-            spent.setdefault(each["quota"], {})[each["dimension"].removesuffix("-minutes")] = round(each["used"])
+    for quota in view["quotas"]:
+        if quota["dimension"].endswith("-minutes") and not quota["dimension"].endswith("-run-minutes"):
+            spent.setdefault(quota["quota"], {})[quota["dimension"].removesuffix("-minutes")] = round(quota["used"])
     has_root = tree.has("account", ROOT)  # It then represents the cluster.
     for pair in pairs[has_root:]:
         (account, user), used_s, above = pair, used.get(pair, 0), parents.get(pair, "")

@@ -58,18 +58,18 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
         nodes = (size["gang"] or {"nodes": 1})["nodes"]
         layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 // -(-tasks // nodes))))
         all_sizes.append(size)
-    fields = gang_fields(all_sizes, [each.nodes for each in layouts])
+    fields = gang_fields(all_sizes, [component.nodes for component in layouts])
     variables = {VARIABLE: format_components(layouts)}
     if any(gpus := [size["extra"].get(GPU, 0) for size in all_sizes]):
         variables[GPUS_VARIABLE] = ",".join(map(str, gpus))
-    return fields, sum(each.tasks for each in layouts), variables
+    return fields, sum(component.tasks for component in layouts), variables
 
 
 def gang_fields(all_sizes: Sequence[Mapping[str, Any]], node_counts: Sequence[int]) -> dict[str, Any]:
     """Return the submission's resource fields for groups of nodes that each have their own size."""
     fields = {**_smallest(all_sizes), "gang": {"nodes": sum(node_counts)}}
     amounts = [{name: size[name] for name in ("cpu_milli", "memory_bytes", "extra")} for size in all_sizes]
-    if any(each != amounts[0] for each in amounts):
+    if any(amount != amounts[0] for amount in amounts):
         groups = zip(node_counts, amounts, strict=True)
         fields["gang"]["components"] = [{"nodes": count, **amount} for count, amount in groups]
     return fields
@@ -77,9 +77,9 @@ def gang_fields(all_sizes: Sequence[Mapping[str, Any]], node_counts: Sequence[in
 
 def _smallest(all_sizes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the smallest of each amount, with the largest memory limit. Larger components raise their own limit."""
-    smallest: dict[str, Any] = {name: min(each[name] for each in all_sizes) for name in ("cpu_milli", "memory_bytes")}
-    counts = {name: min(each["extra"].get(name, 0) for each in all_sizes) for name in all_sizes[0]["extra"]}
+    smallest: dict[str, Any] = {name: min(size[name] for size in all_sizes) for name in ("cpu_milli", "memory_bytes")}
+    counts = {name: min(size["extra"].get(name, 0) for size in all_sizes) for name in all_sizes[0]["extra"]}
     smallest["extra"] = {name: count for name, count in counts.items() if count}
-    if limits := [each["limit"]["memory_bytes"] for each in all_sizes if "limit" in each]:
+    if limits := [size["limit"]["memory_bytes"] for size in all_sizes if "limit" in size]:
         smallest["limit"] = {"memory_bytes": max(limits)}
     return smallest

@@ -27,7 +27,9 @@ FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
     "qos": lambda line, names: line.qos in names,
     "wckey wckeys": lambda _line, _names: False,  # jobs never have a wckey
-    "licenses": lambda line, names: any(each.partition(":")[0] in line.asked.get("licences", {}) for each in names),
+    "licenses": lambda line, names: any(
+        licence.partition(":")[0] in line.asked.get("licences", {}) for licence in names
+    ),
     "nodelist": lambda line, names: not {*expand_hosts(",".join(names))}.isdisjoint(line.nodes),
 }
 """The filters, keyed by the names of their options."""
@@ -45,14 +47,14 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
         for names, option_names in given.items()
         if option_names
     }
-    return {names: each for names, each in words.items() if each or empty_counts}
+    return {names: values for names, values in words.items() if values or empty_counts}
 
 
 def by_job(named: Iterable[Selector]) -> dict[int, list[Selector]]:
     """Group selectors by their job ID, so that the cost of matching a row does not grow with their number."""
     groups: dict[int, list[Selector]] = {}
-    for each in named:
-        groups.setdefault(each[0], []).append(each)
+    for selector in named:
+        groups.setdefault(selector[0], []).append(selector)
     return groups
 
 
@@ -61,7 +63,7 @@ def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapp
     if not wanted and not named:
         return True
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
-        not named or any(matches_selector(line, *each) for each in named.get(line.job["id"], ()))
+        not named or any(matches_selector(line, *selector) for selector in named.get(line.job["id"], ()))
     )
 
 
@@ -72,7 +74,9 @@ def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
     selections = [elements for _, elements in named.get(line.job["id"], ())]
     if not (selections and all(selections)):
         return line
-    chosen = intersect_ranges(line.elements, union_ranges(each for elements in selections for each in elements))
+    chosen = intersect_ranges(
+        line.elements, union_ranges(index_range for elements in selections for index_range in elements)
+    )
     if len(chosen) == 1 and chosen[0][0] == chosen[0][1]:
         return line.only_element(chosen[0][0])
     return line.replace(waiting=format_ranges(chosen)) if chosen else line

@@ -94,7 +94,7 @@ def check_support(parsed: ParsedOptions, table: OptionTable) -> list[str]:
     for option in given:
         if option.meaning is OptionSupport.REFUSED:
             raise OptionError(f"--{option.name} is not supported: {option.why}")
-    return [f"--{each.name} is ignored: {each.why}" for each in given if each.meaning is OptionSupport.IGNORED]
+    return [f"--{option.name} is ignored: {option.why}" for option in given if option.meaning is OptionSupport.IGNORED]
 
 
 def _shown_value(option: Option) -> str:
@@ -143,18 +143,26 @@ class OptionTable:
     def help_text(self) -> str:
         """Return the help text, with one line per option that states how it is treated."""
         rows = []
-        for each in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
-            short = f"-{each.short}, " if each.short else "    "
-            explanation = each.why if each.meaning is OptionSupport.USED else f"{each.meaning.value}: {each.why}"
-            explanation = f"same as --{each.same_as}" if each.same_as and not each.implied_value else explanation
-            rows += [*["", "Help options:"] * (each.name == HELP[0])]
-            rows.append(f"  {short}--{each.name}{_shown_value(each)}".ljust(40) + explanation)
+        for definition in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
+            short = f"-{definition.short}, " if definition.short else "    "
+            explanation = (
+                definition.why
+                if definition.meaning is OptionSupport.USED
+                else f"{definition.meaning.value}: {definition.why}"
+            )
+            explanation = (
+                f"same as --{definition.same_as}"
+                if definition.same_as and not definition.implied_value
+                else explanation
+            )
+            rows += [*["", "Help options:"] * (definition.name == HELP[0])]
+            rows.append(f"  {short}--{definition.name}{_shown_value(definition)}".ljust(40) + explanation)
         return "\n".join(map(str.rstrip, rows))
 
     def usage_text(self) -> str:
         """Return all options on one line."""
-        options = (each for each in self.options.values() if each.name not in HELP)
-        return " ".join(f"[--{each.name}{_shown_value(each).strip('[]')}]" for each in options)
+        options = (option for option in self.options.values() if option.name not in HELP)
+        return " ".join(f"[--{option.name}{_shown_value(option).strip('[]')}]" for option in options)
 
     def _long(self, text: str, rest: list[str], parsed: ParsedOptions) -> None:
         name, equals, value = text.partition("=")
@@ -200,7 +208,7 @@ class OptionTable:
 
 def used(*names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     """Return supported options from specifications of the form `name` or `name/x`, where x is the short option."""
-    return [Option(name, short, value) for name, _, short in (each.partition("/") for each in names)]
+    return [Option(name, short, value) for name, _, short in (spelling.partition("/") for spelling in names)]
 
 
 def table_of(values: str = "", flags: str = "", optional: str = "", others: Iterable[Option] = ()) -> OptionTable:

@@ -19,9 +19,9 @@ def ignored_options(options: Mapping[str, str], table: OptionTable) -> list[str]
     """Return a warning for each option or value of a new job that has no effect."""
     given = (table.options[name] for name in options)
     warnings = [
-        f"--{each.name} is ignored: {each.why}"
-        for each in given
-        if each.meaning in (OptionSupport.IGNORED, OptionSupport.REFUSED)  # only variables can set a rejected option
+        f"--{option.name} is ignored: {option.why}"
+        for option in given
+        if option.meaning in (OptionSupport.IGNORED, OptionSupport.REFUSED)  # only variables can set a rejected option
     ]
     return [*warnings, *value_warnings(options)]
 
@@ -50,9 +50,9 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
 def node_warnings(options: Mapping[str, str], nodes: Sequence[NodeDocument]) -> Iterator[tuple[str, str]]:
     """Yield the name of each option that the cluster's nodes are not configured for, with a warning."""
     labels = [node["labels"] for node in nodes if node.get("labels")]
-    unbound = sum("cpu-binding" not in each for each in labels)
+    unbound = sum("cpu-binding" not in node_labels for node_labels in labels)
     for name in ("hint", "threads-per-core"):
         if name in options and unbound:
             yield name, f"--{name} is ignored on {unbound} of {len(labels)} nodes: they do not dedicate cores to jobs"
-    if "switches" in options and not any("switch" in each for each in labels):
+    if "switches" in options and not any("switch" in node_labels for node_labels in labels):
         yield "switches", "--switches is ignored: no node has the label `switch`"

@@ -11,15 +11,15 @@ from node.slurm.options.option_parser import HELP, Option, OptionSupport, Option
 
 
 def _ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
-    return [each._replace(meaning=OptionSupport.IGNORED, why=explanation) for each in used(*names, value=value)]
+    return [option._replace(meaning=OptionSupport.IGNORED, why=explanation) for option in used(*names, value=value)]
 
 
 def _inherent(explanation: str, *names: str, value: ValueMode = ValueMode.NONE) -> list[Option]:
-    return [each._replace(meaning=OptionSupport.INHERENT, why=explanation) for each in used(*names, value=value)]
+    return [option._replace(meaning=OptionSupport.INHERENT, why=explanation) for option in used(*names, value=value)]
 
 
 def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
-    return [each._replace(meaning=OptionSupport.REFUSED, why=explanation) for each in used(*names, value=value)]
+    return [option._replace(meaning=OptionSupport.REFUSED, why=explanation) for option in used(*names, value=value)]
 
 
 SIZES = [

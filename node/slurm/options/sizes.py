@@ -67,7 +67,7 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
 def node_range(text: str) -> tuple[int, int]:
     """Parse `N` or `N-M` into the minimum and maximum node count. Raises InvalidValue if it is invalid."""
     minimum, _, maximum = text.partition("-")
-    counts = [max(1, number({"nodes": each}, "nodes") or 1) for each in (minimum or "1", maximum or minimum)]
+    counts = [max(1, number({"nodes": bound}, "nodes") or 1) for bound in (minimum or "1", maximum or minimum)]
     if counts[1] < counts[0]:
         raise InvalidValue("nodes", text, "The minimum must not exceed the maximum.")
     return counts[0], counts[1]
@@ -154,7 +154,7 @@ def _counted(options: Mapping[str, str], option: str, times: int = 1, among: int
 
 def gpus_of_task(options: Mapping[str, str]) -> int:
     """Return the number of GPUs that each task gets exclusively."""
-    named = (each for option in ("gpus-per-task", "tres-per-task") for each in _parse_gres(options, option))
+    named = (gres for option in ("gpus-per-task", "tres-per-task") for gres in _parse_gres(options, option))
     return sum(count for name, _, count in named if name == GPU)
 
 

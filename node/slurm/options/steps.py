@@ -273,7 +273,7 @@ def _own_address(nodes: Sequence[str]) -> str:
     import socket
 
     # Debian resolves a host's own name to a loopback address, so another node's name shows the route.
-    for name in [each for each in nodes if each != os.environ.get("SLURMD_NODENAME")][:1]:
+    for name in [node for node in nodes if node != os.environ.get("SLURMD_NODENAME")][:1]:
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:  # the name may not resolve
             probe.connect((name, 1))  # sends nothing
             return str(probe.getsockname()[0])

@@ -125,8 +125,8 @@ def lasting_cause(body: Mapping[str, Any], nodes: Sequence[NodeDocument], foreca
     names = {node["name"] for node in nodes}
     if unknown := set(body.get("gang", {}).get("including", ())) - names:
         return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
-    for each in body.get("constraints", ()):
-        operator, _, listed = each.removesuffix(")").partition(" (")
+    for constraint in body.get("constraints", ()):
+        operator, _, listed = constraint.removesuffix(")").partition(" (")
         if operator == "node in" and (unknown := set(listed.split(", ")) - names):
             return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
         if operator == "node not in" and names <= set(listed.split(", ")):
@@ -150,14 +150,14 @@ def _describe_even_spread(body: Mapping[str, Any]) -> str:
 
 def _missing_features(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> list[str]:
     """Return the required features that no node has."""
-    features = (each for each in body.get("constraints", ()) if re.fullmatch(r"[\w.-]+", each))
-    return [each for each in features if not any(each in node["labels"] for node in nodes)]
+    features = (constraint for constraint in body.get("constraints", ()) if re.fullmatch(r"[\w.-]+", constraint))
+    return [feature for feature in features if not any(feature in node["labels"] for node in nodes)]
 
 
 def _unschedulable_cause(forecast: ForecastDocument) -> str:
     if not forecast.get("unschedulable"):
         return ""
-    exclusions = [each["text"] for each in forecast["reasons"] if each["kind"] == "constraint"]
+    exclusions = [reason["text"] for reason in forecast["reasons"] if reason["kind"] == "constraint"]
     return "; ".join([forecast["unschedulable"], *exclusions])
 
 
@@ -174,7 +174,7 @@ def unschedulable_rejection(
     As in Slurm, unreachable and drained nodes are assumed to come back. `codes` and `subjects` belong to the warnings.
     """
     coded = list(zip(warnings, codes, strict=True))
-    never = [each for each, code in coded if code == "never-met"]
+    never = [warning for warning, code in coded if code == "never-met"]
     if never:
         return SubmissionRejected(NEVER_MET, failed, "; ".join(never))
     for text, code, subject in zip_longest(warnings, codes, subjects):
@@ -196,14 +196,14 @@ def unschedulable_rejection(
 def node_shortages(warnings: Sequence[str], codes: Sequence[str]) -> list[str]:
     """Return the warnings that no available node can run the job."""
     coded = zip(warnings, codes, strict=True)
-    return [each for each, code in coded if code == "no-such-node"]
+    return [warning for warning, code in coded if code == "no-such-node"]
 
 
 def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> str:
     """Return Slurm's message for a node name, feature or generic resource that no node has, or ""."""
     names = {node["name"] for node in nodes}
-    for each in body.get("constraints", ()):
-        if each.startswith("node in (") and not set(each[9:-1].split(", ")) <= names:
+    for constraint in body.get("constraints", ()):
+        if constraint.startswith("node in (") and not set(constraint[9:-1].split(", ")) <= names:
             return "Invalid node name specified"
     if _missing_features(body, nodes):
         return MESSAGES_BY_FIELD["constraints"]
@@ -217,7 +217,7 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
     Raises SubmissionRejected if it never would.
     """
     if not forecast.get("places") and forecast.get("start_in_s") is None:
-        waits = any(each["kind"] in ("limit", "hold", "dependency") for each in forecast.get("reasons", ()))
+        waits = any(reason["kind"] in ("limit", "hold", "dependency") for reason in forecast.get("reasons", ()))
         if waits and not forecast.get("never") and not forecast.get("unschedulable"):
             return f"Job 0 would be accepted, but its start time is unknown: {forecast['summary']}"
         raise NoExpectedStart(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
@@ -225,6 +225,6 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     gang = body.get("gang") or {}
     sizes = gang.get("components") or [{"nodes": gang.get("nodes", 1), "cpu_milli": body.get("cpu_milli", 1000)}]
-    cpus = sum(-(-each["cpu_milli"] // 1000) * each["nodes"] for each in sizes)
+    cpus = sum(-(-size["cpu_milli"] // 1000) * size["nodes"] for size in sizes)
     where = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "

@@ -79,7 +79,7 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
     """Yield the steps of a job or array element: the script itself, and then the steps that it started."""
     if not line.start_unix_s:
         return
-    task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), None)
+    task_report = next((report for report in task_reports if report["task"] == (line.index or 0)), None)
     if not line.end_unix_s and task_report:
         line = line.replace(
             result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
@@ -196,7 +196,7 @@ def _allocated(record: AccountingRecord) -> str:
     if not record.line.start_unix_s:
         return ""
     tres = sort_tres(allocated(record.line))
-    return ",".join(each for each in tres.split(",") if not (record.step and each.startswith("billing=")))
+    return ",".join(part for part in tres.split(",") if not (record.step and part.startswith("billing=")))
 
 
 def _layout(record: AccountingRecord) -> str:
@@ -311,7 +311,7 @@ def fields(text: str, unit: str = "") -> list[Field[AccountingRecord]]:
     """
     named = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
     chosen = by_widths(",".join(named), COLUMNS)
-    return [each._replace(column=_with_unit(each.column, unit)) for each in chosen] if unit else chosen
+    return [field._replace(column=_with_unit(field.column, unit)) for field in chosen] if unit else chosen
 
 
 def _with_unit(column: Column[AccountingRecord], unit: str) -> Column[AccountingRecord]:

@@ -112,7 +112,7 @@ def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Ite
 def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
     """Parse a format such as `JobID:10,Name:.20,State`, ignoring case. Raises OptionError if it is invalid."""
     fields: list[Field[Item]] = []
-    for word in filter(None, (each.lstrip(" \t\n") for each in text.split(","))):
+    for word in filter(None, (part.lstrip(" \t\n") for part in text.split(","))):
         name, colon, width = word.partition(":")  # the suffix retains spaces and control characters
         match = re.fullmatch(r"(\.?)(\d{0,5})(.*)", width)
         column = columns.get(normalize_name(name))
@@ -133,7 +133,7 @@ def normalize_name(name: str) -> str:
 
 def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool) -> Iterable[str]:
     if header:
-        yield "".join(each.text(each.column.header) for each in fields)
+        yield "".join(field.text(field.column.header) for field in fields)
     for chunk in _chunks(items):
         yield from _join_columns([field.texts(field.column.of_all(chunk)) for field in fields], "", "")
 
@@ -162,7 +162,7 @@ def sort_items(
     `keys` holds the sort keys of columns that do not sort by their text.
     """
     ordered = list(items)
-    for word in reversed([each.strip() for each in order.split(",") if each.strip()]):
+    for word in reversed([part.strip() for part in order.split(",") if part.strip()]):
         letter = word.lstrip("+-%.")[:1]
         if letter not in columns:
             raise OptionError(f"error: Invalid sort specification: {word}")
@@ -188,9 +188,12 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
     Names are case-insensitive and may be abbreviated. A negative width aligns to the left.
     """
     fields = []
-    for word in filter(None, (each.strip() for each in text.split(","))):
+    for word in filter(None, (part.strip() for part in text.split(","))):
         name, _, size = word.partition("%")
-        known = next((each for each in columns if normalize_name(name) and each.startswith(normalize_name(name))), "")
+        known = next(
+            (candidate for candidate in columns if normalize_name(name) and candidate.startswith(normalize_name(name))),
+            "",
+        )
         column, width = columns.get(normalize_name(name)) or columns.get(known) or (None, 0)
         if column is None or not re.fullmatch(r"-?\d{0,4}", size):
             raise OptionError(f'error: Invalid field requested: "{name}"')
@@ -206,13 +209,13 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
         delimiter = parsed.get("delimiter") or "|"
         end = "" if "parsable2" in parsed else delimiter
         if header:
-            yield delimiter.join(each.column.header for each in fields) + end
+            yield delimiter.join(field.column.header for field in fields) + end
         for chunk in _chunks(items):
             yield from _join_columns([field.column.of_all(chunk) for field in fields], delimiter, end)
         return
     if header:
-        yield "".join(f"{each.text(each.column.header)} " for each in fields)
-        yield "".join("-" * each.width + " " for each in fields)
+        yield "".join(f"{field.text(field.column.header)} " for field in fields)
+        yield "".join("-" * field.width + " " for field in fields)
     for chunk in _chunks(items):
         columns = [field.texts(field.column.of_all(chunk), marks_truncation=True) for field in fields]
         yield from _join_columns(columns, " ", " ")

@@ -102,16 +102,16 @@ def dependencies(line: JobRow) -> str:
     if is_any and "satisfied" in states.values():
         states = dict.fromkeys(states, "satisfied")
     texts = (
-        re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", each)
-        + ("(failed)" if states.get(each) == "failed" else "(unfulfilled)")
-        for each in after
-        if states.get(each) != "satisfied"
+        re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", dependency)
+        + ("(failed)" if states.get(dependency) == "failed" else "(unfulfilled)")
+        for dependency in after
+        if states.get(dependency) != "satisfied"
     )
     return ("?" if is_any else ",").join(texts) or "(null)"
 
 
 def _extra(line: JobRow) -> str:
-    return ",".join(f"gres/{each}" for each in format_extras(line.asked.get("extra", {}))) or NO_TIME
+    return ",".join(f"gres/{resource}" for resource in format_extras(line.asked.get("extra", {}))) or NO_TIME
 
 
 def command(line: JobRow) -> str:

@@ -20,7 +20,7 @@ _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, Any]:
     busy = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
     address, _, port = node["address"].rpartition(":")
-    node_features = [each for each in features(node).split(",") if each]
+    node_features = [feature for feature in features(node).split(",") if feature]
     offered, taken = int(megabytes(node, "allocatable")), int(megabytes(node, "committed"))
     return {
         "name": node["name"],
@@ -31,7 +31,9 @@ def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, A
         "operating_system": os.uname().sysname,
         "version": VERSION,
         "state": _states(node),
-        "partitions": [each.name for each in known if any(other["name"] == node["name"] for other in each.nodes)],
+        "partitions": [
+            partition.name for partition in known if any(other["name"] == node["name"] for other in partition.nodes)
+        ],
         "boards": 1,
         "sockets": 1,
         "cores": cores(node),
@@ -65,9 +67,9 @@ def _states(node: NodeDocument) -> list[str]:
     return _STATES.get(state, [state.upper()]) + not_responding
 
 
-def sinfo_document(each: Partition, node: NodeDocument) -> dict[str, Any]:
+def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
     """Return one sinfo entry, for a node in one of its partitions."""
-    whole = node_document(node, [each])
+    whole = node_document(node, [partition])
     total, busy, state = whole["cpus"], whole["alloc_cpus"], state_of(node)
     used = state in ("allocated", "mixed", "draining")
 
@@ -97,41 +99,44 @@ def sinfo_document(each: Partition, node: NodeDocument) -> dict[str, Any]:
         "features": {"total": ",".join(whole["features"]), "active": ",".join(whole["features"])},
         "gres": {"total": whole["gres"], "used": whole["gres_used"]},
         "reason": {"description": whole["reason"]},
-        "partition": partition_document(each),
+        "partition": partition_document(partition),
         "cluster": cluster_name(),
     }
 
 
-def partition_document(each: Partition) -> dict[str, Any]:
+def partition_document(partition: Partition) -> dict[str, Any]:
     def minutes(limit_s: float | None) -> dict[str, Any]:
         return number(limit_s / 60) if limit_s else {"set": False, "infinite": True, "number": 0}
 
     return {
-        "name": each.name,
+        "name": partition.name,
         "cluster": cluster_name(),
-        "accounts": {"allowed": ",".join(each.accounts), "deny": ""},
-        "cpus": {"total": sum(map(cores, each.nodes))},
-        "defaults": {"time": minutes(each.default_time_s)},
-        "maximums": {"time": minutes(each.time_limit_s)},
-        "nodes": {"configured": compress_hosts(node["name"] for node in each.nodes), "total": len(each.nodes)},
-        "partition": {"state": ["UP" if each.up else "DOWN"]},
-        "tres": {"configured": totals(each.nodes)},
+        "accounts": {"allowed": ",".join(partition.accounts), "deny": ""},
+        "cpus": {"total": sum(map(cores, partition.nodes))},
+        "defaults": {"time": minutes(partition.default_time_s)},
+        "maximums": {"time": minutes(partition.time_limit_s)},
+        "nodes": {
+            "configured": compress_hosts(node["name"] for node in partition.nodes),
+            "total": len(partition.nodes),
+        },
+        "partition": {"state": ["UP" if partition.up else "DOWN"]},
+        "tres": {"configured": totals(partition.nodes)},
     }
 
 
-def reservation_document(each: ReservationDocument) -> dict[str, Any]:
+def reservation_document(reservation: ReservationDocument) -> dict[str, Any]:
     return {
-        "name": each["name"],
-        "node_list": compress_hosts(each["nodes"]),
-        "node_count": len(each["nodes"]),
-        "start_time": number(each["start_unix_s"]),
-        "end_time": number(each["end_unix_s"]),
-        "users": ",".join(each["users"]),
-        "accounts": ",".join(each["accounts"]),
-        "flags": [] if each["start_unix_s"] <= time.time() else ["INACTIVE"],
+        "name": reservation["name"],
+        "node_list": compress_hosts(reservation["nodes"]),
+        "node_count": len(reservation["nodes"]),
+        "start_time": number(reservation["start_unix_s"]),
+        "end_time": number(reservation["end_unix_s"]),
+        "users": ",".join(reservation["users"]),
+        "accounts": ",".join(reservation["accounts"]),
+        "flags": [] if reservation["start_unix_s"] <= time.time() else ["INACTIVE"],
     }
 
 
-def licence_document(each: UsedLicence) -> dict[str, Any]:
-    use = {"Used": each["used"], "Free": max(0, each["count"] - each["used"])} if "used" in each else {}
-    return {"LicenseName": each["name"], "Total": each["count"], **use, "Remote": False}
+def licence_document(licence: UsedLicence) -> dict[str, Any]:
+    use = {"Used": licence["used"], "Free": max(0, licence["count"] - licence["used"])} if "used" in licence else {}
+    return {"LicenseName": licence["name"], "Total": licence["count"], **use, "Remote": False}

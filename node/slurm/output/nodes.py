@@ -37,7 +37,9 @@ def in_state(node: PartialNodeDocument, word: str) -> bool:
     """
     wanted, state = word.lower().rstrip("*"), state_of(node)
     short = {compact: state for state, compact in COMPACT.items() if compact != "drain"}
-    wanted = short.get(wanted) or next((each for each in STATES if len(wanted) > 1 and each.startswith(wanted)), "")
+    wanted = short.get(wanted) or next(
+        (candidate for candidate in STATES if len(wanted) > 1 and candidate.startswith(wanted)), ""
+    )
     if word.lower() == "all":
         return True
     if not wanted:
@@ -80,22 +82,22 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
     declared = [
         Partition(
-            each["name"],
-            tuple(node for node in nodes if meets_all(node, each["constraints"])),
-            each["default"],
-            each["open"],
-            each["time_limit_max_s"],
-            each["time_limit_default_s"],
-            tuple(each.get("accounts", ())),
-            each.get("tier", 0),
-            grace_s=each.get("preempt_notice_s", 0.0),
+            partition["name"],
+            tuple(node for node in nodes if meets_all(node, partition["constraints"])),
+            partition["default"],
+            partition["open"],
+            partition["time_limit_max_s"],
+            partition["time_limit_default_s"],
+            tuple(partition.get("accounts", ())),
+            partition.get("tier", 0),
+            grace_s=partition.get("preempt_notice_s", 0.0),
         )
-        for each in settings
-        if each["kind"] == "partition"
+        for partition in settings
+        if partition["kind"] == "partition"
     ]
-    if not any(each.default for each in declared):
+    if not any(partition.default for partition in declared):
         declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
-    rules = next((each for each in settings if each["kind"] == "preemption"), None)
+    rules = next((setting for setting in settings if setting["kind"] == "preemption"), None)
     if rules is None:
         return declared
     mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
@@ -193,12 +195,14 @@ def extras(node: PartialNodeDocument, of: AmountsField) -> str:
     counts: dict[str, int] = node.get(of, {}).get("extra", {})
     if of == "committed":
         counts = {name: counts.get(name, 0) for name in (*node.get("allocatable", {}).get("extra", {}), *counts)}
-        for name in [each for each in counts if "/" not in each]:
-            types = [each for each in counts if each.startswith(f"{name}/")]
+        for name in [resource for resource in counts if "/" not in resource]:
+            types = [resource for resource in counts if resource.startswith(f"{name}/")]
             if len(types) == 1:
                 counts[types[0]] = counts[name]
-            elif sum(counts[each] for each in types) != counts[name]:  # a request without a type can use any type
-                counts = {each: count for each, count in counts.items() if each not in types}
+            elif (
+                sum(counts[resource] for resource in types) != counts[name]
+            ):  # a request without a type can use any type
+                counts = {resource: count for resource, count in counts.items() if resource not in types}
     return ",".join(format_extras(counts))
 
 
@@ -215,8 +219,11 @@ def tmp_disk(node: PartialNodeDocument) -> str:
 def totals(nodes: Iterable[NodeDocument], of: AmountsField = "allocatable") -> str:
     """Format the nodes' combined resources as Slurm's trackable resources (TRES)."""
     amounts = [node[of] for node in nodes]
-    cpus, size = sum(-(-each["cpu_milli"] // 1000) for each in amounts), sum(each["memory_bytes"] for each in amounts)
-    names = sorted({name for each in amounts for name in each.get("extra", {})})
+    cpus, size = (
+        sum(-(-amount["cpu_milli"] // 1000) for amount in amounts),
+        sum(amount["memory_bytes"] for amount in amounts),
+    )
+    names = sorted({name for amount in amounts for name in amount.get("extra", {})})
     extra = "".join(
         f",gres/{name.replace('/', ':')}={sum(e.get('extra', {}).get(name, 0) for e in amounts)}" for name in names
     )

@@ -129,7 +129,7 @@ def _fill_template(template: str, values: Mapping[str, str]) -> Entry:
 def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     """Return the entry for a job or array element. `details` adds its resources on each node."""
     job, spec = line.job, line.asked
-    extra = ",".join(f"gres/{each}" for each in format_extras(spec.get("extra", {})))
+    extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
     last = max(1, line.cpus // line.node_count) - 1
     node_details = {
         "gres_of_job": extra.replace("gres/", "") or NONE,
@@ -183,7 +183,9 @@ def _limit(limit_s: float | None) -> str:
 
 def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     """Return the entry for a node, including its partitions."""
-    node_partitions = [each for each in known if any(other["name"] == node["name"] for other in each.nodes)]
+    node_partitions = [
+        partition for partition in known if any(other["name"] == node["name"] for other in partition.nodes)
+    ]
     used, state = -(-node["committed"]["cpu_milli"] // 1000), shown_state(node).upper()
     taken = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used else ""
     attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]" if node.get("closed_for") else ""
@@ -193,7 +195,7 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
         arch=os.uname().machine,
         used=used,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
-        partitions=",".join(each.name for each in node_partitions),
+        partitions=",".join(partition.name for partition in node_partitions),
         all=totals([node]).replace(",node=1", ""),  # Slurm omits the count for a single node
         taken=taken.replace(",node=1", ""),
         why=reason(node) + attribution if reason(node) else None,
@@ -201,34 +203,34 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     return _fill_template(NODE, values)
 
 
-def partition_entry(each: Partition) -> Entry:
+def partition_entry(partition: Partition) -> Entry:
     values = _Columns(
         nodes.BY_NAME,
-        NodeGroup(each, each.nodes),
-        accounts=",".join(each.accounts) or "ALL",
-        default="YES" if each.default else "NO",
-        usual="NONE" if each.default_time_s is None else format_elapsed(each.default_time_s),
-        limit=_limit(each.time_limit_s),
-        names=compress_hosts(node["name"] for node in each.nodes) or NONE,
-        grace=round(each.grace_s),
-        up="UP" if each.up else "DOWN",
-        cpus=sum(map(cores, each.nodes)),
-        all=totals(each.nodes),
+        NodeGroup(partition, partition.nodes),
+        accounts=",".join(partition.accounts) or "ALL",
+        default="YES" if partition.default else "NO",
+        usual="NONE" if partition.default_time_s is None else format_elapsed(partition.default_time_s),
+        limit=_limit(partition.time_limit_s),
+        names=compress_hosts(node["name"] for node in partition.nodes) or NONE,
+        grace=round(partition.grace_s),
+        up="UP" if partition.up else "DOWN",
+        cpus=sum(map(cores, partition.nodes)),
+        all=totals(partition.nodes),
     )
     return _fill_template(PARTITION, values)
 
 
-def reservation_entry(each: ReservationDocument) -> Entry:
-    start_s, end_s = each["start_unix_s"], each["end_unix_s"]
+def reservation_entry(reservation: ReservationDocument) -> Entry:
+    start_s, end_s = reservation["start_unix_s"], reservation["end_unix_s"]
     values = {
-        "name": each["name"],
+        "name": reservation["name"],
         "start": format_timestamp(start_s),
         "end": format_timestamp(end_s),
         "span": format_elapsed(end_s - start_s),
-        "nodes": compress_hosts(each["nodes"]),
-        "count": str(len(each["nodes"])),
-        "users": ",".join(each["users"]) or NONE,
-        "accounts": ",".join(each["accounts"]) or NONE,
+        "nodes": compress_hosts(reservation["nodes"]),
+        "count": str(len(reservation["nodes"])),
+        "users": ",".join(reservation["users"]) or NONE,
+        "accounts": ",".join(reservation["accounts"]) or NONE,
         "state": "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE",
     }
     return _fill_template(RESERVATION, values)
@@ -240,6 +242,10 @@ class UsedLicence(LicenceDocument):
     used: NotRequired[int]
 
 
-def licence_entry(each: UsedLicence) -> Entry:
-    use = f" Used={each['used']} Free={max(0, each['count'] - each['used'])} Reserved=0" if "used" in each else ""
-    return [f"LicenseName={each['name']}", f"Total={each['count']}{use} Remote=no"]
+def licence_entry(licence: UsedLicence) -> Entry:
+    use = (
+        f" Used={licence['used']} Free={max(0, licence['count'] - licence['used'])} Reserved=0"
+        if "used" in licence
+        else ""
+    )
+    return [f"LicenseName={licence['name']}", f"Total={licence['count']}{use} Remote=no"]

@@ -71,8 +71,8 @@ class _Reader:
         """Convert a line's words. A QOS list with + or - changes the list that it inherits."""
         fields = self._converted(kind, words)
         listed = next((text for word, text in words.items() if word.lower() in ("qos", "qoslevel")), "").lower()
-        if any(each.startswith(("+", "-")) for each in listed.split(",")):
-            removed = {each[1:] for each in listed.split(",") if each.startswith("-")}
+        if any(qos.startswith(("+", "-")) for qos in listed.split(",")):
+            removed = {qos[1:] for qos in listed.split(",") if qos.startswith("-")}
             fields["qos"] = sorted({*self._inherited_qos(), *fields["qos"]} - removed)
             if not fields["qos"]:
                 self.skipped["the removal of the last QOS (set MaxSubmitJobs=0 to prevent submissions)"] += 1
@@ -98,7 +98,7 @@ class _Reader:
             return
         if own.get("adminlevel", "none").lower() != "none":
             self.skipped[f"AdminLevel of {user} (create a token with the operator role)"] = 1
-        self._coordinators += [(each.lower(), user) for each in own.get("coordinator", "").split(",") if each]
+        self._coordinators += [(account.lower(), user) for account in own.get("coordinator", "").split(",") if account]
         if not self._has("account", self._parent):
             self._entry("account", ROOT).update(members_only=True)
         name, partition = f"{self._parent}:{user}", own.get("partition", "")
@@ -142,12 +142,12 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
                 f"line {number}", line, "Begin it with Cluster, Parent, Account, User or QOS, and a dash."
             )
         name, *words = _split(match[2])
-        if bad := [each for each in words if "=" not in each] or [line] * (not _unquoted(name)):
+        if bad := [word for word in words if "=" not in word] or [line] * (not _unquoted(name)):
             raise InvalidValue(f"line {number}", bad[0], "Use 'NAME':WORD=VALUE, with a colon before each word.")
         kind = match[1].lower()
         if kind == "cluster" and len(clusters := clusters | {_unquoted(name)}) > 1:
             raise InvalidValue(f"line {number}", line, "A file can describe only one cluster.")
-        pairs = (each.partition("=") for each in words)
+        pairs = (word.partition("=") for word in words)
         try:
             reader.read(kind, _unquoted(name), {word.strip(): _unquoted(value) for word, _, value in pairs})
         except InvalidValue as error:
@@ -165,7 +165,7 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
 
 def _split(text: str) -> list[str]:
     marked = _SEPARATOR.sub(lambda match: "\0" if match[1] else match[0], text)
-    return [each for each in marked.split("\0") if each.strip()] or [""]
+    return [part for part in marked.split("\0") if part.strip()] or [""]
 
 
 def _unquoted(text: str) -> str:
@@ -200,9 +200,9 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
     with_members = {account for account, user in tree.pairs if user}
     for (kind, name), fields in tree.settings.items():
         if kind in ("account", "association", "qos", "user"):
-            old, new = (setting(kind, dict(each)) for each in (fields, loaded.get((kind, name), {})))
-            names = (each for each in old.__struct_fields__ if each not in _RESTORED_DIFFERENTLY)
-            lost = [each for each in names if getattr(old, each) != getattr(new, each)]
+            old, new = (setting(kind, dict(values)) for values in (fields, loaded.get((kind, name), {})))
+            names = (field for field in old.__struct_fields__ if field not in _RESTORED_DIFFERENTLY)
+            lost = [field for field in names if getattr(old, field) != getattr(new, field)]
             if kind == "association" and "shares" in lost and fields.get("shares") is None:
                 lost.remove("shares")  # The dump states the inherited value.
             has_members = fields.get("users") or name in with_members
@@ -222,7 +222,7 @@ def _user_lines(tree: AccountTree, account: str, user: str, default_account: str
 
 def _line(label: str, name: str, kind: str, fields: Mapping[str, Any]) -> str:
     written: dict[str, str] = {}
-    for word in (each for each in WORDS if kind in each.kinds and each.field not in written):
+    for word in (word for word in WORDS if kind in word.kinds and word.field not in written):
         if word.syntax == "seconds":
             written[word.field] = f":{word.dump_name}={fields[word.field]:.0f}" if fields.get(word.field) else ""
         elif text := format_word(word, fields):

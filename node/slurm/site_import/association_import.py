@@ -28,12 +28,12 @@ def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     for row in rows:
         added.append({"kind": "qos", "name": row["Name"], **convert_fields("qos", row, skipped)})
         site.reservation_qos += [row["Name"]] * requires_reservation(row)
-    highest = max((each.get("priority", 0) for each in added), default=0)
-    for each in added:
-        if points := round(site.qos_points * each.pop("priority", 0) / (highest or 1)):
-            each["priority"] = points
+    highest = max((qos.get("priority", 0) for qos in added), default=0)
+    for qos in added:
+        if points := round(site.qos_points * qos.pop("priority", 0) / (highest or 1)):
+            qos["priority"] = points
     site.settings += added
-    site.not_taken = [each for each in site.not_taken if not each.startswith("priorityweightqos=")]
+    site.not_taken = [note for note in site.not_taken if not note.startswith("priorityweightqos=")]
     for reason, count in skipped.items():
         site.skip(f"{count} QOS: {reason}")
 
@@ -53,9 +53,9 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
 
     A user's first account becomes the default account. Call `add_qos` first.
     """
-    known = {(each["kind"], each["name"]): each for each in site.settings}
+    known = {(setting["kind"], setting["name"]): setting for setting in site.settings}
     skipped: Counter[str] = Counter()
-    for row in sorted(rows, key=lambda each: bool(each.get("Partition"))):
+    for row in sorted(rows, key=lambda row: bool(row.get("Partition"))):
         account, user = row["Account"], row["User"]
         cluster = row.get("Cluster") or site.name
         if site.name and cluster.lower() != site.name.lower():

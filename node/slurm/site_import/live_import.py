@@ -100,7 +100,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     kill_wait_s = _seconds(site.rules, "killwait", KILL_WAIT_S)
     if kill_wait_s > KILL_WAIT_S:
         yield Hazard(f"KillWait={site.rules['killwait']} (sbatch jobs are killed {KILL_WAIT_S} seconds after SIGTERM)")
-    enforced = {each.strip() for each in site.rules.get("accountingstorageenforce", "").lower().split(",")}
+    enforced = {flag.strip() for flag in site.rules.get("accountingstorageenforce", "").lower().split(",")}
     enforced -= {"", "0", "none"}
     policy = settings["policy", "default"] = {
         "require_association": bool(enforced - {"nojobs", "nosteps"}),
@@ -110,7 +110,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}
     else:
         yield Hazard("AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)")
-    yield from (f"AccountingStorageEnforce={each}" for each in sorted(enforced & {"wckeys", "nojobs", "nosteps"}))
+    yield from (f"AccountingStorageEnforce={flag}" for flag in sorted(enforced & {"wckeys", "nojobs", "nosteps"}))
     yield from _add_node_failure_rules(site, settings)
 
 
@@ -152,17 +152,17 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
     for key, field in _LISTS.items():
         if pairs.get(key, "").lower() not in ("", "all"):
             names = pairs[key] if field == "groups" else pairs[key].lower()
-            partition[field] = [each.strip() for each in names.split(",")]
+            partition[field] = [name.strip() for name in names.split(",")]
     # As in Slurm, an Allow list replaces the Deny list.
     for allowed, denied in (("accounts", "denied_accounts"), ("allowed_qos", "denied_qos")):
         if allowed in partition:
-            partition[allowed] = [each.lower() for each in partition[allowed]]
+            partition[allowed] = [name.lower() for name in partition[allowed]]
             partition.pop(denied, None)
     if pairs.get("qos", "").lower() not in ("", "n/a"):
         partition["qos"] = pairs["qos"].lower()
     if is_true(pairs, "rootonly"):
         partition |= {"users": ["root"], "accounts": []}
-    if any(_is_unknown_restriction(*each) for each in pairs.items()):
+    if any(_is_unknown_restriction(*pair) for pair in pairs.items()):
         partition["open"] = False
     amounts = {key: parse_number(pairs, key, 0) for key in ("maxnodes", "minnodes", *_MEMORY) if _is_set(pairs, key)}
     if nodes := amounts.get("maxnodes"):

@@ -89,7 +89,10 @@ class SlurmSite:
     def whole_node_partitions(self) -> set[str]:
         """The partitions that give each job whole nodes."""
         is_linear = self.rules.get("selecttype", "").lower() == "select/linear"
-        modes = {each["partitionname"]: each.get("oversubscribe", each.get("shared", "")) for each in self.partitions}
+        modes = {
+            partition["partitionname"]: partition.get("oversubscribe", partition.get("shared", ""))
+            for partition in self.partitions
+        }
         return {name for name, mode in modes.items() if is_linear or mode.lower() == "exclusive"}
 
     def skip(self, text: str) -> None:
@@ -133,7 +136,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
             rules |= pairs
     if not site.nodes:
         raise InvalidValue("slurm.conf", "", _describe_missing_nodes(site.not_taken_live))
-    defined = Counter(name for each in site.nodes for name in each.names)
+    defined = Counter(name for group in site.nodes for name in group.names)
     if twice := [name for name, count in defined.items() if count > 1]:
         raise InvalidValue("NodeName", twice[0], "Define each node only once.")
     members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
@@ -143,8 +146,8 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     site.counts_memory = _counts_memory(rules, site.nodes)
     _note(site, "", "", rules)
     _note_algorithms(site, rules)
-    site.settings += _rank_tiers([_partition(site, each, members, defined) for each in partitions])
-    allowed = dict.fromkeys(account for each in site.settings for account in each.get("accounts", ()))
+    site.settings += _rank_tiers([_partition(site, partition, members, defined) for partition in partitions])
+    allowed = dict.fromkeys(account for setting in site.settings for account in setting.get("accounts", ()))
     site.settings += [{"kind": "account", "name": name} for name in allowed]
     site.settings += _preemption(site, rules)
     site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
@@ -175,7 +178,7 @@ def _merge_repeated(site: SlurmSite) -> list[dict[str, str]]:
 
 
 def _accounts(partition: str, text: str) -> list[str]:
-    if not all(names := [each.strip() for each in text.split(",")]):
+    if not all(names := [name.strip() for name in text.split(",")]):
         raise InvalidValue(f"AllowAccounts of partition {partition}", text, "List accounts, or use ALL.")
     return names
 
@@ -256,7 +259,7 @@ def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
         if rules.get(name, "").lower() == value:
             site.skip(f"{name}={value} ({meaning})")
     options = rules.get("selecttypeparameters", "").split(",")
-    if others := [each for each in options if not _SELECT_OPTIONS.fullmatch(each)]:
+    if others := [option for option in options if not _SELECT_OPTIONS.fullmatch(option)]:
         site.not_taken.append(f"selecttypeparameters={','.join(others)} (not simulated)")
 
 
@@ -268,17 +271,17 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
         site.not_taken_live.append(
             Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca node drain`)")
         )
-    groups = (each._replace(names=tuple(name for name in each.names if name not in names)) for each in site.nodes)
-    if not (available := [each for each in groups if each.names]):
+    groups = (group._replace(names=tuple(name for name in group.names if name not in names)) for group in site.nodes)
+    if not (available := [group for group in groups if group.names]):
         raise InvalidValue("slurm.conf", "", "At least one node must not be down, drained or future.")
     return available
 
 
 def _rank_tiers(partitions: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Replace the tiers with their ranks if one exceeds Fofoca's maximum. Only their order matters."""
-    tiers = sorted({each.get("tier", 0) for each in partitions})
+    tiers = sorted({partition.get("tier", 0) for partition in partitions})
     if tiers and tiers[-1] > TIER_MAX:
-        return [each | {"tier": tiers.index(each.get("tier", 0))} for each in partitions]
+        return [partition | {"tier": tiers.index(partition.get("tier", 0))} for partition in partitions]
     return partitions
 
 
@@ -290,11 +293,14 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     cores = sockets * parse_number(pairs, "corespersocket", 1) * parse_number(pairs, "threadspercore", 1)
     processors = parse_number(pairs, "cpus", 0) or parse_number(pairs, "procs", 0) or cores
     entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
-    matches = [match for each in entries if (match := _GRES_GPU.fullmatch(each))]
-    gpus, models = sum(int(each[2] or 1) for each in matches), {(each[1] or "").lower() for each in matches}
+    matches = [match for entry in entries if (match := _GRES_GPU.fullmatch(entry))]
+    gpus, models = (
+        sum(int(gpu_match[2] or 1) for gpu_match in matches),
+        {(gpu_match[1] or "").lower() for gpu_match in matches},
+    )
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
-    if others := [each for each in entries if each and not _GRES_GPU.fullmatch(each)]:
+    if others := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
         site.skip(Hazard(f"{where}: gres={','.join(others)} (generic resources other than GPUs)"))
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
@@ -308,8 +314,8 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
 def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
     """Merge identical nodes into one group. Many sites have one line per node."""
     kinds: dict[SlurmNodes, list[str]] = {}
-    for each in nodes:
-        kinds.setdefault(each._replace(names=()), []).extend(each.names)
+    for group in nodes:
+        kinds.setdefault(group._replace(names=()), []).extend(group.names)
     return [kind._replace(names=tuple(names)) for kind, names in kinds.items()]
 
 
@@ -328,7 +334,9 @@ def _partition(
     partition: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
     nodes = pairs.get("nodes", "")
     if nodes and nodes.upper() != "ALL":
-        names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each, (each,)))
+        names = dict.fromkeys(
+            name for host_or_set in expand_hosts(nodes, "Nodes") for name in sets.get(host_or_set, (host_or_set,))
+        )
         partition["constraints"] = [f"node in ({', '.join(names) or 'no-nodes'})"]
         site.members[partition["name"]] = list(names)
         if unknown := [name for name in names if name not in defined]:
@@ -348,12 +356,14 @@ def _partition(
     if tier := parse_number(pairs, "prioritytier", parse_number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)
     if weights := pairs.get("tresbillingweights"):
-        supported = [each for each in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", each, re.IGNORECASE)]
+        supported = [
+            weight for weight in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", weight, re.IGNORECASE)
+        ]
         partition["billing"] = dict(map(_billing_weight, supported))
-        for each in (each for each in weights.split(",") if each not in supported):
-            site.skip(f"billing weight {each}")
+        for weight in (weight for weight in weights.split(",") if weight not in supported):
+            site.skip(f"billing weight {weight}")
     defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules
-    for key in (each for each in DEFAULT_MEMORY if defaults.get(each, "").isdigit()):
+    for key in (key for key in DEFAULT_MEMORY if defaults.get(key, "").isdigit()):
         partition |= {DEFAULT_MEMORY[key]: size << 20} if (size := parse_number(defaults, key, 0)) else {}
     return partition
 
@@ -372,8 +382,8 @@ def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]
     """Return the nodes of a NodeSet, selected by name or by feature."""
     named = pairs.get("nodes", "")
     if named.upper() == "ALL":
-        return [name for each in nodes for name in each.names]
-    featured = [name for each in nodes if pairs.get("feature") in each.features for name in each.names]
+        return [name for group in nodes for name in group.names]
+    featured = [name for group in nodes if pairs.get("feature") in group.features for name in group.names]
     return expand_hosts(named, "NodeSet") + featured
 
 
@@ -408,9 +418,9 @@ def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> list[dict[str, Any
 
 
 def _licences(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
-    for each in filter(None, rules.get("licenses", "").split(",")):
-        name, _, count = each.replace("*", ":").partition(":")  # Old versions of Slurm use an asterisk.
+    for licence in filter(None, rules.get("licenses", "").split(",")):
+        name, _, count = licence.replace("*", ":").partition(":")  # Old versions of Slurm use an asterisk.
         if "@" in name:
-            site.skip(Hazard(f"licenses={each} (a remote licence; define it without the server's name)"))
+            site.skip(Hazard(f"licenses={licence} (a remote licence; define it without the server's name)"))
             continue
         yield {"kind": "licence", "name": name, "count": int(count) if count.isdigit() else 1}

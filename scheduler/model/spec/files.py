@@ -149,7 +149,7 @@ class Files(Part, frozen=True):
     @property
     def archives(self) -> tuple[str, ...]:
         """The digests of all uploads that the task needs."""
-        return (*self.uploads, *(each.digest for each in self.contents))
+        return (*self.uploads, *(content.digest for content in self.contents))
 
     @property
     def has_work_directory(self) -> bool:
@@ -159,12 +159,12 @@ class Files(Part, frozen=True):
     @property
     def has_writable_volume(self) -> bool:
         """Whether the task mounts a writable volume, whose data other tasks can share and which outlives the task."""
-        return any(not each.read_only for each in self.volumes)
+        return any(not volume.read_only for volume in self.volumes)
 
     @property
     def root_volume(self) -> str:
         """The name of the user volume that holds the writable layer of the root file system, or ""."""
-        return next((each.folder for each in self.volumes if each.target == ROOT_TARGET), "")
+        return next((volume.folder for volume in self.volumes if volume.target == ROOT_TARGET), "")
 
     @property
     def is_nested(self) -> bool:
@@ -182,7 +182,9 @@ class Files(Part, frozen=True):
     def personal_volumes(self) -> list[str]:
         """The names of the personal volumes that the task uses."""
         return [
-            *dict.fromkeys(each.folder.partition("/")[0] for each in self.volumes if each.name == PERSONAL_VOLUMES_ROOT)
+            *dict.fromkeys(
+                volume.folder.partition("/")[0] for volume in self.volumes if volume.name == PERSONAL_VOLUMES_ROOT
+            )
         ]
 
 
@@ -223,9 +225,11 @@ def check(files: Files) -> None:
         _check_subdirectory(content.file)
     count = len(files.external_volumes)
     require(count <= MOUNTS_MAX, "files.external_volumes", count, f"A job can mount at most {MOUNTS_MAX} volumes.")
-    for each in files.tmpfs:
-        valid = TMPFS_BYTES_MIN <= each.size_bytes <= BYTES_MAX
-        require(valid, "files.tmpfs.size_bytes", each.size_bytes, f"The size must be at least {TMPFS_BYTES_MIN} bytes.")
+    for tmpfs in files.tmpfs:
+        valid = TMPFS_BYTES_MIN <= tmpfs.size_bytes <= BYTES_MAX
+        require(
+            valid, "files.tmpfs.size_bytes", tmpfs.size_bytes, f"The size must be at least {TMPFS_BYTES_MIN} bytes."
+        )
     if files.scratch is not None:
         valid = SCRATCH_BYTES_MIN <= files.scratch.size_bytes <= BYTES_MAX
         require(
@@ -290,37 +294,39 @@ def _check_secrets(secrets: tuple[Secret, ...]) -> None:
 
 def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) -> None:
     require(len(files) <= SECRETS_MAX, field, len(files), f"A job can have at most {SECRETS_MAX} of these files.")
-    for each in files:
-        size = len(each.content) or len(each.sealed) - SEAL_BYTES
+    for file in files:
+        size = len(file.content) or len(file.sealed) - SEAL_BYTES
         require(
-            size <= SECRET_BYTES_MAX, f"{field} {each.path}", f"{size} bytes", f"The limit is {SECRET_BYTES_MAX} bytes."
+            size <= SECRET_BYTES_MAX, f"{field} {file.path}", f"{size} bytes", f"The limit is {SECRET_BYTES_MAX} bytes."
         )
         require(
-            not each.content,
-            f"{field} {each.path}",
+            not file.content,
+            f"{field} {file.path}",
             "plaintext",
             "The content must be encrypted before the job is accepted.",
         )
-        require(each.sealed, f"{field} {each.path}", "empty", "The content must not be empty.")
+        require(file.sealed, f"{field} {file.path}", "empty", "The content must not be empty.")
 
 
 def _targets(files: Files) -> list[tuple[str, str]]:
     """Return the (field, target) of every mount."""
     targets = [("files.secrets", SECRETS_TARGET)] if files.secrets else []
     targets += [("files.uploads", transfers.WORK_TARGET)] if files.has_work_directory else []
-    targets += [("files.volumes.target", each.target) for each in files.volumes if each.target != ROOT_TARGET]
-    targets += [("files.tmpfs.target", each.target) for each in files.tmpfs]
+    targets += [("files.volumes.target", volume.target) for volume in files.volumes if volume.target != ROOT_TARGET]
+    targets += [("files.tmpfs.target", tmpfs.target) for tmpfs in files.tmpfs]
     targets += [("files.scratch.target", files.scratch.target)] if files.scratch else []
-    targets += [("files.contents.target", each.target) for each in files.contents]
-    return targets + [("files.configs.target", each.target) for each in files.configs]
+    targets += [("files.contents.target", content.target) for content in files.contents]
+    return targets + [("files.configs.target", config.target) for config in files.configs]
 
 
 def _check_targets(files: Files) -> None:
-    roots = [each.name for each in files.volumes if each.target == ROOT_TARGET]
+    roots = [volume.name for volume in files.volumes if volume.target == ROOT_TARGET]
     expected = "Only one user volume can be mounted at /."
     require(roots in ([], [PERSONAL_VOLUMES_ROOT]), "files.volumes.target", ROOT_TARGET, expected)
-    nestable = {each.target for each in files.volumes if each.name == PERSONAL_VOLUMES_ROOT} - set(files.volume_files)
-    nestable |= {each.target for each in files.tmpfs}
+    nestable = {volume.target for volume in files.volumes if volume.name == PERSONAL_VOLUMES_ROOT} - set(
+        files.volume_files
+    )
+    nestable |= {tmpfs.target for tmpfs in files.tmpfs}
     taken = list(_KERNEL_PATHS)
     for field, target in _targets(files):
         expected = "Use an absolute path of letters, digits, '_', '.', '+', '@' and '-', such as /data/in."

@@ -102,16 +102,16 @@ def check(gang: Gang, request: Resources) -> None:
 
 
 def _check_components(gang: Gang, request: Resources) -> None:
-    field, counts = "gang.components", [each.nodes for each in gang.components]
+    field, counts = "gang.components", [component.nodes for component in gang.components]
     require(len(counts) <= COMPONENTS_MAX, field, len(counts), f"Use at most {COMPONENTS_MAX} components.")
     expected = f"Each component needs at least one node, and the counts must add up to gang.nodes ({gang.nodes})."
     require(min(counts) >= 1 and sum(counts) == gang.nodes, field, counts, expected)
     expected = "A gang with components of different sizes has one task per node, and cannot have a topology rule."
     require(gang.tasks_per_node == 1 and not (gang.within or gang.prefer_within), field, counts, expected)
-    for each in gang.components:
-        for name in each.extra:
+    for component in gang.components:
+        for name in component.extra:
             is_valid = _RESOURCE.fullmatch(name) and name not in ("cpu", "memory", WHOLE_NODE, EXCLUSIVE_CORES)
             require(is_valid, f"{field}.extra", name, "Use the name of a custom resource, such as gpu.")
-        for name in dict((*request.items(), *each.request.items())).keys() - {WHOLE_NODE}:
-            amount, expected = each.request.get(name), f"Use at least the job's own request of {name}."
+        for name in dict((*request.items(), *component.request.items())).keys() - {WHOLE_NODE}:
+            amount, expected = component.request.get(name), f"Use at least the job's own request of {name}."
             require(request.get(name) <= amount <= AMOUNT_MAX, field, amount, expected)

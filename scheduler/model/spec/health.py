@@ -81,7 +81,7 @@ class ImageHealth(Part, frozen=True):
     def apply_to(self, image_check: Health) -> Health:
         """Return the image's check with these overrides applied."""
         return replace(
-            image_check, **{name: each for name, each in asdict(self).items() if name != "off" and each is not None}
+            image_check, **{name: value for name, value in asdict(self).items() if name != "off" and value is not None}
         )
 
 

@@ -97,14 +97,14 @@ def _check_memory(limits: Limits) -> None:
     require(
         swappiness is None or 0 <= swappiness <= 100, "limits.swappiness", swappiness, "Use a number from 0 to 100."
     )
-    sizes = [each.page for each in limits.huge_pages]
+    sizes = [pages.page for pages in limits.huge_pages]
     require(len(set(sizes)) == len(sizes), "limits.huge_pages", ", ".join(sizes), "List each page size only once.")
-    for each in limits.huge_pages:
-        page = _PAGE.fullmatch(each.page)
-        require(page, "limits.huge_pages.page", each.page, "Use a page size such as 2MB or 1GB.")
-        is_multiple = page is not None and each.bytes % (int(page[1]) * _PAGE_UNITS[page[2]]) == 0
-        expected = f"Use a non-negative multiple of the page size, {each.page}."
-        require(is_multiple and 0 <= each.bytes <= AMOUNT_MAX, "limits.huge_pages.bytes", each.bytes, expected)
+    for pages in limits.huge_pages:
+        page = _PAGE.fullmatch(pages.page)
+        require(page, "limits.huge_pages.page", pages.page, "Use a page size such as 2MB or 1GB.")
+        is_multiple = page is not None and pages.bytes % (int(page[1]) * _PAGE_UNITS[page[2]]) == 0
+        expected = f"Use a non-negative multiple of the page size, {pages.page}."
+        require(is_multiple and 0 <= pages.bytes <= AMOUNT_MAX, "limits.huge_pages.bytes", pages.bytes, expected)
 
 
 def _check_cpu(limits: Limits) -> None:
@@ -142,23 +142,23 @@ def _check_disks(limits: Limits) -> None:
         weight,
         "Use a number from 1 to 1000. The normal weight is 100.",
     )
-    disks = [each.disk for each in limits.disks]
+    disks = [disk.disk for disk in limits.disks]
     require(
         len(disks) <= 8 and len(set(disks)) == len(disks),
         "limits.disks",
         ", ".join(disks),
         "List at most 8 disks, each only once.",
     )
-    for each in limits.disks:
+    for disk in limits.disks:
         require(
-            not each.disk or _NAME.fullmatch(each.disk),
+            not disk.disk or _NAME.fullmatch(disk.disk),
             "limits.disks.disk",
-            each.disk,
+            disk.disk,
             "Use the name of a disk that an operator has defined.",
         )
         rates = {"read_bytes": 1, "write_bytes": 1, "read_ops": 1, "write_ops": 1}
         for field in rates:
-            value = getattr(each, field)
+            value = getattr(disk, field)
             require(
                 0 <= value <= AMOUNT_MAX,
                 f"limits.disks.{field}",
@@ -166,9 +166,9 @@ def _check_disks(limits: Limits) -> None:
                 "Use a positive rate per second, or 0 for no limit.",
             )
         require(
-            any(getattr(each, field) for field in rates),
+            any(getattr(disk, field) for field in rates),
             "limits.disks",
-            each.disk,
+            disk.disk,
             "Set at least one rate for the disk.",
         )
 
@@ -193,22 +193,22 @@ def _check_net(limits: Limits) -> None:
 
 
 def _check_rlimits(rlimits: tuple[Rlimit, ...]) -> None:
-    names = [each.name for each in rlimits]
+    names = [rlimit.name for rlimit in rlimits]
     require(len(set(names)) == len(names), "limits.rlimits", ", ".join(names), "List each limit only once.")
-    for each in rlimits:
-        require(each.name in RLIMITS, "limits.rlimits.name", each.name, f"Use one of: {', '.join(RLIMITS)}.")
-        for value in (each.soft, each.ceiling):
+    for rlimit in rlimits:
+        require(rlimit.name in RLIMITS, "limits.rlimits.name", rlimit.name, f"Use one of: {', '.join(RLIMITS)}.")
+        for value in (rlimit.soft, rlimit.ceiling):
             require(
                 UNLIMITED <= value <= AMOUNT_MAX,
-                f"limits.rlimits.{each.name}",
+                f"limits.rlimits.{rlimit.name}",
                 value,
                 "Use a non-negative number, or -1 for unlimited.",
             )
-        ordered = each.ceiling == UNLIMITED or UNLIMITED < each.soft <= each.ceiling
+        ordered = rlimit.ceiling == UNLIMITED or UNLIMITED < rlimit.soft <= rlimit.ceiling
         require(
             ordered,
-            f"limits.rlimits.{each.name}",
-            f"{each.soft}:{each.ceiling}",
+            f"limits.rlimits.{rlimit.name}",
+            f"{rlimit.soft}:{rlimit.ceiling}",
             "The soft limit must not exceed the hard limit.",
         )
 

@@ -143,12 +143,12 @@ def check(networking: Networking) -> None:
         )
     count = len(networking.sysctls)
     require(count <= SYSCTLS_MAX, "networking.sysctls", count, f"A job can set at most {SYSCTLS_MAX} sysctls.")
-    for each in networking.sysctls:
+    for sysctl in networking.sysctls:
         expected = (
             "Use NAME=VALUE with a name that starts with 'net.', such as net.core.somaxconn=1024. "
             "Other parameters belong to the node."
         )
-        require(SYSCTL.fullmatch(each), "networking.sysctls", each, expected)
+        require(SYSCTL.fullmatch(sysctl), "networking.sysctls", sysctl, expected)
 
 
 def _is_host(text: str) -> bool:
@@ -161,18 +161,18 @@ def _is_host(text: str) -> bool:
 
 def _check_published(ports: tuple[Publish, ...]) -> None:
     require(len(ports) <= PORTS_MAX, "networking.publish", len(ports), f"A job can publish at most {PORTS_MAX} ports.")
-    for each in ports:
-        is_valid = not each.loopback or each.protocol is Protocol.TCP
-        require(is_valid, "networking.publish", each.text, "Only TCP ports can be published on loopback.")
-        require(1 <= each.port <= 65_535, "networking.publish.port", each.port, "Use a port from 1 to 65535.")
+    for port in ports:
+        is_valid = not port.loopback or port.protocol is Protocol.TCP
+        require(is_valid, "networking.publish", port.text, "Only TCP ports can be published on loopback.")
+        require(1 <= port.port <= 65_535, "networking.publish.port", port.port, "Use a port from 1 to 65535.")
         require(
-            0 <= each.host_port <= 65_535,
+            0 <= port.host_port <= 65_535,
             "networking.publish.host_port",
-            each.host_port,
+            port.host_port,
             "Use a port from 1 to 65535, or 0 to let the node pick one.",
         )
-    chosen = [f"{each.host_port}/{each.protocol.value}" for each in ports if each.host_port]
-    duplicates = ", ".join(sorted({each for each in chosen if chosen.count(each) > 1}))
+    chosen = [f"{port.host_port}/{port.protocol.value}" for port in ports if port.host_port]
+    duplicates = ", ".join(sorted({host_port for host_port in chosen if chosen.count(host_port) > 1}))
     require(not duplicates, "networking.publish.host_port", duplicates, "Use each host port only once.")
 
 
@@ -186,7 +186,7 @@ def needs(networking: Networking, service_ports: Iterable[Publish] = ()) -> Iter
 
     `service_ports` are the ports that the task's service publishes.
     """
-    if any(each.local for each in (*networking.publish, *service_ports)):
+    if any(port.local for port in (*networking.publish, *service_ports)):
         yield "network", "local-ports"
     yield from (("networks", name) for name in networking.networks)
     if networking.traffic_class:

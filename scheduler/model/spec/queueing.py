@@ -98,7 +98,7 @@ class Queueing(Part, frozen=True):
     @property
     def corresponding(self) -> Dependency | None:
         """The `aftercorr` dependency, which releases this job's tasks individually, or None."""
-        return next((each for each in self.after if each.kind is After.CORRESPONDING), None)
+        return next((dependency for dependency in self.after if dependency.kind is After.CORRESPONDING), None)
 
 
 def check(queueing: Queueing) -> None:
@@ -151,9 +151,9 @@ def _check_after(queueing: Queueing) -> None:
         f"A job can have at most {DEPENDENCIES_MAX:,} dependencies. Depend on a whole array instead.",
     )
     require(len(set(after)) == len(after), "queueing.after", len(after), "List each dependency only once.")
-    for each in after:
-        _check_dependency(each)
-    aftercorr_count = sum(each.kind is After.CORRESPONDING for each in after)
+    for dependency in after:
+        _check_dependency(dependency)
+    aftercorr_count = sum(dependency.kind is After.CORRESPONDING for dependency in after)
     require(
         aftercorr_count <= 1,
         "queueing.after",

@@ -71,7 +71,7 @@ def check(script: Script) -> None:
     for field in ("text", "directory", "stdin", "stdout", "stderr", "title", "comment", "file"):
         require("\0" not in getattr(script, field), f"script.{field}", "", "The value must not contain NUL bytes.")
     require(
-        not any("\0" in each for each in script.arguments),
+        not any("\0" in argument for argument in script.arguments),
         "script.arguments",
         "",
         "The arguments must not contain NUL bytes.",

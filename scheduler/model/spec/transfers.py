@@ -28,7 +28,7 @@ class Input(Part, frozen=True):
 
 def is_pattern(path: str) -> bool:
     """Return whether an artifact's path has wildcards, in which case it need not match any file."""
-    return any(each in path for each in "*?[")
+    return any(char in path for char in "*?[")
 
 
 def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[Input, ...]) -> None:
@@ -44,9 +44,9 @@ def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[In
     for path in artifacts:
         require(path and _is_relative(path), "files.artifacts", path, expected)
         require("**" not in path, "files.artifacts", path, "`**` is not supported. Name the directory instead.")
-    for each in inputs:
-        require(each.job > 0, "files.inputs.job", each.job, "Use a job ID.")
-        require(_is_relative(each.directory), "files.inputs.directory", each.directory, expected)
+    for job_input in inputs:
+        require(job_input.job > 0, "files.inputs.job", job_input.job, "Use a job ID.")
+        require(_is_relative(job_input.directory), "files.inputs.directory", job_input.directory, expected)
 
 
 def _is_relative(path: str) -> bool:

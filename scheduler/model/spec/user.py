@@ -44,7 +44,7 @@ def check(user: HostUser) -> None:
     expected = "Jobs cannot run as the host's root user. Submit as a regular user, for example with `runuser -u NAME`."
     require(0 < user.uid <= ID_MAX, "user", user.name, expected)
     ids = (user.gid, *user.groups)
-    require(all(0 <= each <= ID_MAX for each in ids), "user.groups", ids, f"Group IDs must be between 0 and {ID_MAX}.")
+    require(all(0 <= id_ <= ID_MAX for id_ in ids), "user.groups", ids, f"Group IDs must be between 0 and {ID_MAX}.")
     require(
         len(user.groups) <= GROUPS_MAX,
         "user.groups",

@@ -26,7 +26,7 @@ from cluster.replication.supervisor import Action, LocalView, State, Supervisor
 NAMES = ("n1", "n2", "n3")
 LOCATION = LedgerLocation().successor("e1", {name: f"client-{name}" for name in NAMES})
 MEMBERS = [ListedMember(f"id-{name}", f"peer-{name}", name, f"client-{name}") for name in NAMES]
-PROBES = {each.id: MemberProbe(each.id, "id-n1", version=(3, 5, 16)) for each in MEMBERS}
+PROBES = {member.id: MemberProbe(member.id, "id-n1", version=(3, 5, 16)) for member in MEMBERS}
 MEMBERSHIP = EtcdMembership("e1", 1, {}, started_as="id-n2")
 
 
@@ -38,7 +38,7 @@ def host(name: str, **fields: object) -> HostView:
 
 
 def hosts(*others: HostView) -> dict[str, HostView]:
-    return {each.name: each for each in (*map(host, NAMES), *others)}
+    return {node.name: node for node in (*map(host, NAMES), *others)}
 
 
 def view(*others: HostView, **fields: object) -> ClusterView:

@@ -38,7 +38,7 @@ def of_compose(directory: Path, options: str) -> Table | str:
     if result.returncode:
         return REFUSED
     services = _without_doubled_dollars(json.loads(result.stdout))["services"]
-    return {name: _clean(_of_config(each)) for name, each in services.items()}
+    return {name: _clean(_of_config(service)) for name, service in services.items()}
 
 
 def _without_doubled_dollars(value: Any) -> Any:
@@ -53,16 +53,16 @@ def _of_config(service: Table) -> Table:
         "runs": [*(service.get("entrypoint") or ["ENTRYPOINT"]),
                  *(service.get("command") or ([] if service.get("entrypoint") else ["CMD"]))],
         "env": {name: value for name, value in service.get("environment", {}).items() if value is not None},
-        "ports": [f"{each.get('published', '')}:{each['target']}/{each['protocol']}"
-                  for each in service.get("ports", ())],
-        "volumes": [f"{each['source']}:{each['target']}{':ro' * each.get('read_only', False)}"
-                    for each in service.get("volumes", ())],
+        "ports": [f"{port.get('published', '')}:{port['target']}/{port['protocol']}"
+                  for port in service.get("ports", ())],
+        "volumes": [f"{volume['source']}:{volume['target']}{':ro' * volume.get('read_only', False)}"
+                    for volume in service.get("volumes", ())],
         "memory": int(service.get("mem_limit") or limits.get("memory") or 0),
         "cpu": round(1000 * float(service.get("cpus") or limits.get("cpus") or 0)),
         "shm": int(service.get("shm_size", 0)),
         "pids": service.get("pids_limit"),
-        "rlimits": {name: [each["soft"], each["hard"]] if isinstance(each, dict) else [each, each]
-                    for name, each in service.get("ulimits", {}).items()},
+        "rlimits": {name: [ulimit["soft"], ulimit["hard"]] if isinstance(ulimit, dict) else [ulimit, ulimit]
+                    for name, ulimit in service.get("ulimits", {}).items()},
         "replicas": service.get("deploy", {}).get("replicas") or service.get("scale"),
         "hosts": service.get("extra_hosts"),
         **{name: service.get(name) for name in ("user", "working_dir", "hostname", "init", "read_only")},
@@ -103,16 +103,16 @@ def of_request(body: Mapping[str, Any]) -> Table:
         "image": body["image"],
         "runs": argv,
         "env": body.get("env"),
-        "ports": [f"{each.get('host_port', '')}:{each['port']}/{each.get('protocol', 'tcp')}"
-                  for each in parts["networking"].get("publish", ())],
-        "volumes": [f"{each['name']}:{each['target']}{':ro' * each.get('read_only', False)}"
-                    for each in parts["files"].get("volumes", ())],
+        "ports": [f"{port.get('host_port', '')}:{port['port']}/{port.get('protocol', 'tcp')}"
+                  for port in parts["networking"].get("publish", ())],
+        "volumes": [f"{volume['name']}:{volume['target']}{':ro' * volume.get('read_only', False)}"
+                    for volume in parts["files"].get("volumes", ())],
         "memory": 0 if memory_limit == parse_size(DEFAULT_MEMORY_LIMIT) else memory_limit or body.get("memory_bytes"),
         "cpu": parts["limit"].get("cpu_milli"),
         "shm": parts["files"].get("shm_bytes"),
         "pids": body.get("pids_max"),
-        "rlimits": {each["name"]: [each["soft"], each.get("hard", each["soft"])]
-                    for each in parts["limits"].get("rlimits", ())},
+        "rlimits": {rlimit["name"]: [rlimit["soft"], rlimit.get("hard", rlimit["soft"])]
+                    for rlimit in parts["limits"].get("rlimits", ())},
         "replicas": body.get("replicas"),
         "hosts": parts["networking"].get("hosts"),
         "user": body.get("security", {}).get("user"),

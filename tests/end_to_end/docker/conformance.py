@@ -169,7 +169,9 @@ class Docker:
 
     def codes(self) -> Mapping[str, int]:
         containers = map(json.loads, self._run_compose("ps", "--all", "--format", "json").splitlines())
-        ended = {each["Service"]: each["ExitCode"] for each in containers if each["State"] == "exited"}
+        ended = {
+            container["Service"]: container["ExitCode"] for container in containers if container["State"] == "exited"
+        }
         return {**ended, **self._not_started}
 
     def stop(self) -> None:

@@ -114,7 +114,7 @@ def link(name: str, target: str) -> Entry:
 def _system() -> Iterator[Entry]:
     """Yield the files, other than systemd's programs, of a system with one unit."""
     yield from (link("lib", "usr/lib"), link("sbin/init", f"{SYSTEMD}/systemd"), script("app", APP))
-    for unit in sorted(each for pattern in SYSTEMD_UNITS for each in (SYSTEMD / "system").glob(pattern)):
+    for unit in sorted(path for pattern in SYSTEMD_UNITS for path in (SYSTEMD / "system").glob(pattern)):
         name = f"usr/lib/systemd/system/{unit.name}"
         yield link(name, unit.resolve().name) if unit.is_symlink() else file(name, unit.read_text())
     yield from (file("etc/systemd/system/app.service", UNIT), file("etc/systemd/system.conf", QUIET))
@@ -130,9 +130,9 @@ SLOPPY = (
 PACKAGES = tuple(f"usr/lib/{name}" for name in ("removed", "replaced", "moved", "upgraded", "emptied"))
 INSTALLED = (
     *(
-        each
+        member
         for top in PACKAGES
-        for each in (directory(top), directory(f"{top}/data"), file(f"{top}/data/old", "old\n"))
+        for member in (directory(top), directory(f"{top}/data"), file(f"{top}/data/old", "old\n"))
     ),
     file("usr/lib/file"),
     file("etc/app.conf", "key = old\n"),

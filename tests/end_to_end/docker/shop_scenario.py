@@ -50,7 +50,7 @@ def image_archives(base: bytes) -> Iterator[tuple[str, bytes]]:
     """Yield the name and `docker save` archive of each image. Each adds one small layer to the base."""
 
     def image(name: str, files: dict[str, bytes], **config: Any) -> tuple[str, bytes]:
-        layer = tar(entry("srv", kind=tarfile.DIRTYPE), *(entry(*each) for each in files.items()))
+        layer = tar(entry("srv", kind=tarfile.DIRTYPE), *(entry(*file) for file in files.items()))
         environment = [PATH, "PGDATA=/var/lib/postgresql/data"]
         return name, docker_archive([base, layer], tags=(f"docker.io/library/{name}",), Env=environment, **config)
 
@@ -116,7 +116,7 @@ class Fofoca(Engine):
 
     def _database_node(self) -> str:
         volumes = json.loads(self.run(FOFOCA, "volume", "ls", "--json"))
-        return str(next(each["node"] for each in volumes if each["name"] == VOLUME))
+        return str(next(volume["node"] for volume in volumes if volume["name"] == VOLUME))
 
     def fail_host(self) -> None:
         node = self._database_node()
@@ -261,7 +261,7 @@ class Scenario:
 
     def _record(self, responses: bytes) -> int:
         """Store the acknowledged orders, and return the number of failed requests."""
-        self._acknowledged |= {int(each) for each in responses.split() if each.isdigit()}
+        self._acknowledged |= {int(word) for word in responses.split() if word.isdigit()}
         return responses.count(b"failed")
 
     @contextmanager

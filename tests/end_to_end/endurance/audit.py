@@ -61,7 +61,9 @@ class Audit:
         held = Node(self._lab.fofoca, name).resources_in_use()
         # The ledger's write-ahead log is opened at the first synced commit, which may be long after the start.
         relevant = {line: count for line, count in held.items() if not line.endswith("ledger.db-wal")}
-        relevant = {line: count for line, count in relevant.items() if not any(each in line for each in self._ignored)}
+        relevant = {
+            line: count for line, count in relevant.items() if not any(fragment in line for fragment in self._ignored)
+        }
         return Counter({line: count for line, count in relevant.items() if not line.startswith(IGNORED_PREFIXES)})
 
     def _memory_bytes(self, name: str) -> int:

@@ -45,9 +45,11 @@ class Firewall:
             time.sleep(0.5)
         for (job, index), attempt in self._attempts.items() if alone else ():
             status, document = self._load.request(self._node, "GET", f"/v1/jobs/{job}?tasks={index}")
-            now = next((each for each in document.get("tasks", ()) if each["index"] == index), None)
+            now = next((task for task in document.get("tasks", ()) if task["index"] == index), None)
             if status == OK and now is not None and now["attempt"] > attempt:
-                reason = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
+                reason = next(
+                    (previous["reason"] for previous in now["previous"] if previous["attempt"] == attempt), ""
+                )
                 # by reservations.py, which runs on its own schedule
                 reserved = reason.startswith(f"{self._node} is reserved")
                 if not reserved and not (recently_disturbed and reason == f"node {self._node} failed"):
@@ -57,8 +59,8 @@ class Firewall:
         """Count the rules of each base chain, which is a chain with a hook."""
         listed = self._lab.fofoca("lab", "exec", self._node, "--", "nft", "-j", "list", "ruleset")
         entries = json.loads(listed.out)["nftables"] if listed.code == 0 else []
-        chains = [each["chain"] for each in entries if "hook" in each.get("chain", ())]
-        rules = Counter(_chain_key(each["rule"], "chain") for each in entries if "rule" in each)
+        chains = [entry["chain"] for entry in entries if "hook" in entry.get("chain", ())]
+        rules = Counter(_chain_key(entry["rule"], "chain") for entry in entries if "rule" in entry)
         return Counter(
             {chain_key: max(1, rules[chain_key]) for chain_key in (_chain_key(chain, "name") for chain in chains)}
         )

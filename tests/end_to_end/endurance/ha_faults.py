@@ -59,7 +59,7 @@ class HaFaults(Faults):
     def heal(self) -> None:
         """Let the current fault run to its end, replace the remaining original hosts, and wait for full redundancy."""
         self._finish_fault()
-        for node in [each for each in self._original if each in self._lab.nodes]:
+        for node in [name for name in self._original if name in self._lab.nodes]:
             self.spared = min(set(self._lab.nodes) - {node})
             self._is_redundant = False
             self.affected.add(node)
@@ -113,7 +113,9 @@ class HaFaults(Faults):
             then()
 
     def _members(self) -> set[str]:
-        return {each["node"] for each in self._load.request(self.spared, "GET", "/v1/cluster")[1].get("members", ())}
+        return {
+            member["node"] for member in self._load.request(self.spared, "GET", "/v1/cluster")[1].get("members", ())
+        }
 
     def _has_full_redundancy(self, without: str = "") -> bool:
         """Return whether all nodes except `without` report three healthy members and no unprotected ledger."""
@@ -121,7 +123,7 @@ class HaFaults(Faults):
             code, status = self._load.request(name, "GET", "/v1/cluster")
             if code != OK or not status["hosts_that_may_be_lost"]:
                 return False
-            if [each["well"] and each["node"] != without for each in status["members"]] != [True] * MEMBERS:
+            if [member["well"] and member["node"] != without for member in status["members"]] != [True] * MEMBERS:
                 return False
         return True
 
@@ -197,7 +199,7 @@ class HaFaults(Faults):
 
     def removal(self, node: str) -> None:
         """Destroy the host and its disk, remove it from the cluster, and later start a new host with the same name."""
-        self._original = [each for each in self._original if each != node]
+        self._original = [name for name in self._original if name != node]
         witness = self._load.submit_blocked(node)
         self._lab.fofoca("lab", "kill", node, "--host")
 
@@ -210,7 +212,9 @@ class HaFaults(Faults):
         """Replace the cluster key as the manual describes."""
         self.before_key_removal()
         lab, at = self._lab, ("--node-api", self._lab.url(node))
-        (old,) = {key for each in self._load.request(node, "GET", "/v1/keys")[1]["nodes"] for key in each["ids"]}
+        (old,) = {
+            key for node_keys in self._load.request(node, "GET", "/v1/keys")[1]["nodes"] for key in node_keys["ids"]
+        }
         new = self._load.request(node, "POST", "/v1/keys", {"add": "new"}, as_admin=True)[1]["id"]
         eventually("the new key is in use", lambda: lab.fofoca("keys", "use", new, *at).code == 0, RECOVERY_TIMEOUT_S)
         lab.renew_tokens()

@@ -139,7 +139,7 @@ class Load:
         self.log_dirs = (self._shared, user_dir)
 
     def __str__(self) -> str:
-        kinds = Counter(each.kind for each in self.submissions)
+        kinds = Counter(submission.kind for submission in self.submissions)
         counted = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
         refused = "".join(f"; {count} refused: {reason}" for reason, count in self.refused.items())
         return f"{len(self.submissions)} jobs ({counted}), {len(self._unanswered)} without an answer{refused}"
@@ -154,7 +154,9 @@ class Load:
         kind = self._rng.choice(self._kinds)
         node = "n1" if kind in HOST_ACCOUNT_KINDS else self._rng.choice(self.lab.nodes)
         self.submit(kind, node)
-        services = [each for each in self.submissions if each.kind == "service" and not each.excused]
+        services = [
+            submission for submission in self.submissions if submission.kind == "service" and not submission.excused
+        ]
         if len(services) > SERVICES_MAX:
             self._cancel(self._rng.choice(services))
 
@@ -303,16 +305,18 @@ class Load:
     def record_directory_change(self, node: str, directory: int) -> None:
         """Record that a home node now uses another data directory, and so has only the jobs that are stored there."""
         self.directories[node] = directory
-        for each in self.submissions:
-            if each.node == node and each.directory != directory:
-                each.excused = each.excused or OTHER_DIRECTORY
-            elif each.node == node and each.excused == OTHER_DIRECTORY:
-                each.excused = ""
+        for submission in self.submissions:
+            if submission.node == node and submission.directory != directory:
+                submission.excused = submission.excused or OTHER_DIRECTORY
+            elif submission.node == node and submission.excused == OTHER_DIRECTORY:
+                submission.excused = ""
 
     def record_restore(self, node: str, known: int) -> None:
         """Record that a home node was restored from a backup that was taken after `known` submissions."""
-        for number, each in enumerate(self.submissions):
-            if each.node == node and each.directory == self.directories[node]:
-                each.may_have_rerun = True
+        for number, submission in enumerate(self.submissions):
+            if submission.node == node and submission.directory == self.directories[node]:
+                submission.may_have_rerun = True
                 if number >= known:
-                    each.excused = each.excused or "it was taken after the backup that its home went back to"
+                    submission.excused = (
+                        submission.excused or "it was taken after the backup that its home went back to"
+                    )

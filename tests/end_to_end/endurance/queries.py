@@ -94,8 +94,12 @@ class Queries:
             return
         self._next_s = now + self._rng.expovariate(1 / EVERY_S)
         live_nodes = [name for name in sorted(self._lab.present) if status.agent_pid(self._lab.node(name))]
-        known = [each for each in self._load.submissions[-RECENT:] if not each.excused and not each.may_have_rerun]
-        known = [each for each in known if each.node in affected] or known
+        known = [
+            submission
+            for submission in self._load.submissions[-RECENT:]
+            if not submission.excused and not submission.may_have_rerun
+        ]
+        known = [submission for submission in known if submission.node in affected] or known
         if live_nodes and known:
             self._start_query(self._rng.choice(known), self._rng.choice(live_nodes), now)
 
@@ -161,7 +165,7 @@ class Queries:
             document = json.loads(result.out)
             if query.command == "job":
                 return str(document["state"])
-            return next((str(each["state"]) for each in document if each["id"] == query.submission.id), None)
+            return next((str(job["state"]) for job in document if job["id"] == query.submission.id), None)
         return None
 
     def _has_finished(self, submission: Submission) -> bool:

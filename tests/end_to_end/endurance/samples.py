@@ -109,7 +109,7 @@ class Samples:
             jobs = parts[1][-1].jobs - parts[0][0].jobs
             for metric, limit in LIMITS.items():
                 choose = median if metric.startswith("answers") else min
-                values = [[each.values[metric] for each in part if metric in each.values] for part in parts]
+                values = [[sample.values[metric] for sample in part if metric in sample.values] for part in parts]
                 if all(values):
                     before, after = map(choose, values)
                     yield name, metric, before, after, limit.factor * before + limit.margin + limit.for_each_job * jobs

@@ -110,7 +110,7 @@ class ServiceLoad:
     def _is_healthy(self, name: str) -> bool:
         status, service = self._request("GET", name)
         instances = service.get("instances", [])
-        same = all(each["ready"] and each["version"] == service["version"] for each in instances)
+        same = all(instance["ready"] and instance["version"] == service["version"] for instance in instances)
         return status < REFUSED and service.get("state") == "healthy" and same and len(instances) == service["replicas"]
 
     def _request(self, method: str, name: str, body: Any = None) -> tuple[int, Any]:

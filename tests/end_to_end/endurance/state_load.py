@@ -137,7 +137,7 @@ class StateLoad:
         status, listed = self._load.request(node, "GET", f"/v1/{paths[kind]}")
         if status != OK:
             return f"status {status}"
-        document = next((each for each in listed if each["name"] == name), None)
+        document = next((document for document in listed if document["name"] == name), None)
         if document is not None and kind == "service":
             return document["command"][-1]
         return document and document.get("count", True)

@@ -53,7 +53,7 @@ def test_peak_memory_of_element_excludes_files_of_earlier_elements(ana: User) ->
     script = "head -c 2000000 /dev/zero >part.$SLURM_ARRAY_TASK_ID"
     job = output_of(ana, f"sbatch --parsable -W -a 0-49%1 -w n1 --mem=500M -o none --wrap '{script}' && rm part.*")
     peaks = output_of(ana, f"sacct -j {job} -nP --units=K -o maxrss").split()
-    assert max(int(each.removesuffix("K")) for each in peaks) < 24_000
+    assert max(int(peak.removesuffix("K")) for peak in peaks) < 24_000
 
 
 def test_requeued_attempt_is_listed_and_finished_element_is_submitted_again(ana: User) -> None:

@@ -63,7 +63,7 @@ def test_commands_inside_job_run_as_its_user(ana: User) -> None:
     ana.write("job.sh", "#!/bin/sh\nfofoca jobs --json > seen; sleep 600")
     job = ana("submit", *SMALL, "--output", "x", "job.sh").out.strip()
     eventually("it asks its node's agent", lambda: (ana.home / "seen").exists() and (ana.home / "seen").read_text())
-    assert {each["owner"] for each in eventually("all", lambda: ana("jobs", "--json").json)} == {ana.name}
+    assert {row["owner"] for row in eventually("all", lambda: ana("jobs", "--json").json)} == {ana.name}
     assert ana("exec", job, "--", "sh", "-c", "id -u; id -G; pwd").out.split() == [str(ana.uid)] * 2 + [str(ana.home)]
     ana.write("sent", "text")
     assert ana("cp", "sent", f"{job}:{ana.home}/arrived").code == 0

@@ -118,7 +118,7 @@ def test_array_elements_share_containers_without_sharing_files(ana: User) -> Non
     submitted = ana.shell(f"sbatch --wait --mem=50M -w n1 -a 1-30 --open-mode=append -o array.out --wrap '{script}'")
     assert submitted.code == 0, submitted
     lines = (ana.home / "array.out").read_text().splitlines()
-    assert [each.split()[0] for each in lines] == ["login"] * 30
+    assert [line.split()[0] for line in lines] == ["login"] * 30
     assert len(set(lines)) < 15
 
 

@@ -28,7 +28,7 @@ def test_crontab_is_installed_run_and_removed(ana: User) -> None:
     assert ana.shell("scrontab tab").code == 0
     assert ana.shell("scrontab -l").out == CRONTAB
     schedules = ana("schedule", "ls", "--json").json
-    assert [(each["name"], each["every"]) for each in schedules] == [
+    assert [(schedule["name"], schedule["every"]) for schedule in schedules] == [
         ("scrontab-1", "@hourly"),
         ("scrontab-2", "1-5,30 8-17/2 * * wed"),
     ]

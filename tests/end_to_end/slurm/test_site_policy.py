@@ -39,9 +39,9 @@ def site(ana: User, ben: User, tmp_path: Path) -> Iterator[None]:
         yield
     finally:
         operator(ana, f"scancel -u {ana.name},{ben.name}")
-        for each in reversed(ana.fofoca.ok("settings", "show", "--json").json):
-            if each not in before:
-                ana.fofoca.ok("settings", "remove", f"{each['kind']}/{each['name']}")
+        for setting in reversed(ana.fofoca.ok("settings", "show", "--json").json):
+            if setting not in before:
+                ana.fofoca.ok("settings", "remove", f"{setting['kind']}/{setting['name']}")
 
 
 @pytest.mark.usefixtures("site")
@@ -61,7 +61,7 @@ def test_suspension_stops_the_clock_of_a_real_container(ana: User) -> None:
     ana.fofoca.ok("wait", job)
     state, elapsed, suspended = ana.shell(f"sacct -nXP -j {job} -o state,elapsed,suspended").out.strip().split("|")
     assert (state, elapsed < "00:00:10" < suspended) == ("COMPLETED", True)
-    (usage,) = (each for each in ana("usage", "--by", "job", "--json").json if each["job"] == int(job))
+    (usage,) = (row for row in ana("usage", "--by", "job", "--json").json if row["job"] == int(job))
     assert usage["core_ms"] < 10_000
 
 

@@ -90,10 +90,10 @@ def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]
     assert set(answers) == set(reference)
     compared = reference.keys() - known_to_differ - DEPENDS_ON_OTHER_JOBS
     differing = [
-        each for each in compared if comparable_lines(each, answers[each]) != comparable_lines(each, reference[each])
+        case for case in compared if comparable_lines(case, answers[case]) != comparable_lines(case, reference[case])
     ]
     assert not differing, "".join(
-        f"\n=== {each}\n--- Slurm\n{reference[each]}\n--- Fofoca\n{answers[each]}" for each in sorted(differing)
+        f"\n=== {case}\n--- Slurm\n{reference[case]}\n--- Fofoca\n{answers[case]}" for case in sorted(differing)
     )
 
 

@@ -43,7 +43,7 @@ def ssh(ana: User, tmp_path: Path) -> Iterator[Login]:
         f"ProxyCommand={shlex.join([*enter_node(ana), 'unshare', '-m', 'sh', '-c', server])}",
         *("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes"),
     )
-    client = ["ssh", "-F", "none", "-i", str(key), *(f"-o{each}" for each in options)]
+    client = ["ssh", "-F", "none", "-i", str(key), *(f"-o{option}" for option in options)]
     yield lambda user, command, *more: [*client, *more, f"{user}@n1", command]
     ana.shell("scancel --me")
 

@@ -228,9 +228,9 @@ def test_array_element_has_own_job_id(ana: User) -> None:
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 600'").out.strip()
     eventually("all run", lambda: sum(bool(path.read_text()) for path in ana.home.glob("o[0-9]*")) == 3)
     listed = json.loads(ana.shell(f"squeue --json -j {job}").out)["jobs"]
-    ids = {each["array_task_id"]["number"]: int(float(each["job_id"])) for each in listed}
+    ids = {element["array_task_id"]["number"]: int(float(element["job_id"])) for element in listed}
     assert ids[2] == int(job)
-    assert all((ana.home / f"o{each}").read_text() == f"{each}\n" for each in ids.values())
+    assert all((ana.home / f"o{job_id}").read_text() == f"{job_id}\n" for job_id in ids.values())
     assert ana.shell(f"scancel {ids[1]}").code == 0
     eventually("one has ended", lambda: ana.shell(f"squeue -h -j {job} -o %K").out.split() == ["0", "2"])
     assert ana.shell(f"sacct -X -n -P -j {ids[1]} -o jobid,jobidraw").out == f"{job}_1|{ids[1]}\n"
@@ -256,7 +256,7 @@ def test_array_elements_reuse_containers_without_seeing_leftovers(ana: User) -> 
     assert len({lines[0] for lines in outputs}) < 6
     listed = ana.shell(f"sacct -nP -j {job} -o JobID,ExitCode").out.split()
     assert f"{job}_3|7:0" in listed
-    assert [each for each in listed if each.partition("|")[0].endswith(".0")] == [f"{job}_5.0|0:0"]
+    assert [line for line in listed if line.partition("|")[0].endswith(".0")] == [f"{job}_5.0|0:0"]
 
 
 def test_elements_get_an_empty_runtime_directory_and_steps_start_under_a_file_size_limit(ana: User) -> None:
@@ -276,7 +276,7 @@ def test_elements_in_ranges_get_same_variables_files_and_steps(ana: User) -> Non
     alone, ranged = (ana.shell(submit, str(last)).out.strip() for last in (5, 119))
     outputs = [(ana.home / f"{job}.003.out").read_text().splitlines() for job in (alone, ranged)]
     assert outputs[0][1:] == outputs[1][1:]
-    listed = dict(each.split("|") for each in ana.shell(f"sacct -nP -j {ranged} -o JobID,JobIDRaw").out.split())
+    listed = dict(row.split("|") for row in ana.shell(f"sacct -nP -j {ranged} -o JobID,JobIDRaw").out.split())
     assert f"{ranged}_3.0" in listed
     for index in range(1, 120, 2):
         number = listed[f"{ranged}_{index}"]
@@ -307,10 +307,10 @@ echo $SLURM_ARRAY_TASK_ID
     job = ana.shell('sbatch --parsable --mem=50M -o w%a --array=0-59%1 --wrap "$1"', script).out.strip()
 
     def kill_writer() -> bool:
-        for each in psutil.process_iter(["uids", "cmdline"]):
-            if each.info["uids"].real == ana.uid and "--range" in (each.info["cmdline"] or ()):
+        for process in psutil.process_iter(["uids", "cmdline"]):
+            if process.info["uids"].real == ana.uid and "--range" in (process.info["cmdline"] or ()):
                 with suppress(psutil.NoSuchProcess):
-                    each.kill()
+                    process.kill()
                     return True
         return False
 

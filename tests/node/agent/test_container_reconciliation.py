@@ -21,7 +21,7 @@ async def test_copied_ledger_neither_starts_nor_stops_containers_of_another_host
     replaced: bool, left: set[int]
 ) -> None:
     records = (AllocationRecord(HERE), AllocationRecord(ELSEWHERE), AllocationRecord(ENDED, Result(exit_code=0)))
-    rows = {ALLOCATIONS: {str(each.allocation.id): encode_allocation(each) for each in records}}
+    rows = {ALLOCATIONS: {str(record.allocation.id): encode_allocation(record) for record in records}}
     ledger = MemoryLedger(rows)
     remaining = await reconcile_allocations(rows, [LOST, HERE], ledger, replaced=replaced)
     assert remaining[ALLOCATIONS].keys() == {f"{job}.0.1" for job in left}

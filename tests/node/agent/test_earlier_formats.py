@@ -23,7 +23,7 @@ async def test_files_are_imported_and_then_deleted(tmp_path):
     assert file.exists()
     await delete_earlier_files(store, tmp_path)
     assert not file.exists()
-    assert [each.user for each in Suspensions(lone_store(tmp_path / "objects.db")).active()] == ["ana"]
+    assert [suspension.user for suspension in Suspensions(lone_store(tmp_path / "objects.db")).active()] == ["ana"]
 
 
 def test_damaged_file_is_named(tmp_path):

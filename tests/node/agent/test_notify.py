@@ -309,7 +309,7 @@ def test_invalid_url_network_is_rejected():
 
 
 def test_sbatch_mail_types_cover_every_occasion():
-    assert {each for words in MAIL_TYPE_EVENTS.values() for each in words} == set(Occasion)
+    assert {event for words in MAIL_TYPE_EVENTS.values() for event in words} == set(Occasion)
 
 
 @pytest.mark.parametrize(

@@ -61,5 +61,7 @@ def test_units_invoke_existing_commands(path: Path) -> None:
     assert called
     for _, *words in called:
         name = " ".join(word for word in words[: words.index("--config")])
-        options = {option for each in commands[name].params if isinstance(each, click.Option) for option in each.opts}
+        options = {
+            option for param in commands[name].params if isinstance(param, click.Option) for option in param.opts
+        }
         assert "--config" in options

@@ -172,7 +172,7 @@ class FakeJobs:
         for name, decide in values.items():
             changed[name] = decide()
             check_setting(name, changed[name])
-        self.stored_settings = {key: each for key, each in changed.items() if each is not None}
+        self.stored_settings = {key: value for key, value in changed.items() if value is not None}
 
     async def request(self, order: Event) -> object:
         await trio.lowlevel.checkpoint()
@@ -265,11 +265,11 @@ class FakeJobs:
         return [JobUsage(job, "x", "", owner, UsageTotals(attempts=1)) for job, (owner, _) in self.specs.items()]
 
     def queue_view(self, now: float, owner: str | None, count: int, first: int) -> Iterable[WaitingView]:
-        return iter([each for each in self.queue if owner in (None, each.owner)][first : first + count])
+        return iter([entry for entry in self.queue if owner in (None, entry.owner)][first : first + count])
 
     def queue_length(self, now: float) -> QueueLength:
-        inside = [each for each in self.queue if each.position >= 0]
-        oldest_wait_s = max((each.waiting_s for each in inside), default=0.0)
+        inside = [entry for entry in self.queue if entry.position >= 0]
+        oldest_wait_s = max((entry.waiting_s for entry in inside), default=0.0)
         return QueueLength(len(self.queue), len(inside), len(inside), oldest_wait_s)
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
@@ -324,10 +324,10 @@ class FakeJobs:
         return self.elements.get(id_)
 
     def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> Sequence[JobSummary]:
-        return [each for each in self.held_summaries if each.home in homes]
+        return [summary for summary in self.held_summaries if summary.home in homes]
 
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> Sequence[JobSummary]:
-        views = [self.job(job_id) for job_id, (each, _) in self.specs.items() if job_filter.owner in (None, each)]
+        views = [self.job(job_id) for job_id, (owner, _) in self.specs.items() if job_filter.owner in (None, owner)]
         return [
             JobSummary(v.id, v.name, v.home, v.state, v.owner, v.submitted_unix_s, v.counts, spec=v.spec) for v in views
         ]
@@ -346,7 +346,7 @@ class FakeJobs:
         return [mine, *(NodeStatus(name, number, Membership.ALIVE, None) for name, number in self.others)]
 
     def node_status(self, name: str) -> NodeStatus | None:
-        return next((each for each in self.nodes() if each.name == name), None)
+        return next((node for node in self.nodes() if node.name == name), None)
 
     @property
     def leader(self) -> str:
@@ -570,7 +570,7 @@ def _make_node(
     bounds: dict[str, float],
 ) -> FakeNode:
     jobs, logs, images = (
-        FakeJobs(name, number, [each for each in numbers if each[0] != name]),
+        FakeJobs(name, number, [peer for peer in numbers if peer[0] != name]),
         FakeLogs(),
         FakeImages(name),
     )

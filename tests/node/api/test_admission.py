@@ -70,7 +70,7 @@ def names_used(source, function):
     }
     names, pending = set(), [function]
     while pending:
-        for node in (each for statement in functions[pending.pop()].body for each in ast.walk(statement)):
+        for node in (node for statement in functions[pending.pop()].body for node in ast.walk(statement)):
             name = node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
             is_helper = name in functions and not any(
                 ast.unparse(line).startswith("route(") for line in functions[name].decorator_list
@@ -189,7 +189,7 @@ async def test_option_without_effect_gets_a_warning(cluster, fields, warned):
     async with cluster["n1"].client() as client:
         accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
     assert accepted["id"]
-    assert [each.split()[0] for each in accepted.get("warnings", [])] == warned
+    assert [warning.split()[0] for warning in accepted.get("warnings", [])] == warned
 
 
 async def test_loopback_port_of_a_batch_job_gets_a_warning(cluster):

@@ -69,7 +69,7 @@ def test_expression_matches_slurm_semantics_and_round_trips(text: str) -> None:
         constraints = parse_constraints(text)
     except InvalidValue:  # too many alternatives
         reject()
-    again = tuple(one for each in constraints for one in parse_constraints(format_constraint(each)))
+    again = tuple(one for constraint in constraints for one in parse_constraints(format_constraint(constraint)))
     for labels in EVERY_NODE:
         assert (
             (first_unmet(constraints, labels) is None)

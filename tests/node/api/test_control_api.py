@@ -48,7 +48,7 @@ async def test_operator_hold_on_other_users_job_is_marked_as_operator_hold(clust
     async with cluster["n3"].client("ops", role) as operator:
         assert (await operator.post(f"/v1/jobs/{job}/hold", json={})).status_code == 202
         assert (await operator.post(f"/v1/jobs/{job}/release", json={})).status_code == 202
-        assert [each["id"] for each in (await operator.get("/v1/jobs")).json()] == [job]
+        assert [row["id"] for row in (await operator.get("/v1/jobs")).json()] == [job]
     assert cluster["n1"].jobs.control_calls == [("hold", job, True), ("release", job, True)]
 
 

@@ -65,8 +65,8 @@ async def test_image_names_are_not_pruned_while_the_host_may_use_them(failed_ove
 @pytest.mark.parametrize("node", ["n1", "n2"])
 async def test_volume_missing_on_a_running_host_is_removed_only_with_lost(failed_over, node, monkeypatch):
     monkeypatch.setattr(failed_over["n1"].jobs, "allocations", list, raising=False)
-    for each in failed_over.nodes.values():
-        each.services.volumes.registry.merge([UserVolume("ana", "rows", "n1", 1, created=True)])
+    for peer in failed_over.nodes.values():
+        peer.services.volumes.registry.merge([UserVolume("ana", "rows", "n1", 1, created=True)])
     registry = failed_over["n1"].services.volumes.registry
     async with failed_over[node].client() as client:
         refused = await client.delete("/v1/volumes/rows", headers={"x-fofoca-consent": "ask"})

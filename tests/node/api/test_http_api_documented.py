@@ -21,7 +21,7 @@ JOB_PAGE = (ROOT / "docs/reference/job-options.md").read_text()
 PARTS = sorted(Part.__subclasses__(), key=lambda part: part.__name__)
 
 
-PARAMETERS = {f"{method} {path}": each.parameters for path, known in ROUTES.items() for method, each in known.items()}
+PARAMETERS = {f"{method} {path}": route.parameters for path, known in ROUTES.items() for method, route in known.items()}
 SECTIONS = {part.partition("\n")[0]: part for part in re.split(r"^#{2,4} ", TEXT, flags=re.MULTILINE)}
 READ = re.compile(r"""(?:context|self)\.(?:text|flag|integer|seconds)\(\s*"(\w+)\"""")
 
@@ -74,7 +74,7 @@ def test_every_event_kind_is_documented():
     documented = set()
     for row in rows:
         subject, *rest = re.findall(r"`([a-z.]+)`", row)
-        documented |= {f"{subject}{each}" for each in rest} or {subject}
+        documented |= {f"{subject}{suffix}" for suffix in rest} or {subject}
     assert documented == {kind.value for kind in NoticeKind}
 
 

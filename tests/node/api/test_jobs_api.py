@@ -70,7 +70,7 @@ async def test_request_body_is_converted_to_spec(cluster):
     assert list(spec.indices()) == list(range(10))
     assert spec.array.throttle == 3
     assert (spec.limit.cpu_milli, spec.limit.memory_bytes) == (0, 128 << 20)
-    assert [(each.label, each.operator.value, each.values) for each in spec.constraints] == [
+    assert [(constraint.label, constraint.operator.value, constraint.values) for constraint in spec.constraints] == [
         ("disk", "in", ("ssd",)),
         ("gpu", "absent", ()),
         ("rack", "in", ("a", "b")),
@@ -261,12 +261,12 @@ async def test_job_of_unreachable_home_is_listed_from_executing_nodes(cluster):
             cluster["n1"].states["n2"] = state
             (job,) = (await client.get("/v1/jobs?whole=1&ids=1002&state=running&tasks=all")).json()
             assert (job["state"], job["tasks"]) == ("running", {"running": 2})
-            assert [(each["index"], each["node"]) for each in job["listed"]] == [(0, "n1"), (1, "n3")]
+            assert [(row["index"], row["node"]) for row in job["listed"]] == [(0, "n1"), (1, "n3")]
             waits = await client.get("/v1/jobs?whole=1&ids=2002&state=pending,running")
             assert problem(waits, 503, "node-unreachable")["node"] == "n2"
             assert (await client.get("/v1/jobs?whole=1&ids=1777")).json() == [], "no home ever had this number"
         everything = await client.get("/v1/jobs?whole=1")
-        assert [each["id"] for each in everything.json()] == [1002]
+        assert [row["id"] for row in everything.json()] == [1002]
         assert everything.headers["x-fofoca-missing"] == "n2"
     async with cluster["n1"].client("ben") as client:
         assert (await client.get("/v1/jobs?held=n2&owner=ana")).json() == []
@@ -291,7 +291,7 @@ async def test_whole_list_waits_for_busy_home_until_it_fails(cluster, autojump_c
         assert (await client.get("/v1/jobs")).headers["x-fofoca-missing"] == "n2"
         assert trio.current_time() < 3
         listed = await client.get("/v1/jobs?whole=1")
-    assert [each["id"] for each in listed.json()] == ([] if fails else [1002])
+    assert [row["id"] for row in listed.json()] == ([] if fails else [1002])
     assert listed.headers.get("x-fofoca-missing") == ("n2" if fails else None)
     assert trio.current_time() < 15
 
@@ -349,12 +349,12 @@ async def test_users_can_only_lower_priority_and_operators_can_raise_it(cluster)
     priorities = {}
     for user, role in (("ana", "user"), ("olga", "operator")):
         async with cluster["n1"].client(user, role) as client:
-            responses = [(await client.post("/v1/jobs", json=JOB | each)).json() for each in requested]
-        specs = [cluster["n1"].jobs.specs[each["id"]][1] for each in responses]
+            responses = [(await client.post("/v1/jobs", json=JOB | fields)).json() for fields in requested]
+        specs = [cluster["n1"].jobs.specs[response["id"]][1] for response in responses]
         priorities[user] = [spec.priority - spec.queueing.nice for spec in specs]
         codes = [response.get("warning_codes", []) for response in responses]
         assert codes == ([["operators-only"]] * 3 + [[]] if user == "ana" else [[]] * 4)
-        assert [len(each.get("warnings", ())) for each in responses] == list(map(len, codes))
+        assert [len(response.get("warnings", ())) for response in responses] == list(map(len, codes))
     assert priorities == {"ana": [0, 0, 0, -3], "olga": [7, 9, 5, -3]}
     async with cluster["n1"].client() as client:
         taken = (await client.post("/v1/jobs", json=[JOB | {"priority": 7}] * 50)).json()
@@ -391,10 +391,10 @@ async def test_owner_and_operator_can_stop_orphaned_tasks(cluster):
         problem(await eve.delete(f"{path}/1002"), 404, "not-found")
         async with cluster["n1"].client() as ana:
             response = await ana.delete(f"{path}/1002")
-        assert (response.status_code, [each["job"] for each in response.json()]) == (202, [1002])
+        assert (response.status_code, [task["job"] for task in response.json()]) == (202, [1002])
         assert (await operator.delete(f"{path}/2002")).status_code == 202
         problem(await operator.delete(f"{path}/3002"), 404, "not-found")
-    assert [each.job for each in cluster["n3"].jobs.held] == [3002]
+    assert [task.job for task in cluster["n3"].jobs.held] == [3002]
 
 
 async def test_unreachable_home_is_named_after_its_address_is_forgotten(cluster):
@@ -435,7 +435,7 @@ def test_account_with_too_many_groups_gets_warning():
         spec = JobSpec(name="a", argv=("true",), request=Resources(), user=account)
         allowed, warnings = admission._with_allowed_groups(spec)
         assert (allowed.user.groups, len(warnings)) == (account.groups[:GROUPS_MAX], expected)
-        assert all(f"first {GROUPS_MAX} groups" in each for each in warnings)
+        assert all(f"first {GROUPS_MAX} groups" in warning for warning in warnings)
 
 
 async def test_job_id_of_unknown_node_is_not_found(cluster):

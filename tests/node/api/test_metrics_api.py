@@ -26,8 +26,10 @@ async def test_task_pressure_is_reported_separately_from_host_pressure(cluster) 
     def waiting(pressure: Pressure | None) -> dict[str, float]:
         node = cluster["n1"]
         node.components[MeasureSource] = MeasureSource(lambda: Measures(pressure=pressure))
-        families = {each.name: each.samples for each in node.providers.bind(NodeCollector)(node.services).collect()}
-        return {each.labels["resource"]: each.value for each in families["fofoca_tasks_pressure_ratio"]}
+        families = {
+            family.name: family.samples for family in node.providers.bind(NodeCollector)(node.services).collect()
+        }
+        return {sample.labels["resource"]: sample.value for sample in families["fofoca_tasks_pressure_ratio"]}
 
     assert waiting(Pressure(cpu=2, memory=50, io=0)) == {"cpu": 0.02, "memory": 0.5, "io": 0}
     assert set(waiting(None)) <= {"cpu", "memory", "io"}, "the host's, where it has no more to say"

@@ -87,7 +87,7 @@ async def test_image_uploaded_to_one_node_is_listed_by_all(cluster):
         }  # fmt: skip
     async with cluster["n1"].client("root", "admin") as client:
         await client.put("/v1/images/busybox:1.36", content=b"tar" * 1000)
-        assert [(each["name"], each["nodes"]) for each in (await client.get("/v1/images")).json()] == [
+        assert [(image["name"], image["nodes"]) for image in (await client.get("/v1/images")).json()] == [
             ("busybox", ["n1", "n2"])
         ]
         cluster.wire.cut.add("n2:8642")
@@ -112,7 +112,7 @@ async def test_image_shows_copies_and_bounded_list_of_users(cluster):
     async with cluster["n2"].client("root", "admin") as client:
         await client.put("/v1/images/busy", content=b"tar")
         shown = (await client.get("/v1/images/busy")).json()
-        assert [each["name"] for each in shown] == ["busy"]
+        assert [image["name"] for image in shown] == ["busy"]
         assert [(copy["node"], copy["uses"], len(copy["used_by"])) for copy in shown[0]["copies"]] == [
             ("n1", 120, 100),
             ("n2", 120, 100),
@@ -150,7 +150,7 @@ async def test_unknown_parameter_fails_write_and_is_reported_on_read(cluster):
         problem(await client.post("/v1/nodes/n2/cordon?deadline_s=5"), 400, "invalid-value")
         assert not cluster["n2"].jobs.drained
         read = await client.get("/v1/images?stat=a&%0d%0aX-A:b=c")
-        assert [each["name"] for each in read.json()] == ["app"]
+        assert [row["name"] for row in read.json()] == ["app"]
         assert read.headers["x-fofoca-unknown-parameters"] == "stat, %0D%0AX-A%3Ab"
         assert "x-fofoca-unknown-parameters" not in (await client.get("/v1/jobs?state=failed")).headers
 
@@ -506,6 +506,6 @@ async def test_prune_keeps_image_names_while_a_node_is_unreachable(cluster):
 async def test_image_users_exclude_other_users_tasks(cluster):
     async with cluster["n1"].client("root", "admin") as root, cluster["n1"].client("eve") as eve:
         await root.put("/v1/images/busy", content=b"x")
-        [seen], [admin_view] = [(await each.get("/v1/images")).json() for each in (eve, root)]
+        [seen], [admin_view] = [(await client.get("/v1/images")).json() for client in (eve, root)]
         assert (seen["copies"][0]["used_by"], seen["copies"][0]["uses"]) == ([], 120)
         assert len(admin_view["copies"][0]["used_by"]) == 100

@@ -88,7 +88,7 @@ async def test_only_operators_change_settings_and_all_users_read_them(cluster):
         response = await operator.put("/v1/settings/partition/short", json=partition)
         assert (response.json()["constraints"], response.json()["open"]) == (["rack in (a, b)", "!gpu"], True)
     async with cluster["n1"].client() as user:
-        assert [each["name"] for each in (await user.get("/v1/settings")).json()] == ["matlab", "short"]
+        assert [setting["name"] for setting in (await user.get("/v1/settings")).json()] == ["matlab", "short"]
         assert (await user.put("/v1/settings/licence/more", json={"count": 5})).status_code == 403
         assert (await user.delete("/v1/settings/licence/matlab")).status_code == 403
     async with cluster["n1"].client("ops", "operator") as operator:
@@ -119,9 +119,9 @@ async def test_operator_pages_through_snapshot_of_any_node(cluster):
         jobs = [(await owner.post("/v1/jobs", json={"argv": ["true"]})).json()["id"] for _ in range(3)]
     async with cluster["n1"].client("ops", "operator") as operator:
         first = (await operator.get("/v1/nodes/n2/snapshot?count=2")).json()
-        assert ([each["record"]["id"] for each in first["jobs"]], first["next"]) == (jobs[:2], jobs[1])
+        assert ([job["record"]["id"] for job in first["jobs"]], first["next"]) == (jobs[:2], jobs[1])
         last = (await operator.get(f"/v1/nodes/n2/snapshot?count=2&after={jobs[1]}")).json()
-        assert ([each["record"]["id"] for each in last["jobs"]], last["next"]) == (jobs[2:], None)
+        assert ([job["record"]["id"] for job in last["jobs"]], last["next"]) == (jobs[2:], None)
         assert (await operator.get("/v1/nodes/n2/snapshot?count=0")).status_code == 400
         assert (await operator.get("/v1/nodes/nobody/snapshot")).status_code == 404
     async with cluster["n2"].client() as owner:
@@ -134,16 +134,16 @@ async def test_history_is_paginated_and_limited_to_own_tasks_except_for_operator
         theirs = (await eve.post("/v1/jobs", json={"argv": ["true"]})).json()["id"]
     async with cluster["n2"].client() as owner:
         first = (await owner.get("/v1/nodes/n1/history?count=2")).json()
-        assert ([each["job"] for each in first["tasks"]], first["next"]) == (mine[:2], [mine[1], 0])
+        assert ([task["job"] for task in first["tasks"]], first["next"]) == (mine[:2], [mine[1], 0])
         last = (await owner.get(f"/v1/nodes/n1/history?after={mine[1]}.0")).json()
-        assert ([each["job"] for each in last["tasks"]], last["next"]) == (mine[2:], None)
+        assert ([task["job"] for task in last["tasks"]], last["next"]) == (mine[2:], None)
         assert (await owner.get("/v1/nodes/n1/history?owner=eve")).json()["tasks"] == []
         assert (await owner.get("/v1/nodes/n1/history?after=x")).status_code == 400
     async with cluster["n2"].client("ops", "operator") as operator:
         all_tasks = (await operator.get("/v1/nodes/n1/history")).json()["tasks"]
-        assert [each["job"] for each in all_tasks] == [*mine, theirs]
+        assert [task["job"] for task in all_tasks] == [*mine, theirs]
         only = (await operator.get("/v1/nodes/n1/history?owner=eve")).json()["tasks"]
-        assert [each["job"] for each in only] == [theirs]
+        assert [task["job"] for task in only] == [theirs]
 
 
 async def test_queue_includes_requested_spec_only_on_request(cluster):

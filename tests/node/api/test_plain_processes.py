@@ -29,7 +29,7 @@ async def test_ignored_image_is_only_a_warning_even_if_strict(
     async with cluster["n1"].client() as client:
         accepted = (await client.post("/v1/jobs?strict=1", json={**JOB, "image": image})).json()
     assert accepted["id"] == 1001
-    assert accepted.get("warnings", []) == [IGNORED.format(each) for each in nodes]
+    assert accepted.get("warnings", []) == [IGNORED.format(node) for node in nodes]
     assert accepted.get("warning_codes", []) == ["image-ignored"] * len(nodes)
 
 
@@ -53,7 +53,7 @@ async def test_plain_process_instance_has_host_address() -> None:
     node.provide(address="192.0.2.1:8642")
     async with node.client() as client:
         shown = (await client.get("/v1/services/web")).json()
-    assert [each["addresses"] for each in shown["instances"]] == [["192.0.2.1"], []]
+    assert [instance["addresses"] for instance in shown["instances"]] == [["192.0.2.1"], []]
     assert shown["warnings"] == [IGNORED.format("n1 has")]
 
 

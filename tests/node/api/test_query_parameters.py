@@ -39,7 +39,7 @@ def test_every_declared_query_parameter_is_read_by_its_route() -> None:
     unread = [
         (request, name)
         for request, route in TABLE.items()
-        for name in (each.name for each in route.parameters)
+        for name in (parameter.name for parameter in route.parameters)
         if not re.search(
             SHARED_READERS.get(name, "$^") + rf'|(?<!Parameter)\((context, )?"{name}"[,)]', source_of(route)
         )
@@ -50,7 +50,7 @@ def test_every_declared_query_parameter_is_read_by_its_route() -> None:
 def test_owner_is_read_only_through_the_permission_checks() -> None:
     for request, route in TABLE.items():
         assert 'text("owner")' not in source_of(route), request
-        if "owner" in (each.name for each in route.parameters):
+        if "owner" in (parameter.name for parameter in route.parameters):
             assert OF_USER in route.parameters or (OWNER in route.parameters and request.startswith("GET ")), request
 
 
@@ -71,10 +71,10 @@ async def test_user_who_names_another_owner_is_refused_or_gets_an_empty_list(clu
 async def test_every_route_refuses_invalid_and_conflicting_values(cluster: FakeCluster) -> None:
     async with cluster["n1"].client("root", "admin") as client:
         for request, route in TABLE.items():
-            for each in route.parameters:
-                values = ["a", "b"] if each.values == "string" else ["invalid"]
-                response = await client.request(*target(request), params={each.name: values})
-                assert (response.status_code, response.json()["field"]) == (400, each.name), request
+            for parameter in route.parameters:
+                values = ["a", "b"] if parameter.values == "string" else ["invalid"]
+                response = await client.request(*target(request), params={parameter.name: values})
+                assert (response.status_code, response.json()["field"]) == (400, parameter.name), request
 
 
 @pytest.mark.parametrize(

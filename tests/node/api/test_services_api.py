@@ -48,7 +48,7 @@ async def test_instance_on_suspect_node_is_flagged_before_it_is_lost() -> None:
     node.states["n2"] = "suspect"
     async with node.client() as client:
         shown = (await client.get("/v1/services/web")).json()
-    assert [each["reason"] for each in shown["instances"]] == ["", "its node is not responding"]
+    assert [instance["reason"] for instance in shown["instances"]] == ["", "its node is not responding"]
 
 
 async def test_service_is_shown_promptly_when_controller_hangs(autojump_clock: trio.testing.MockClock) -> None:

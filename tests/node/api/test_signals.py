@@ -34,7 +34,7 @@ GANG = JobSpec("job", (), Resources(1, 1), script=Script(text="#!/bin/sh\n"), ga
 def test_signal_reaches_job_steps_or_batch_script_or_both_as_requested(
     spec: JobSpec, whom: str, received: list[str]
 ) -> None:
-    assert [each for _, each in _receivers(spec, TASKS, whom)] == received
+    assert [receiver for _, receiver in _receivers(spec, TASKS, whom)] == received
 
 
 def test_signal_is_parsed_from_name_or_number() -> None:

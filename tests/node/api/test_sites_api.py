@@ -84,7 +84,7 @@ async def test_creating_site_is_idempotent(cluster: Any, sites: FakeSites) -> No
         assert first.json()["hosts"] == ["ana.br"]
         assert sites.calls == [("want", "b:u:ana:1", 5.0), ("want", "b:u:ana:1", 0.0)]
         listed = await client.get("/v1/sites")
-        assert [each["key"] for each in listed.json()] == ["b:u:ana:1"]
+        assert [site["key"] for site in listed.json()] == ["b:u:ana:1"]
         assert listed.headers["x-fofoca-missing"] == "n9"
 
 

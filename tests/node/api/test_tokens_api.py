@@ -24,7 +24,7 @@ TRUNCATED = 0
 async def test_revoked_token_is_rejected_on_every_node(cluster) -> None:
     async with cluster["n1"].client("ana") as ana, cluster["n2"].client("root", "admin") as root:
         assert (await ana.get("/v1/version")).status_code == 200
-        [mine] = [each for each in (await root.get("/v1/tokens")).json() if each["name"] == "ana"]
+        [mine] = [token for token in (await root.get("/v1/tokens")).json() if token["name"] == "ana"]
         assert mine["role"] == "user"
         response = await root.delete(f"/v1/tokens/{mine['id']}")
         assert (response.status_code, response.json()["id"]) == (202, mine["id"])
@@ -32,13 +32,13 @@ async def test_revoked_token_is_rejected_on_every_node(cluster) -> None:
             async with cluster[node].client(None, authorization=ana.headers["authorization"]) as again:
                 refused = await again.get("/v1/version")
                 assert (refused.status_code, mine["id"] in refused.json()["detail"]) == (401, True)
-        assert [each["name"] for each in (await root.get("/v1/tokens")).json()] == ["root"]
+        assert [token["name"] for token in (await root.get("/v1/tokens")).json()] == ["root"]
 
 
 async def test_users_see_and_revoke_only_own_tokens(cluster) -> None:
     async with cluster["n1"].client("ana") as ana, cluster["n1"].client("bob") as bob:
         await bob.get("/v1/version")
-        assert [each["name"] for each in (await ana.get("/v1/tokens")).json()] == ["ana"]
+        assert [token["name"] for token in (await ana.get("/v1/tokens")).json()] == ["ana"]
         [his] = (await bob.get("/v1/tokens")).json()
         assert (await ana.delete(f"/v1/tokens/{his['id']}")).status_code == 404
         assert (await bob.delete(f"/v1/tokens/{his['id']}")).status_code == 202

@@ -25,7 +25,7 @@ async def test_suspended_user_is_refused_on_all_nodes_until_resumed(cluster) -> 
         assert "is suspended" in (await ana.get("/v1/jobs")).json()["detail"]
         assert await status(cluster, "n3", "ana", "operator") == 403
         assert await status(cluster, "n3", "ana", "admin") == await status(cluster, "n3", "bob") == 200
-        assert [each["name"] for each in (await olga.get("/v1/suspensions")).json()] == ["ana"]
+        assert [suspension["name"] for suspension in (await olga.get("/v1/suspensions")).json()] == ["ana"]
         await olga.post("/v1/users/ana/resume")
         assert (await ana.get("/v1/version")).status_code == 200
 
@@ -46,7 +46,7 @@ async def test_revocation_lists_the_jobs_of_the_user_on_all_nodes(cluster) -> No
         async with cluster[node].client(user) as client:
             jobs.append((await client.post("/v1/jobs", json={"argv": ["x"]})).json()["id"])
     async with cluster["n1"].client("root", "admin") as root:
-        token = next(each for each in (await root.get("/v1/tokens")).json() if each["name"] == "ana")
+        token = next(token for token in (await root.get("/v1/tokens")).json() if token["name"] == "ana")
         assert (await root.delete(f"/v1/tokens/{token['id']}")).json()["workloads"]["jobs"] == jobs[:2]
 
 

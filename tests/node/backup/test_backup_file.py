@@ -63,7 +63,10 @@ def test_merge_adds_usage_and_keeps_the_newest_definition():
     ]
     rows = merge(ledgers, 1, 7, "t")
     assert (rows["usage"], rows["schedules"]) == ({"1/lab/ana": encode(UsageTotals(attempts=4))}, {"ana/tick": new})
-    assert [(each.number, each.first, each.last) for each in stored_timelines(rows)] == [(1, 5, 9), (2, 3, 3)]
+    assert [(timeline.number, timeline.first, timeline.last) for timeline in stored_timelines(rows)] == [
+        (1, 5, 9),
+        (2, 3, 3),
+    ]
     assert (node_number(rows), "allocations" in rows) == (7, False)
 
 

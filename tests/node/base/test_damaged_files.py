@@ -27,14 +27,14 @@ READERS: dict[str, Callable[[Path], object]] = {
 async def test_damaged_file_is_preserved(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(DAMAGE)
     READERS[name](tmp_path / name)
-    assert [each.read_bytes() for each in tmp_path.glob(f"{name}.aside-*")] == [DAMAGE]
+    assert [path.read_bytes() for path in tmp_path.glob(f"{name}.aside-*")] == [DAMAGE]
 
 
 def test_moving_damaged_file_aside_never_replaces_an_earlier_copy(tmp_path: Path) -> None:
     for text in ("one", "two", "", "three"):
         (tmp_path / "file").write_text(text)
         set_aside(tmp_path / "file", "test")
-    assert sorted(each.read_text() for each in tmp_path.iterdir()) == ["one", "three", "two"]
+    assert sorted(path.read_text() for path in tmp_path.iterdir()) == ["one", "three", "two"]
 
 
 def test_listing_containers_deletes_nothing(tmp_path: Path) -> None:

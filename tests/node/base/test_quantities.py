@@ -110,9 +110,9 @@ def test_formatted_duration_is_close_to_exact_value(seconds):
 
 
 def test_formatted_quantities_are_compact():
-    assert [cores(each) for each in (0, 250, 1000, 1500)] == ["0", "250m", "1", "1.5"]
-    assert [format_size(each) for each in (0, 512, 64 << 20, 3 << 29)] == ["0", "512", "64M", "1.5G"]
-    assert [format_duration(each) for each in (0.5, 3, 12.34, 300, 5400, 187_200)] == [
+    assert [cores(cpu_milli) for cpu_milli in (0, 250, 1000, 1500)] == ["0", "250m", "1", "1.5"]
+    assert [format_size(size_bytes) for size_bytes in (0, 512, 64 << 20, 3 << 29)] == ["0", "512", "64M", "1.5G"]
+    assert [format_duration(duration_s) for duration_s in (0.5, 3, 12.34, 300, 5400, 187_200)] == [
         "500ms",
         "3s",
         "12.3s",

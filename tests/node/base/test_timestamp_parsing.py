@@ -58,7 +58,7 @@ def test_invalid_timestamp_error_names_the_field(text: str) -> None:
 
 def test_since_accepts_duration_time_of_day_or_date() -> None:
     timestamps = [parse_since(text, NOW.timestamp()) for text in ("10m", "16:30", "2026-01-31T08:00")]
-    assert [datetime.fromtimestamp(each) for each in timestamps] == [
+    assert [datetime.fromtimestamp(unix_s) for unix_s in timestamps] == [
         datetime(2026, 6, 15, 12, 20, 5), datetime(2026, 6, 14, 16, 30), datetime(2026, 1, 31, 8),
     ]  # fmt: skip
     with pytest.raises(InvalidValue, match="since"):

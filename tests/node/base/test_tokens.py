@@ -64,8 +64,8 @@ def test_signed_token_with_invalid_claims_is_rejected():
             [
                 "fof1",
                 *(
-                    base64.urlsafe_b64encode(each).rstrip(b"=").decode()
-                    for each in (payload, mac_of(tokens._keys[0], payload))
+                    base64.urlsafe_b64encode(part).rstrip(b"=").decode()
+                    for part in (payload, mac_of(tokens._keys[0], payload))
                 ),
             ]
         )

@@ -64,7 +64,11 @@ class PreparedAgent(ResponseApi):
             return ApiResponse(200, {}, b'{"nodes": {}}')
         if queue is None and method == "GET" and path.startswith("/v1/services/"):
             name = path.rpartition("/")[2]  # A service has the status that the response to its last change had.
-            changed = (each for each in reversed(self.sent) if isinstance(each, dict) and each.get("name") == name)
+            changed = (
+                sent_body
+                for sent_body in reversed(self.sent)
+                if isinstance(sent_body, dict) and sent_body.get("name") == name
+            )
             if status := next(changed, None):
                 return ApiResponse(200, {}, json.dumps(status).encode())
         if queue is None and (method, path) == ("GET", "/v1/services") and self.sent:

@@ -28,7 +28,7 @@ def test_advice_is_printed_and_apply_keeps_json_output_clean(fofoca: Callable[..
     assert "Total: 4.95 cores" in output
     done = fofoca("advise", "--apply", "--json")
     assert (json.loads(done.out), done.err) == ([ROW], "api: updated\n")
-    ((_, _, body),) = [each for each in agent.requests if each[0] == "PATCH"]
+    ((_, _, body),) = [request for request in agent.requests if request[0] == "PATCH"]
     assert (body["cpu_milli"], body["limit"]) == (350, {"memory_bytes": 4096 * MIB})
 
 

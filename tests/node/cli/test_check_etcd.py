@@ -14,7 +14,7 @@ from node.cli.commands.check import node
 def findings(path: Path, ledger: str) -> dict[str, str]:
     path.write_text(f"[ledger]\n{ledger}")
     result = CliRunner().invoke(node, ["check", "--json", "--config", str(path)])
-    return {each["name"]: each["severity"] for each in json.loads(result.output) if each["name"].startswith("etcd")}
+    return {load["name"]: load["severity"] for load in json.loads(result.output) if load["name"].startswith("etcd")}
 
 
 def test_unreachable_etcd_is_an_error(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ def test_full_help_shows_common_options_first_and_each_option_once(name):
     context.meta[FULL_HELP] = True
     text = command.get_help(context)
     assert text.index("--image") < text.index("--json" if name == "submit" else "--node-api") < text.index("--swap")
-    options = [option for each in command.params if isinstance(each, click.Option) for option in each.opts]
+    options = [option for param in command.params if isinstance(param, click.Option) for option in param.opts]
     lines = [line.split()[0].rstrip(",") for line in text.splitlines() if line.startswith("  -")]
     assert len(lines) == len(set(lines)) >= len(options) / 2
     assert max(map(len, text.splitlines())) <= 80
@@ -128,5 +128,5 @@ lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.m
 
 
 def test_every_command_with_results_has_json_option():
-    without = {each for _, each in walk(program) if not any("--json" in option.opts for option in each.params)}
+    without = {command for _, command in walk(program) if not any("--json" in option.opts for option in command.params)}
     assert without == {find_command(program, name.split(".")) for name in WITHOUT_JSON.split()}

@@ -140,9 +140,11 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
         "timeout_s": 30.0, "start_period_s": 0.0, "unhealthy": "report",
     }  # fmt: skip
     assert body["files"]["volumes"] == [{"name": "homes", "target": "/srv", "read_only": True}]
-    assert [each["target"] for each in body["files"]["tmpfs"]] == ["/b", "/a"]
-    assert [each["name"] for each in body["files"]["secrets"]] == ["key"]
-    files = {each["target"]: (b64decode(each["content"]), "executable" in each) for each in body["files"]["configs"]}
+    assert [tmpf["target"] for tmpf in body["files"]["tmpfs"]] == ["/b", "/a"]
+    assert [secret["name"] for secret in body["files"]["secrets"]] == ["key"]
+    files = {
+        config["target"]: (b64decode(config["content"]), "executable" in config) for config in body["files"]["configs"]
+    }
     assert files == {
         "/docker-entrypoint.d/init.sh": (b"#!/bin/sh", True),
         "/etc/key": (b"secret", False),
@@ -367,7 +369,7 @@ def test_profile_services_deploy_only_when_profile_is_active(
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
     result = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"))
     assert result.code == 0
-    assert sorted(each[1].rpartition("/")[2] for each in agent.requests) == names
+    assert sorted(request[1].rpartition("/")[2] for request in agent.requests) == names
     assert ("COMPOSE_PROFILES" in result.err) == (len(names) < 3)
 
 
@@ -408,7 +410,7 @@ def test_compose_edge_cases_match_compose(
     db, web = (body for _, _, body in agent.requests)
     assert web["env"] == {"FROM_ENV": "hello", "X": "deep", "Y": "", "Z": "", "P": "$HOME"}
     assert (web["argv"], web["security"], web["files"]) == (["sh"], {"user": "1000:1000"}, {"read_only_root": True})
-    assert {each["name"]: (each["soft"], each["hard"]) for each in web["limits"]["rlimits"]} == {
+    assert {rlimit["name"]: (rlimit["soft"], rlimit["hard"]) for rlimit in web["limits"]["rlimits"]} == {
         "nofile": (UNLIMITED, UNLIMITED), "memlock": (UNLIMITED, UNLIMITED),
     }  # fmt: skip
     assert web["networking"]["hosts"] == [
@@ -454,7 +456,7 @@ def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp
     body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
     assert body["security"] == {"user": "1"}
-    assert [each["host_port"] for each in body["networking"]["publish"]] == [81, 80]
+    assert [port["host_port"] for port in body["networking"]["publish"]] == [81, 80]
     assert (body["networking"]["hostname"], body["limits"]) == ("my-web", {"cpu_weight": 50})
     (tmp_path / "compose.yaml").write_text("services: {a: {extends: b}, b: {extends: a}}")
     assert "in a cycle" in fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml")).err

@@ -23,10 +23,10 @@ def compose(fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch:
     deployed = [service(name=f"p-{name}", project="p", volumes=[]) for name in ("db", "web", "old")]
     agent.prepare("GET", "/v1/version", {"user": "ana"})
     agent.prepare("GET", "/v1/services", [*deployed, service(name="p-2-db", project="p-2")])
-    for each in deployed:
-        agent.prepare("PUT", f"/v1/services/{each['name'][2:]}", each)
-        agent.prepare("POST", f"/v1/services/{each['name']}/scale", each | {"replicas": 0, "instances": []})
-        agent.prepare("DELETE", f"/v1/services/{each['name']}", each)
+    for document in deployed:
+        agent.prepare("PUT", f"/v1/services/{document['name'][2:]}", document)
+        agent.prepare("POST", f"/v1/services/{document['name']}/scale", document | {"replicas": 0, "instances": []})
+        agent.prepare("DELETE", f"/v1/services/{document['name']}", document)
 
     def run(text: str, *words: str) -> Any:
         (tmp_path / "compose.yaml").write_text(f"name: p\n{text}")
@@ -140,11 +140,13 @@ def test_down_deletes_neither_external_volumes_nor_copied_directories(compose: C
     names = ("p_rows", "p_outside", "outside", "p_data", "p_2_rows")
     agent.prepare("GET", "/v1/volumes", [{"name": name, "node": "n1"} for name in names])
     requests = ["p_rows?dry_run=yes&without=p-db", "p_rows?force=yes"]
-    for each in requests:
-        agent.prepare("DELETE", f"/v1/volumes/{each}", {})
+    for request in requests:
+        agent.prepare("DELETE", f"/v1/volumes/{request}", {})
     text = "services: {db: {image: x, volumes: ['rows:/a', 'outside:/b', './data:/c']}}\n"
     assert compose(text + "volumes: {rows: , outside: {external: true}}", "down", "-v").code == 0
-    assert [each for each in changes(agent) if "volumes" in each] == [f"DELETE volumes/{each}" for each in requests]
+    assert [change for change in changes(agent) if "volumes" in change] == [
+        f"DELETE volumes/{request}" for request in requests
+    ]
 
 
 @pytest.mark.parametrize(

@@ -50,9 +50,9 @@ def test_compose_file_matches_docker_compose(
     result = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
     posted = {body["name"]: of_request(body) for method, _, body in agent.requests if method == "PUT"}
     expected = REFERENCE[title]
-    before = {name: each.get("after", ()) for name, each in expected.items()} if expected != REFUSED else {}
+    before = {name: service.get("after", ()) for name, service in expected.items()} if expected != REFUSED else {}
     expected = (
-        {name: {key: each[key] for key in each if key != "after"} for name, each in expected.items()}
+        {name: {key: service[key] for key in service if key != "after"} for name, service in expected.items()}
         if before
         else expected
     )

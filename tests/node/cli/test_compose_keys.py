@@ -93,7 +93,7 @@ def document(key: str, *, with_key: bool) -> dict[str, Any]:
         if last in ("content", "environment") and section in ("configs", "secrets"):
             del table["file"]
         table[last] = VALUES.get(
-            max((each for each in VALUES if f".{key}".endswith(f".{each}")), key=len, default=""), "7"
+            max((suffix for suffix in VALUES if f".{key}".endswith(f".{suffix}")), key=len, default=""), "7"
         )
     return root
 

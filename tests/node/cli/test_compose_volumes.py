@@ -48,13 +48,13 @@ def test_name_external_and_subpath_select_the_volume(
 ) -> None:
     mount = "volumes: [{type: volume, source: data, target: /d, volume: {subpath: ./a/b/}}]"
     result, (body,) = deploy(mount, f"volumes: {{data: {declared}}}", volumes=existing)
-    assert [(each["name"], each["folder"]) for each in body["files"]["volumes"]] == [expected]
+    assert [(volume["name"], volume["folder"]) for volume in body["files"]["volumes"]] == [expected]
     assert warning in result.err if warning else "volumes.data" not in result.err
 
 
 def test_anonymous_volume_of_a_single_instance_is_created(deploy: Deploy) -> None:
     _, (body,) = deploy("volumes: [/data]")
-    assert [each["target"] for each in body["files"]["volumes"]] == ["/data"]
+    assert [volume["target"] for volume in body["files"]["volumes"]] == ["/data"]
 
 
 def test_a_missing_external_volume_stops_the_deploy_before_the_first_service(deploy: Deploy) -> None:

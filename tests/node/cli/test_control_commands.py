@@ -66,7 +66,7 @@ def test_drain_wait_reports_tasks_that_cannot_leave(
     agent.prepare("GET", "/v1/nodes", [stays], [stays], [{**stays, "containers": 0}])
     result = fofoca("drain", "n2", "--wait")
     messages = ("no other node has room now for ana's web", "1 task can't leave: its home is away: n1")
-    assert (result.code, result.err) == (0, "".join(f"fofoca: n2: {each}\n" for each in messages))
+    assert (result.code, result.err) == (0, "".join(f"fofoca: n2: {message}\n" for message in messages))
 
 
 def test_drain_sends_deadline_in_seconds(fofoca: Callable[..., Any], agent: Any) -> None:

@@ -115,7 +115,7 @@ def archive(**files: bytes) -> bytes:
 def extract(target: Path, monkeypatch: pytest.MonkeyPatch, data: bytes) -> dict[str, bytes]:
     monkeypatch.setattr(copy_files.sys, "stdin", SimpleNamespace(buffer=BytesIO(data)))
     copy_files.put(str(target))
-    return {each.name: each.read_bytes() for each in target.iterdir()}
+    return {path.name: path.read_bytes() for path in target.iterdir()}
 
 
 def test_file_is_replaced_only_when_complete_and_its_links_keep_their_content(
@@ -155,7 +155,7 @@ def test_root_restores_modes_times_and_pipes_of_an_exported_directory(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def attributes(top: Path) -> dict[Path, tuple[int, float]]:
-        return {each.relative_to(top): (each.lstat().st_mode, each.lstat().st_mtime) for each in (top, *top.rglob("*"))}
+        return {path.relative_to(top): (path.lstat().st_mode, path.lstat().st_mtime) for path in (top, *top.rglob("*"))}
 
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     (source / "shared").mkdir()
@@ -164,8 +164,8 @@ def test_root_restores_modes_times_and_pipes_of_an_exported_directory(
     os.mkfifo(source / "pipe")
     for name, mode in {".": 0o1777, "shared": 0o2775, "a": 0o664, "b": 0o4750, "pipe": 0o622}.items():
         (source / name).chmod(mode)
-    for each in (source, *source.rglob("*")):
-        os.utime(each, (1000, 1000), follow_symlinks=False)
+    for path in (source, *source.rglob("*")):
+        os.utime(path, (1000, 1000), follow_symlinks=False)
     exported = BytesIO()
     with monkeypatch.context() as patch:
         patch.setattr(copy_files.sys, "stdout", SimpleNamespace(buffer=exported))

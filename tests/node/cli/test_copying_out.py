@@ -22,8 +22,8 @@ def entry(name: str, kind: bytes = tarfile.REGTYPE, link: str = "", mode: int = 
 def unpack(target: Path, *entries: tarfile.TarInfo) -> TarExtractor:
     stream = io.BytesIO()
     with tarfile.open(fileobj=stream, mode="w") as tar:
-        for each in entries:
-            tar.addfile(each, io.BytesIO(b"data"))
+        for member in entries:
+            tar.addfile(member, io.BytesIO(b"data"))
     reader, writer = os.pipe()
     unpacking = TarExtractor(reader, target)
     with os.fdopen(writer, "wb") as pipe:

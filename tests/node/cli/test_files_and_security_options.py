@@ -56,7 +56,7 @@ def test_secret_comes_from_file_or_variable_and_never_from_argument(
     (tmp_path / "key").write_bytes(b"\0binary\xff")
     monkeypatch.setenv("TOKEN_OF_MINE", "hunter2")
     secrets = body(secret=(f"key=@{tmp_path}/key", "token=$TOKEN_OF_MINE"))["secrets"]
-    assert [(each["name"], base64.b64decode(each["content"])) for each in secrets] == [
+    assert [(secret["name"], base64.b64decode(secret["content"])) for secret in secrets] == [
         ("key", b"\0binary\xff"),
         ("token", b"hunter2"),
     ]
@@ -70,7 +70,9 @@ def test_config_comes_from_file_variable_or_text(tmp_path: Path, monkeypatch: py
     (tmp_path / "run").chmod(0o755)
     monkeypatch.setenv("GREETING", "hello")
     configs = body(config=(f"/run.sh=@{tmp_path}/run", "/a=$GREETING", "/b=text:x=1:2"))["configs"]
-    assert [(each["target"], base64.b64decode(each["content"]), each.get("executable")) for each in configs] == [
+    assert [
+        (config["target"], base64.b64decode(config["content"]), config.get("executable")) for config in configs
+    ] == [
         ("/run.sh", b"#!/bin/sh", True),
         ("/a", b"hello", None),
         ("/b", b"x=1:2", None),
@@ -105,6 +107,6 @@ def test_node_check_has_text_and_json_output(fofoca: Callable[..., Any]) -> None
     shown, as_json = fofoca("node", "check", "--all"), fofoca("node", "check", "--json")
     findings = json.loads(as_json.out)
     assert {"name", "severity", "found", "meaning", "fix"} == set(findings[0])
-    assert all(each["name"] in shown.out for each in findings)
-    errors = any(each["severity"] == "error" for each in findings)
+    assert all(finding["name"] in shown.out for finding in findings)
+    errors = any(finding["severity"] == "error" for finding in findings)
     assert (shown.code, as_json.code) == ((1, 1) if errors else (0, 0))

@@ -39,7 +39,7 @@ def test_noun_shows_the_standard_verbs_and_hides_their_aliases(noun):
 
 def test_every_alias_leads_to_a_visible_command():
     visible = {command for _, command in walk(program)}
-    assert [each for each in ALIASES if not (find(each) in visible or isinstance(find(each), Noun))] == []
+    assert [alias for alias in ALIASES if not (find(alias) in visible or isinstance(find(alias), Noun))] == []
 
 
 def test_help_fits_one_screen_and_shows_every_noun(fofoca):
@@ -51,7 +51,7 @@ def test_help_fits_one_screen_and_shows_every_noun(fofoca):
 
 
 def listed(*ids, **fields):
-    return [{"id": each, "asked": {}, **fields} for each in ids]
+    return [{"id": job_id, "asked": {}, **fields} for job_id in ids]
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_ambiguous_name_cancels_nothing(fofoca, named):
     named.prepare("GET", "/v1/jobs", listed(1002, 1001))
     result = fofoca("job", "cancel", "sweep")
     assert (result.code, "1002, 1001" in result.err) == (2, True)
-    assert {each[0] for each in named.requests} == {"GET"}
+    assert {request[0] for request in named.requests} == {"GET"}
 
 
 @pytest.mark.parametrize("words", ["ps -a -o json", "job ls --format json", "jobs --all --format=json"])

@@ -13,7 +13,8 @@ from node.cli.commands import protection
 
 def cluster_status(*health, protected=True, away=(), to_lose=1, **other):
     members = [
-        {"node": f"n{number}", "well": each, "away": f"n{number}" in away} for number, each in enumerate(health, 1)
+        {"node": f"n{number}", "well": is_healthy, "away": f"n{number}" in away}
+        for number, is_healthy in enumerate(health, 1)
     ]
     state = {"name": "main", "protected": protected, "hosts_that_may_be_lost": to_lose, "decided": True}
     return {**state, "members": members, "unprotected": [], "moving": [], "own_etcd": [], **other}

@@ -37,7 +37,7 @@ def texts():
             for node in ast.walk(ast.parse(source)) if "fofoca " in source or "--" in source else ():
                 parts = node.values if isinstance(node, ast.JoinedStr) else [node]
                 if isinstance(node, ast.JoinedStr) or (isinstance(node, ast.Constant) and isinstance(node.value, str)):
-                    text = "".join(each.value if isinstance(each, ast.Constant) else "X" for each in parts)
+                    text = "".join(part.value if isinstance(part, ast.Constant) else "X" for part in parts)
                     found.append((str(path.relative_to(ROOT)), text))
     for pattern in ("*.js", "*.html"):
         found += [(str(path.relative_to(ROOT)), path.read_text()) for path in (ROOT / "node").rglob(pattern)]
@@ -45,7 +45,7 @@ def texts():
 
 
 def option_names(command):
-    return {"--help", *(name for each in command.params for name in (*each.opts, *each.secondary_opts))}
+    return {"--help", *(name for param in command.params for name in (*param.opts, *param.secondary_opts))}
 
 
 def unknown_word(invocation):
@@ -55,19 +55,19 @@ def unknown_word(invocation):
         command = command.get_command(click.Context(command), word := words.pop(0))
         if command is None:
             return word
-    return next((each for each in OPTION.findall(" ".join(words)) if each not in option_names(command)), "")
+    return next((option for option in OPTION.findall(" ".join(words)) if option not in option_names(command)), "")
 
 
 def test_hint_checker_finds_unknown_commands_and_options():
-    assert [unknown_word(each) for each in ("service revert web", "exec --gpus 1", "logs 1 --follow")] == [
+    assert [unknown_word(invocation) for invocation in ("service revert web", "exec --gpus 1", "logs 1 --follow")] == [
         "revert", "--gpus", "",
     ]  # fmt: skip
 
 
 def test_every_command_named_in_the_source_exists_with_its_options():
-    invocations = [(path, each) for path, text in texts() for each in INVOCATION.findall(text)]
+    invocations = [(path, invocation) for path, text in texts() for invocation in INVOCATION.findall(text)]
     assert len(invocations) > 200
-    assert {(path, each) for path, each in invocations if unknown_word(each)} == set()
+    assert {(path, invocation) for path, invocation in invocations if unknown_word(invocation)} == set()
 
 
 def test_every_option_named_in_a_sentence_exists():

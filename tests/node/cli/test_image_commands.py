@@ -21,7 +21,7 @@ def copy(node: str, **changes: Any) -> dict[str, Any]:
 
 
 def image(name: str, *copies: dict[str, Any], **changes: Any) -> dict[str, Any]:
-    nodes = [each["node"] for each in copies if each["percent"] == 100]
+    nodes = [copy["node"] for copy in copies if copy["percent"] == 100]
     document = {"name": name, "tag": "1" if name else "", "digest": "sha256:" + "a" * 64, "size_bytes": 3 << 20}
     return {**document, "nodes": nodes, "copies": list(copies), "config": {}, **changes}
 

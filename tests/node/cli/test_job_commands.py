@@ -168,7 +168,7 @@ def test_tasks_beyond_first_page_are_included(
 
 def test_jobs_names_missing_homes(fofoca: Callable[..., Any], agent: Any) -> None:
     listed = [{**job("running"), "tasks": {"running": 2, "pending": 0}}]
-    without, whole = (ApiResponse(200, {"x-fofoca-missing": "n3"}, json.dumps(each).encode()) for each in ([], listed))
+    without, whole = (ApiResponse(200, {"x-fofoca-missing": "n3"}, json.dumps(body).encode()) for body in ([], listed))
     agent.prepare("GET", "/v1/jobs", without, whole)
     result = fofoca("jobs")
     assert agent.requests[-1][2] == {"whole": 1}

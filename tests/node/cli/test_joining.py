@@ -53,7 +53,7 @@ def test_join_keeps_local_settings_and_adds_cluster_settings(welcoming, fofoca, 
     options = ("--address", "192.168.1.12", "--name", "n2", "--config", str(path))
     printed = fofoca("cluster", "join", "127.0.0.1", "--token", str(invitation), *options)
     assert printed.code == 0, printed.err
-    assert [(each.name, each.address) for each in join_requests] == [("n2", "192.168.1.12")]
+    assert [(request.name, request.address) for request in join_requests] == [("n2", "192.168.1.12")]
     config = agent_config.load(path)
     assert (config.node.name, config.node.labels, config.gossip.host) == ("n2", {"disk": "ssd"}, "192.168.1.12")
     assert (config.cluster.seeds, config.runtime.address_pool) == (("192.168.1.11:7946",), "10.77.2.0/24")

@@ -76,7 +76,7 @@ def test_attempt_is_selected_by_number_or_previous(fofoca: Callable[..., Any], o
         one_task.prepare("GET", "/v1/jobs/1/logs", response)
         assert fofoca("logs", "1", *words).out == "oldold"
         given = [given for _, path, given in one_task.requests if path.endswith("logs")]
-        assert [(each["attempt"], each["alone"]) for each in given] == [(expected_attempt, 1), (2, 1)]
+        assert [(query["attempt"], query["alone"]) for query in given] == [(expected_attempt, 1), (2, 1)]
     assert fofoca("logs", "1", "--attempt", "2", "--previous").code == 2
 
 

@@ -122,7 +122,8 @@ def test_plan_attributes_waiting_to_memory_and_suggests_overcommit(fofoca: Fofoc
     plan = planned(fofoca, *TARGET, "--node-type", "tiny:cpu=16,memory=8G,price=1")
     assert plan["causes"]["memory"] == 1
     assert any(
-        each["change"].startswith("Overcommit memory") and each["meets_targets"] for each in plan["alternatives"]
+        alternative["change"].startswith("Overcommit memory") and alternative["meets_targets"]
+        for alternative in plan["alternatives"]
     )
     assert "tiny can run no job" in plan["warnings"][-1]
 
@@ -182,12 +183,12 @@ def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
     rows = (f"{job}|u{job % 5}|||{BEGIN + job * 300}|||{rng.randint(600, 7000)}|120|{rng.choice(shapes)},node=1\n"
             for job in range(80))  # fmt: skip
     Path("dump").write_text(HEADER + "".join(rows))
-    offers = [sim.parse_offer(each) for each in (CPU, "fat:cpu=16,memory=256G,price=14", GPU.replace("60", "20"))]
+    offers = [sim.parse_offer(offer) for offer in (CPU, "fat:cpu=16,memory=256G,price=14", GPU.replace("60", "20"))]
     today = sim.Scenario(sim.read_batch("dump", 1000), sim.Cluster((sim.NodeType("old", 16, "64G", 2),)))
     plan = sim.plan_purchase(today, sim.PurchaseRequest(offers, [sim.parse_wait_target("p95_wait<20m")]))
 
     def meets(counts: tuple[int, ...]) -> bool:
-        added = (each.node.with_count(count) for each, count in zip(offers, counts, strict=True))
+        added = (offer.node.with_count(count) for offer, count in zip(offers, counts, strict=True))
         result = sim.summarise(today.with_size(sim.Cluster((sim.NodeType("old", 16, "64G", 2), *added))).replay())
         return result.jobs == 80 and result.p95_wait_s < 1200
 
@@ -288,11 +289,11 @@ def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
         "NodeName=a[1-2] Gres=gpu\nNodeName=b1 State=FUTURE\nNodeName=c1\nDownNodes=c1\nSlurmdPort=6818\n"
         "PartitionName=p PriorityTier=2000 DefaultTime=60 MaxTime=30 MaxNodes=4 Nodes=a1,\\\na2\n"
     )
-    assert [(each.names, each.gpus) for each in site.nodes] == [(("a1", "a2"), 1)]
+    assert [(node.names, node.gpus) for node in site.nodes] == [(("a1", "a2"), 1)]
     partition = site.settings[0]
     assert (partition["constraints"], partition["time_limit_default_s"]) == (["node in (a1, a2)"], 1800)
     assert partition["tier"] == 0
-    assert [each.split(" (")[0] for each in site.not_taken] == ["partition p: maxnodes=4", "2 nodes such as b1"]
+    assert [note.split(" (")[0] for note in site.not_taken] == ["partition p: maxnodes=4", "2 nodes such as b1"]
 
 
 def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
@@ -301,7 +302,7 @@ def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
     monkeypatch.setattr("sim.purchase.study.FAST_JOBS_MIN", 8)
     fast, exact = planned(fofoca, *TARGET), planned(fofoca, *TARGET, "--exact")
     assert fast["recommendation"] == exact["recommendation"]
-    assert ["--exact" in str(each["assumed"]) for each in (fast, exact)] == [True, False]
+    assert ["--exact" in str(result["assumed"]) for result in (fast, exact)] == [True, False]
 
 
 def test_plan_states_the_failure_rate(fofoca: Fofoca) -> None:
@@ -410,7 +411,7 @@ def test_size_stops_when_a_limit_makes_more_nodes_useless(fofoca: Fofoca, types:
     fofoca("sim", "site", "slurm.conf", "--assoc", "assoc")
     done = fofoca("sim", "size", "dump", *TARGET, *types, "--settings", "settings.json", "--resamples", "0", "--json")
     assert "adding nodes no longer shortens any wait" in done.err
-    assert max(sum(each["nodes"]) for each in json.loads(done.out)["trials"]) <= 16
+    assert max(sum(trial["nodes"]) for trial in json.loads(done.out)["trials"]) <= 16
 
 
 def test_plan_reports_that_limits_prevent_the_targets(fofoca: Fofoca) -> None:

@@ -38,7 +38,7 @@ def plan(fofoca, rows, *words):
 def test_overloaded_cluster_misses_even_a_generous_target(fofoca):
     rows = [ran(job, job * 10 * HOUR, 0, 18 * HOUR) for job in range(12)]
     result = plan(fofoca, rows, "--growth", "20%", "--target", "p95_wait<100h", "--confidence", "0")
-    load = next(each for each in result["load"] if each["resource"] == "cpu")
+    load = next(load for load in result["load"] if load["resource"] == "cpu")
     assert (load["today"], load["without_purchase"], load["with_purchase"]) == pytest.approx((0.9, 1.08, 0.72))
     assert result["without_purchase"]["unstable"]
     assert result["recommendation"]["cost_range"] == [1, 1]
@@ -89,10 +89,10 @@ def test_purchase_is_sized_for_the_busy_week(fofoca):
     target = ("--target", "p95_wait<30m")
     assert plan(fofoca, rows, *target, "--confidence", "0")["verdict"] == "buy_nothing"
     result = plan(fofoca, rows, *target)
-    assert [each["add"] for each in result["periods"]] == [{}, {"new": 1}, {}]
+    assert [period["add"] for period in result["periods"]] == [{}, {"new": 1}, {}]
     assert result["recommendation"]["add"]["new"] >= 1
     assert result["recommendation"]["cost_range"][0] == 0
-    assert not any(each["meets_targets"] for each in result["alternatives"])
+    assert not any(alternative["meets_targets"] for alternative in result["alternatives"])
 
 
 @pytest.mark.parametrize(("nodes", "add"), [("c1", 1), ("c[1-2]", 2)])
@@ -126,7 +126,7 @@ def test_all_nodes_of_a_partition_can_be_retired(fofoca):
     rows = [ran(1, 0, 0, HOUR), ran(2, DAY, 0, HOUR).replace("|p|", "|q|")]
     result = plan(fofoca, rows, "--target", "max_wait<1m", "--retire", "c1", "--confidence", "0")
     assert result["recommendation"]["add"] == {"new": 1}
-    (load,) = (each for each in result["load"] if each["partition"] == "q")
+    (load,) = (load for load in result["load"] if load["partition"] == "q")
     assert load["today"] == load["without_purchase"]
 
 
@@ -227,7 +227,7 @@ def test_load_of_every_resource_grows_by_the_same_factor(fofoca):
     Path("slurm.conf").write_text("SelectTypeParameters=CR_Core_Memory\n" + Path("slurm.conf").read_text())
     rows = [ran(job, job * 10 * HOUR, 0, 5 * HOUR) for job in range(12)]
     loads = plan(fofoca, rows, "--growth", "100%", "--target", "p95_wait<100h", "--confidence", "0")["load"]
-    assert {each["resource"]: round(each["without_purchase"] / each["today"], 1) for each in loads} == {
+    assert {load["resource"]: round(load["without_purchase"] / load["today"], 1) for load in loads} == {
         "cpu": 2,
         "memory": 2,
     }

@@ -27,7 +27,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_ignored_memory_is_reported(fofoca: Fofoca) -> None:
     pooled, placed = fofoca(*SIZE, *STANDARD, "--policy", "easy", "--json"), fofoca(*SIZE, *STANDARD, "--json")
-    assert [json.loads(each.out)["nodes"]["std"] for each in (pooled, placed)] == [3, 12]
+    assert [json.loads(result.out)["nodes"]["std"] for result in (pooled, placed)] == [3, 12]
     assert "ignores the jobs' memory" in pooled.err
     assert "ignores the jobs' memory" not in placed.err
     assert "ignores the jobs' memory" in fofoca(*SWEEP, "--policy", "easy", "--cluster", "c.toml").err

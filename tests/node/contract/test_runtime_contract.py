@@ -297,7 +297,7 @@ async def test_slow_container_teardown_keeps_exit_code(backend: Backend) -> None
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.traps("USR1", 0)))
-    lists = [each for path in runtime._cgroups.directories("1.1.1") for each in path.rglob("cgroup.procs")]
+    lists = [file for path in runtime._cgroups.directories("1.1.1") for file in path.rglob("cgroup.procs")]
     inside = {int(word) for path in lists for word in path.read_text().split()}
     init = next(pid for pid in inside if namespace_pids(pid)[1:] == ["1"])
     os.kill(init, signal.SIGSTOP)
@@ -761,7 +761,7 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     try:
         with pytest.raises(UpdateError, match="new time limit was not accepted"):
             await runtime.limits.update(replace(spec, time_limit_s=0.01))
-        assert [each.spec for each in await backend.open().recover()] == [spec]
+        assert [container.spec for container in await backend.open().recover()] == [spec]
     finally:
         os.kill(supervisor, signal.SIGCONT)
     exit_status = await runtime.wait(spec.name)
@@ -901,7 +901,7 @@ async def test_group_shares_network_until_last_container_is_removed(
     directory.rmdir()  # the agent's working directory is deleted
     bridge = f"ffg{os.getpid()}"
     network = NetworkSpec(bridge=bridge, address="10.93.9.2/24", rate_in=1_000_000, group="1.0.1.net")
-    serve = (f"echo heard | nc -l -p 9{each}" for each in (1, 2))
+    serve = (f"echo heard | nc -l -p 9{number}" for number in (1, 2))
     connect_command = (
         "n=0; until nc -w 5 127.0.0.1 9{} </dev/null 2>/dev/null || [ $((n += 1)) -gt 100 ]; do sleep 0.1; done"
     )
@@ -935,8 +935,8 @@ async def test_group_shares_network_until_last_container_is_removed(
         third = backend.spec("1.2.1", ("/bin/sh", "-c", connect_command.format(2)), network=network)
         await run(runtime, third)
         assert runtime.output.read_log(third.name, "stdout", 0, 100).data == b"heard\n"
-        for each in (second, third):
-            await runtime.remove(each.name)
+        for member in (second, third):
+            await runtime.remove(member.name)
         assert not list(Path(f"/sys/class/net/{bridge}/brif").iterdir())
     finally:
         remove_interface(bridge)

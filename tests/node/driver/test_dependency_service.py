@@ -39,7 +39,7 @@ async def test_pending_and_finished_jobs_need_only_the_new_key_after_a_rotation(
         wire.cut.add(wire.join("down").name)
         findings = await Dependents(wire.join("n2"), lambda: ["n1", "previous", "down"]).reencrypt()
         assert (findings.merged(), findings.silent, sorted(findings.unsupported)) == ([], ["down"], ["n2", "previous"])
-        first, second = (node.effects.machine._parts.home.jobs[each].spec.files.secrets[0] for each in jobs)
+        first, second = (node.effects.machine._parts.home.jobs[job].spec.files.secrets[0] for job in jobs)
         assert JobSecrets(KeyRing(NEW_KEY)).decrypt("ann", first) == b"value"
         assert first == second
         assert all(first.sealed in row for row in ledger.durable["jobs"].values())
@@ -67,7 +67,7 @@ async def test_image_of_a_pending_job_on_another_node_is_retained(tmp_path, lose
         await (cluster.put("n2", "app", text="new") if loses_name_by == "import" else images.remove("app", "latest"))
         assert (await images.prune(0, dry_run=False), images.store.resolve(digest) is None) == ([], False)
         await node.effects.request(CancelJob(job, 0.0))
-        assert [each.digest for each in await images.prune(0, dry_run=False)] == [digest]
+        assert [image.digest for image in await images.prune(0, dry_run=False)] == [digest]
 
 
 async def test_last_two_copies_of_an_image_survive_concurrent_pruning(tmp_path):

@@ -66,7 +66,7 @@ async def test_job_stop_signal_defaults_to_image_stop_signal(autojump_clock: tri
         of_image = msgspec.structs.replace(SPEC, image="busybox")
         jobs = [SPEC, of_image, msgspec.structs.replace(of_image, life=Life(stop_signal="TERM"))]
         ids = [await home.submit("ann", job) for job in jobs]
-        assert [home.machine.job(each).spec.life.stop_signal for each in ids] == ["", "QUIT", "TERM"]
+        assert [home.machine.job(job_id).spec.life.stop_signal for job_id in ids] == ["", "QUIT", "TERM"]
 
 
 async def test_job_without_known_image_is_rejected_and_not_stored(autojump_clock: trio.abc.Clock) -> None:

@@ -60,8 +60,8 @@ async def test_repeated_removal_stores_the_usage_once_and_records_unfinished_wor
     assert (node.hosts.names(), node.hosts.removed()["n1"].has_work) == ([], not finished)
     assert node.machine.usage_without(["n2"]) == usage != []
     records = list(node.store.cache.replica.records())
-    assert {each.kind for each in without_copies_of([], records)} == {"hosts", "usage"}
-    assert {each.kind for each in without_copies_of([rows], records)} == {"hosts"}, "a restore would count it twice"
+    assert {copy.kind for copy in without_copies_of([], records)} == {"hosts", "usage"}
+    assert {copy.kind for copy in without_copies_of([rows], records)} == {"hosts"}, "a restore would count it twice"
 
 
 @pytest.mark.parametrize("has_ledger", [True, False])

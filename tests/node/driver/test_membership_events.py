@@ -261,7 +261,7 @@ async def test_node_with_seeds_claims_no_number_until_it_reaches_one(autojump_cl
 
 
 def homes_of(node: GossipNode) -> set[tuple[str, int]]:
-    return {(each.name, each.number) for each in decode(node.members_.homes.encoded()).homes}
+    return {(home.name, home.number) for home in decode(node.members_.homes.encoded()).homes}
 
 
 async def test_new_node_learns_of_homes_that_gossip_has_forgotten() -> None:

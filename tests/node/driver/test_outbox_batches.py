@@ -35,9 +35,17 @@ def pair(wire: Wire, nursery: trio.Nursery) -> tuple[Outbox, ReceivedMessages]:
     """Return n1's outbox and a list of the messages that either node receives."""
     delivered: ReceivedMessages = []
     first, second = wire.join("n1"), wire.join("n2")
-    Outbox(second, lambda sender, *messages: delivered.extend((sender, each) for each in messages), no_backlog, nursery)
+    Outbox(
+        second,
+        lambda sender, *messages: delivered.extend((sender, message) for message in messages),
+        no_backlog,
+        nursery,
+    )
     return Outbox(
-        first, lambda sender, *messages: delivered.extend((sender, each) for each in messages), no_backlog, nursery
+        first,
+        lambda sender, *messages: delivered.extend((sender, message) for message in messages),
+        no_backlog,
+        nursery,
     ), delivered
 
 

@@ -132,7 +132,7 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         assert node.of(StartContainer) == []
         taken = await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
         await trio.sleep(10)
-        assert [each.allocation.id.job for each in node.of(StartContainer)] == [taken]  # type: ignore[union-attr]
+        assert [action.allocation.id.job for action in node.of(StartContainer)] == [taken]  # type: ignore[union-attr]
         refused = [job for job in node.effects.machine.jobs() if job.id not in (existing_job, taken)]
         assert [job.state for job in refused] == ["cancelled"]
 
@@ -208,7 +208,7 @@ async def test_batched_messages_form_one_event_and_malformed_ones_are_dropped(
         node.effects.received("n2", *admits)
         await node.effects.flush()
         assert len(node.of(StartContainer)) == 2
-        assert len([each for each in node.of(Send) if isinstance(each, Send) and each.to == "n2"]) == 1
+        assert len([action for action in node.of(Send) if isinstance(action, Send) and action.to == "n2"]) == 1
         node.effects.received("n2", b"nonsense", *encode([Admit(2002, "ann", SPEC, ((0, 1),), 1)], 1 << 20))
         await node.effects.flush()
         assert len(node.of(StartContainer)) == 3
@@ -309,7 +309,7 @@ class RecordingScheduler:
 
     def handle(self, now: float, event: object) -> Outcome:
         if isinstance(event, ContainerEvents):
-            self.batches.append((now, [each.id.job for each in event.events]))
+            self.batches.append((now, [container_event.id.job for container_event in event.events]))
         return Outcome()
 
     def next_timer(self) -> float | None:

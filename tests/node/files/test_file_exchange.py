@@ -32,7 +32,7 @@ async def chunks_of(content: bytes) -> AsyncIterator[bytes]:
 def cluster(directory: Path, wire: Wire, nursery: trio.Nursery) -> dict[str, FileExchange]:
     def node(name: str) -> FileExchange:
         def alive() -> list[str]:
-            return [each for each in NAMES if each != name and each not in wire.cut]
+            return [peer for peer in NAMES if peer != name and peer not in wire.cut]
 
         return FileExchange(FileStore(directory / name, 1 << 30, 3600), wire.join(name), alive, nursery)
 
@@ -80,7 +80,7 @@ async def test_rejected_archive_uses_no_quota_and_quota_survives_a_restart(tmp_p
 
 async def test_archive_expires_unless_it_is_used(tmp_path: Path, nursery: trio.Nursery) -> None:
     nodes = cluster(tmp_path, Wire(), nursery)
-    used, unused = [(await nodes["n1"].add("ana", chunks_of(each)))[0] for each in (b"a", b"b")]
+    used, unused = [(await nodes["n1"].add("ana", chunks_of(content)))[0] for content in (b"a", b"b")]
     for path in await trio.Path(tmp_path).glob("*/user-ana/*"):
         os.utime(path, (1, 1))
     assert await nodes["n3"].missing("ana", [used]) == []

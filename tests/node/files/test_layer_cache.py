@@ -51,11 +51,11 @@ async def test_tasks_of_one_owner_share_a_layer(tmp_path: Path, store: FileStore
 
 
 async def test_only_unused_layers_are_evicted(tmp_path: Path, store: FileStore) -> None:
-    cache, keys = cache_of(tmp_path, store), [await upload(store, each) for each in (b"a", b"b")]
-    first, second = [await cache.acquire(each.digest, each, extract) for each in keys]
+    cache, keys = cache_of(tmp_path, store), [await upload(store, content) for content in (b"a", b"b")]
+    first, second = [await cache.acquire(key.digest, key, extract) for key in keys]
     assert (first.exists(), second.exists()) == (True, True)
-    for each in keys:
-        await cache.release(each.digest)
+    for key in keys:
+        await cache.release(key.digest)
     assert (first.exists(), second.exists()) == (False, True)
     store.remove("ana", keys[1].digest)
     await cache.release("another task")
@@ -63,8 +63,8 @@ async def test_only_unused_layers_are_evicted(tmp_path: Path, store: FileStore) 
 
 
 async def test_next_agent_retains_a_layer_only_for_its_running_task(tmp_path: Path, store: FileStore) -> None:
-    old, keys = cache_of(tmp_path, store), [await upload(store, each) for each in (b"a", b"b")]
-    used, unused = [await old.acquire("1", each, extract) for each in keys]
+    old, keys = cache_of(tmp_path, store), [await upload(store, content) for content in (b"a", b"b")]
+    used, unused = [await old.acquire("1", key, extract) for key in keys]
     cache = cache_of(tmp_path, store)
     await cache.recover({"1": [keys[0].digest]})
     assert (used.exists(), unused.exists()) == (True, False)

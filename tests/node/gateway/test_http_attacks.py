@@ -144,7 +144,7 @@ async def test_unusual_but_valid_requests_pass() -> None:
             for text in plain:
                 await client.send(text.encode("latin-1"))
                 assert (await client.read_response())[0] == 200, text
-            assert [each["target"] for each in upstream.requests[3:6]] == ["/a", "/?q", "*"]
+            assert [request["target"] for request in upstream.requests[3:6]] == ["/a", "/?q", "*"]
 
 
 @pytest.mark.parametrize(

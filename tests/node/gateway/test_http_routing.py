@@ -592,7 +592,7 @@ async def test_access_log_has_one_line_per_request_if_enabled(caplog: pytest.Log
         sites.add(port=upstream.port)
         async with run_gateway(sites) as gateway:
             await fetch(gateway)
-        assert not [each for each in caplog.records if "client" in each.fofoca_fields]  # type: ignore[attr-defined]
+        assert not [record for record in caplog.records if "client" in record.fofoca_fields]  # type: ignore[attr-defined]
         async with run_gateway(sites, access_log=True) as gateway:
             client = await gateway.connect()
             await client.send(f"GET /{'a' * 5000} HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode())
@@ -600,7 +600,7 @@ async def test_access_log_has_one_line_per_request_if_enabled(caplog: pytest.Log
             await fetch(gateway, "nobody.example")
             await until(lambda: gateway.counts.requests == 2)
     reported = [record.fofoca_fields for record in caplog.records]  # type: ignore[attr-defined]
-    first, second = (each for each in reported if "client" in each)
+    first, second = (entry for entry in reported if "client" in entry)
     assert (first["method"], first["status"], first["site"], first["client"]) == ("GET", 200, KEY, "127.0.0.1")
     assert len(first["target"]) == 200
     assert first["sent"] > 100

@@ -119,8 +119,8 @@ class DockerRegistry:
         parts = {
             "config": {**self.push_blob(repository, config), "mediaType": "application/vnd.oci.image.config.v1+json"},
             "layers": [
-                {**self.push_blob(repository, each), "mediaType": "application/vnd.oci.image.layer.v1.tar"}
-                for each in layers
+                {**self.push_blob(repository, layer), "mediaType": "application/vnd.oci.image.layer.v1.tar"}
+                for layer in layers
             ],
         }
         return self.push_manifest(repository, tag, parts)

@@ -88,4 +88,4 @@ def joined_archives(*archives: bytes) -> bytes:
     unpacked = [files_in(archive) for archive in archives]
     manifest = [image for files in unpacked for image in json.loads(files.pop("manifest.json"))]
     whole = {name: content for files in unpacked for name, content in files.items()}
-    return tar(*(entry(*each) for each in whole.items()), entry("manifest.json", json.dumps(manifest).encode()))
+    return tar(*(entry(*file) for file in whole.items()), entry("manifest.json", json.dumps(manifest).encode()))

@@ -242,28 +242,28 @@ def _replace_config(layout: Layout, text: bytes) -> None:
 
 GONE = {"digest": "sha256:" + "0" * 64, "size": 3}
 BAD_LAYOUTS: list[tuple[str, Callable[[Layout], object]]] = [
-    ("was expected", lambda each: _swap(each, each.manifest["layers"][0], tar(entry("opt/evil", b"x")))),
-    ("was expected", lambda each: _swap(each, each.manifest["config"], b"{}")),
-    ("was expected", lambda each: _swap(each, each.index["manifests"][0], b"{}")),
-    ("its descriptor specifies", lambda each: _update_manifest(each, layers=[{**each.manifest["layers"][0],
+    ("was expected", lambda layout: _swap(layout, layout.manifest["layers"][0], tar(entry("opt/evil", b"x")))),
+    ("was expected", lambda layout: _swap(layout, layout.manifest["config"], b"{}")),
+    ("was expected", lambda layout: _swap(layout, layout.index["manifests"][0], b"{}")),
+    ("its descriptor specifies", lambda layout: _update_manifest(layout, layers=[{**layout.manifest["layers"][0],
         "size": 5}])),
-    ("missing from the archive", lambda each: _update_manifest(each, layers=[GONE])),
-    ("Only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
-    ("Only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
-    ("1 layers and 2 layer digests", lambda each: _replace_config(each, configuration([tar(*OLD)] * 2))),
-    ("the configuration specifies", lambda each: _replace_config(each, configuration([b"other"]))),
-    ("Cannot parse the image metadata", lambda each: _replace_config(each, b'{"rootfs": 7}')),
-    ("Cannot parse the image metadata", lambda each: _replace_config(each, b"[" * 100_000)),
-    ("limit for JSON files", lambda each: _replace_config(each, b" " * (5 << 20))),
-    ("contains 0 images", lambda each: each.index.update(manifests=[])),
-    ("missing from the archive", lambda each: each.index.update(manifests=[*each.index["manifests"], GONE])),
+    ("missing from the archive", lambda layout: _update_manifest(layout, layers=[GONE])),
+    ("Only sha256", lambda layout: _update_manifest(layout, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
+    ("Only sha256", lambda layout: _update_manifest(layout, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
+    ("1 layers and 2 layer digests", lambda layout: _replace_config(layout, configuration([tar(*OLD)] * 2))),
+    ("the configuration specifies", lambda layout: _replace_config(layout, configuration([b"other"]))),
+    ("Cannot parse the image metadata", lambda layout: _replace_config(layout, b'{"rootfs": 7}')),
+    ("Cannot parse the image metadata", lambda layout: _replace_config(layout, b"[" * 100_000)),
+    ("limit for JSON files", lambda layout: _replace_config(layout, b" " * (5 << 20))),
+    ("contains 0 images", lambda layout: layout.index.update(manifests=[])),
+    ("missing from the archive", lambda layout: layout.index.update(manifests=[*layout.index["manifests"], GONE])),
     (
         "contains 0 images for linux",
-        lambda each: each.index["manifests"][0].update(platform={"os": "linux", "architecture": "s390x"}),
+        lambda layout: layout.index["manifests"][0].update(platform={"os": "linux", "architecture": "s390x"}),
     ),
-    ("linux/s390x", lambda each: _replace_config(each, each.config.replace(b'"linux"', b'"linux"').replace(
-        each.config.split(b'"architecture": "')[1].split(b'"')[0], b"s390x"))),
-    ("layer 1 of 1", lambda each: _update_manifest(each, layers=[each.add(b"no tar at all")])),
+    ("linux/s390x", lambda layout: _replace_config(layout, layout.config.replace(b'"linux"', b'"linux"').replace(
+        layout.config.split(b'"architecture": "')[1].split(b'"')[0], b"s390x"))),
+    ("layer 1 of 1", lambda layout: _update_manifest(layout, layers=[layout.add(b"no tar at all")])),
 ]  # fmt: skip
 
 

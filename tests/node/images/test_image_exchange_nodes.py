@@ -39,7 +39,7 @@ class Cluster:
     async def add(self, name: str) -> ImageExchange:
         store = await ImageStore.open(self.directory / name / "images")
         peers = self.wire.join(name)
-        others = lambda: [each for each in self.nodes if each != name]  # noqa: E731
+        others = lambda: [node for node in self.nodes if node != name]  # noqa: E731
         self.nodes[name] = ImageExchange(store, ImageNames(Store(None, peers, others)), peers, others)
         return self.nodes[name]
 
@@ -101,7 +101,7 @@ async def test_image_stop_signal_and_volumes_propagate_to_every_node(cluster: Cl
 
     image = await cluster.nodes["n1"].put("web", "1", archive())
     assert cluster.nodes["n3"].stop_signal(f"{await cluster.put('n1')};{image.digest}") == "QUIT"
-    assert [each.stop_signal for each in cluster.nodes["n1"].list()] == ["", "QUIT"]
+    assert [listed.stop_signal for listed in cluster.nodes["n1"].list()] == ["", "QUIT"]
     assert await cluster.nodes["n3"].volumes(image.digest) == ["/data"]
 
 
@@ -195,7 +195,7 @@ async def test_removal_retains_content_while_a_live_node_cannot_report_its_workl
     digest = await cluster.put("n1")
     cluster.wire.cut = {"n3"}
     await cluster.remove("n1", "busybox")
-    assert [(each.name, each.digest) for each in cluster.nodes["n1"].list()] == [("", digest)]
+    assert [(image.name, image.digest) for image in cluster.nodes["n1"].list()] == [("", digest)]
 
 
 async def test_removal_deletes_image_and_fetched_copies_on_every_node(cluster: Cluster) -> None:

@@ -37,7 +37,7 @@ class Cluster:
     async def add(self, name: str, disk_bytes_max: int = 1 << 20) -> ImageExchange:
         store = await ImageStore.open(self.directory / name / "images", disk_bytes_max=disk_bytes_max)
         peers = self.wire.join(name)
-        others = lambda: [each for each in self.nodes if each != name]  # noqa: E731
+        others = lambda: [node for node in self.nodes if node != name]  # noqa: E731
         names = ImageNames(Store(None, peers, others))
         self.nodes[name] = ImageExchange(store, names, peers, others, homes=lambda: self.homes)
         return self.nodes[name]
@@ -182,7 +182,7 @@ async def test_image_being_fetched_is_listed_with_progress(cluster: Cluster) -> 
 
     node._stream = slow  # type: ignore[method-assign, assignment]
     await node.ensure(digest)
-    assert [each[0][0] for each in seen] == ["app", "app"]
+    assert [transfers[0][0] for transfers in seen] == ["app", "app"]
     assert seen[0][0][1] == 0
     assert 50 <= seen[1][0][1] <= 60
     assert [(image.name, image.percent) for image in node.list()] == [("app", 100)]

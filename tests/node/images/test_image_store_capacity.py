@@ -61,7 +61,7 @@ async def test_least_recently_used_images_are_evicted_first(shelf: StoreFactory)
     store.acquire(digests[0])
     store.release(digests[0])
     await import_folder(store, "new", shelf.source("new", 2 * KIB))
-    assert {each.tag for each in store.images() if each.name == "i"} == {"0", "3", "4"}
+    assert {image.tag for image in store.images() if image.name == "i"} == {"0", "3", "4"}
     assert store.stored_bytes <= 5 * KIB
 
 
@@ -97,20 +97,20 @@ async def test_import_fails_instead_of_evicting_used_or_protected_images(shelf: 
     shelf.keep = {protected.digest}
     with pytest.raises(ImageError, match=r"images\.disk_bytes_max"):
         await import_folder(store, "new", shelf.source("new", 2 * KIB))
-    assert [each.name for each in store.images()] == ["kept", "used"]
+    assert [image.name for image in store.images()] == ["kept", "used"]
     assert list((shelf.directory / "images/incoming").iterdir()) == []
     with pytest.raises(ImageInUse, match=r"in use by 12\.0\.1"):
         await store.remove(used.digest)
     store.release(used.digest, "12.0.1")
     await import_folder(store, "new", shelf.directory / "new")
-    assert [each.name for each in store.images()] == ["kept", "new"]
+    assert [image.name for image in store.images()] == ["kept", "new"]
 
 
 async def test_duplicate_content_needs_no_extra_space(shelf: StoreFactory) -> None:
     store = await shelf.open()
     await import_folder(store, "a", shelf.source("a", 4 * KIB))
     await import_folder(store, "b", shelf.directory / "a")
-    assert [each.name for each in store.images()] == ["a", "b"]
+    assert [image.name for image in store.images()] == ["a", "b"]
 
 
 async def test_concurrent_imports_stay_within_limit(shelf: StoreFactory) -> None:

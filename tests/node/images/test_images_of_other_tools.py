@@ -51,23 +51,23 @@ async def imported(tmp_path: Path, archive: bytes) -> tuple[ImageStore, Image]:
 def as_docker(config: str, names: list[str], layers: list[bytes], text: bytes = CONFIG) -> bytes:
     manifest = [{"Config": config, "RepoTags": None, "Layers": names}]
     files = dict(zip(names, layers, strict=True)) | {config: text, "manifest.json": json.dumps(manifest).encode()}
-    return tar(*(entry(*each) for each in files.items()))
+    return tar(*(entry(*file) for file in files.items()))
 
 
 def jib() -> bytes:
     compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    return as_docker("config.json", [f"{digest(each)[7:]}.tar.gz" for each in compressed], compressed)
+    return as_docker("config.json", [f"{digest(layer)[7:]}.tar.gz" for layer in compressed], compressed)
 
 
 def rules_oci() -> bytes:
     compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    names = [f"blobs/sha256/{digest(each)[7:]}.tar.gz" for each in compressed]
+    names = [f"blobs/sha256/{digest(layer)[7:]}.tar.gz" for layer in compressed]
     return as_docker(f"blobs/sha256/{digest(CONFIG)[7:]}", names, compressed)
 
 
 def kaniko() -> bytes:
     compressed = [gzip.compress(layer, mtime=0) for layer in LAYERS]
-    return as_docker(digest(CONFIG), [f"{digest(each)[7:]}.tar.gz" for each in compressed], compressed)
+    return as_docker(digest(CONFIG), [f"{digest(layer)[7:]}.tar.gz" for layer in compressed], compressed)
 
 
 def arbitrary_names() -> bytes:
@@ -77,7 +77,7 @@ def arbitrary_names() -> bytes:
 def docker_25() -> bytes:
     """Return an archive with both a Docker manifest and an OCI index that refer to the same blobs."""
     layout = Layout(LAYERS, **RUN)
-    names = [f"blobs/sha256/{each['digest'][7:]}" for each in layout.manifest["layers"]]
+    names = [f"blobs/sha256/{layer['digest'][7:]}" for layer in layout.manifest["layers"]]
     config = f"blobs/sha256/{layout.manifest['config']['digest'][7:]}"
     layout.files["manifest.json"] = json.dumps([{"Config": config, "RepoTags": ["a:1"], "Layers": names}]).encode()
     layout.files["repositories"] = b"{}"
@@ -139,7 +139,7 @@ def skopeo_dir_of_all_platforms() -> bytes:
     blobs = {name.rpartition("/")[2]: content for name, content in layout.files.items() if "/" in name}
     blobs[f"{only['digest'][7:]}.manifest.json"] = blobs.pop(only["digest"][7:])
     return tar(
-        *(entry(*each) for each in {"manifest.json": json.dumps({"manifests": [only]}).encode(), **blobs}.items())
+        *(entry(*file) for file in {"manifest.json": json.dumps({"manifests": [only]}).encode(), **blobs}.items())
     )
 
 
@@ -158,16 +158,16 @@ def zstd_layers() -> bytes:
     if program is None:
         pytest.skip("no zstd on this host")
     compressed = [
-        subprocess.run([program, "-c"], input=each, capture_output=True, check=True).stdout for each in LAYERS
+        subprocess.run([program, "-c"], input=layer, capture_output=True, check=True).stdout for layer in LAYERS
     ]
     return Layout(LAYERS, compressed, **RUN).pack()
 
 
 def made_by_pzstd() -> bytes:
     """Return an archive in which a skippable frame precedes each zstd frame."""
-    layers = [subprocess.run(["zstd", "-q"], input=each, capture_output=True, check=True).stdout for each in LAYERS]
+    layers = [subprocess.run(["zstd", "-q"], input=layer, capture_output=True, check=True).stdout for layer in LAYERS]
     return Layout(
-        LAYERS, [b"\x50\x2a\x4d\x18\x04\0\0\0" + len(each).to_bytes(4, "little") + each for each in layers], **RUN
+        LAYERS, [b"\x50\x2a\x4d\x18\x04\0\0\0" + len(layer).to_bytes(4, "little") + layer for layer in layers], **RUN
     ).pack()
 
 

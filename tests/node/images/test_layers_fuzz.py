@@ -85,8 +85,8 @@ def model(tree: Tree, layer: list[ArchiveMember]) -> None:
                 clear_path(tree, path, set())
             parents = path.split("/")
             prefixes = ["/".join(parents[:depth]) for depth in range(1, len(parents) + 1)]
-            fresh.update(each for each in prefixes if each not in tree or each == path)
-            tree.update({each: "directory" for each in prefixes if each not in tree})
+            fresh.update(prefix for prefix in prefixes if prefix not in tree or prefix == path)
+            tree.update({prefix: "directory" for prefix in prefixes if prefix not in tree})
             links = {
                 EntryKind.SYMLINK: f"-> {member.target.decode()}",
                 EntryKind.HARD_LINK: target,
@@ -121,7 +121,7 @@ def test_layers_match_reference_model_or_are_rejected(drawn: list[list[ArchiveMe
             assert os.listdir(directory) == ["rootfs"]
             return
         ours = {path.decode() for path in (*MOUNT_DIRECTORIES, *MOUNT_FILES)} | {"var", "etc"}
-        listed = {each.path.decode() for each in entries} - ours
+        listed = {entry.path.decode() for entry in entries} - ours
         assert kinds(root, listed) == {path: kind for path, kind in expected.items() if path not in ours}
         assert {
             os.path.relpath(Path(top) / name, root)

@@ -89,7 +89,7 @@ async def cluster(directory: Path, *names: str) -> AsyncIterator[dict[str, Node]
     async with trio.open_nursery() as nursery:
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
-            peers, others = wire.join(name), lambda name=name: [each for each in nodes if each != name]
+            peers, others = wire.join(name), lambda name=name: [node for node in nodes if node != name]
             store = await ImageStore.open(directory / name / "images")
             objects = Store(directory / name / "objects.db", peers, others)
             allowed = AllowedRegistries(objects, SecretBox(RING, PURPOSE))
@@ -117,7 +117,7 @@ async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry:
         async with trio.open_nursery() as nursery:
             for node in nodes.values():
                 nursery.start_soon(node.pull, name)
-        assert sorted(registry.read_blobs()[before:]) == sorted(digest(each) for each in (CONFIG, *LAYERS))
+        assert sorted(registry.read_blobs()[before:]) == sorted(digest(blob) for blob in (CONFIG, *LAYERS))
         for node in nodes.values():
             root = await node.pull(name)
             assert (root / "srv/version").read_text() == "1"
@@ -337,7 +337,7 @@ async def test_layer_redirect_is_followed_only_to_allowed_hosts(tmp_path: Path, 
 
     def serve_blob(path: str, headers: dict[str, str]) -> Response | None:
         logins.append(headers.get("authorization", ""))
-        return 200, {}, next(each for each in (CONFIG, *LAYERS) if path.endswith(digest(each)[7:]))
+        return 200, {}, next(blob for blob in (CONFIG, *LAYERS) if path.endswith(digest(blob)[7:]))
 
     storage = RegistryProxy(registry, serve_blob)
 
@@ -365,8 +365,8 @@ async def test_mirror_is_tried_first_with_fallback_to_registry(tmp_path: Path, r
             await node.registries.allow(Registry(mirror.host, plain_http=True), None)
             await node.registries.allow(Registry(proxy.host, plain_http=True, mirrors=(mirror.host,)), None)
             assert ((await node.pull(f"{proxy.host}/team/app:1.2")) / "srv/version").read_text() == "1"
-        assert all("/manifests/" in each for each in proxy.requests)
-        assert sum("/blobs/" in each for each in mirror.requests) == 3
+        assert all("/manifests/" in request for request in proxy.requests)
+        assert sum("/blobs/" in request for request in mirror.requests) == 3
     finally:
         proxy.stop()
         mirror.stop()
@@ -438,16 +438,16 @@ async def test_registry_login_survives_key_rotation(tmp_path: Path) -> None:
     )
     await here.put(here.prepare(Registry("a", user=USER), PASSWORD))
     offline.merge(here.entries())
-    for each in (ring, offline_ring):
-        each.use(each.add(b"n" * 32))
+    for key_ring in (ring, offline_ring):
+        key_ring.use(key_ring.add(b"n" * 32))
     reencrypt(here.store)
-    for each in (ring, offline_ring):
-        each.remove(each.list()[0][0])
+    for key_ring in (ring, offline_ring):
+        key_ring.remove(key_ring.list()[0][0])
     assert offline.password(offline.entries()[0]) is None
     here.merge(offline.entries())
     offline.merge(here.entries())
     for node in (here, offline):
-        assert [node.password(each) for each in node.entries()] == [PASSWORD]
+        assert [node.password(entry) for entry in node.entries()] == [PASSWORD]
 
 
 async def test_key_rotation_on_full_disk_does_not_stop_agent(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ MANIFEST = (200, {}, b"manifest")
 
 @pytest.fixture(autouse=True)
 def without_proxies(monkeypatch):
-    for name in [each for each in os.environ if each.lower().endswith("_proxy")]:
+    for name in [variable for variable in os.environ if variable.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
 
 
@@ -155,8 +155,8 @@ async def test_helper_runs_again_when_its_password_has_expired(tmp_path, monkeyp
 
     with server(respond) as host:
         async with aclosing(Client(host, "test")) as client:
-            for each in ("first", "second"):
-                password.write_text(each)
+            for secret in ("first", "second"):
+                password.write_text(secret)
                 assert await client.pull(host) == b"manifest"
     assert (tmp_path / "asked").read_text() == host
 
@@ -215,4 +215,4 @@ async def test_wrong_password_is_rejected_after_a_successful_login():
 def test_built_in_hosts_apply_only_to_their_registry(registry, address):
     assert Registry(registry).may_redirect_to(address)
     assert not Registry("registry.example").may_redirect_to(address)
-    assert not any(Registry(registry).may_redirect_to(each) for each in (f"{address}.example", f"{address}:8443"))
+    assert not any(Registry(registry).may_redirect_to(target) for target in (f"{address}.example", f"{address}:8443"))

@@ -39,14 +39,14 @@ def inode(store: ImageStore, digest: str, path: str) -> int:
 
 
 async def exported_digest(store: ImageStore, digest: str) -> str:
-    return "sha256:" + hashlib.sha256(b"".join([each async for each in store.export(digest)])).hexdigest()
+    return "sha256:" + hashlib.sha256(b"".join([chunk async for chunk in store.export(digest)])).hexdigest()
 
 
 async def test_variant_shares_only_identical_files_and_survives_its_base(tmp_path: Path) -> None:
     store = await ImageStore.open(tmp_path)
-    first, second = [(await store.import_tar(f"app:{each}", variant(each.encode()))).digest for each in "12"]
+    first, second = [(await store.import_tar(f"app:{tag}", variant(tag.encode()))).digest for tag in "12"]
     paths = ("app/version", "etc/crontab", "lib/a", "lib/b", "lib/small", "lib/twin")
-    assert [each for each in paths if inode(store, first, each) == inode(store, second, each)] == [*paths[2:]]
+    assert [path for path in paths if inode(store, first, path) == inode(store, second, path)] == [*paths[2:]]
     assert inode(store, second, "lib/small") != inode(store, second, "lib/twin")
     assert (store.rootfs(second) / "lib").stat().st_mtime == 7
     other_mode = (await store.import_tar("app:3", variant(b"1", mode=0o700))).digest
@@ -57,7 +57,7 @@ async def test_variant_shares_only_identical_files_and_survives_its_base(tmp_pat
 
 async def test_sharing_can_be_turned_off(tmp_path: Path) -> None:
     store = await ImageStore.open(tmp_path, share_files=False)
-    first, second = [(await store.import_tar(f"app:{each}", variant(each.encode()))).digest for each in "12"]
+    first, second = [(await store.import_tar(f"app:{tag}", variant(tag.encode()))).digest for tag in "12"]
     assert inode(store, first, "lib/a") != inode(store, second, "lib/a")
 
 

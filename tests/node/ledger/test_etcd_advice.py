@@ -35,9 +35,17 @@ class Etcd:
 
 
 async def severities(url: str = "https://10.0.0.5:2379", **responses: Any) -> dict[str, Severity]:
-    findings = [each async for each in check.check_etcd(Etcd(**responses), url, "/fofoca")]  # type: ignore[arg-type]
-    assert all(each.fix and each.meaning for each in findings if each.severity in (Severity.WARNING, Severity.ERROR))
-    return {each.name.removeprefix("etcd "): each.severity for each in findings if each.severity is not Severity.OK}
+    findings = [finding async for finding in check.check_etcd(Etcd(**responses), url, "/fofoca")]  # type: ignore[arg-type]
+    assert all(
+        finding.fix and finding.meaning
+        for finding in findings
+        if finding.severity in (Severity.WARNING, Severity.ERROR)
+    )
+    return {
+        finding.name.removeprefix("etcd "): finding.severity
+        for finding in findings
+        if finding.severity is not Severity.OK
+    }
 
 
 async def test_healthy_etcd_has_no_findings() -> None:

@@ -53,7 +53,7 @@ def batch(seed: int) -> list[Change]:
 
 
 def state(changes: list[Change]) -> dict[str, dict[str, bytes]]:
-    return {"t": {each.key: each.value for each in changes if isinstance(each, Put)}}
+    return {"t": {change.key: change.value for change in changes if isinstance(change, Put)}}
 
 
 @pytest.mark.parametrize("happened", [False, True], ids=["before the call", "after it"])

@@ -37,8 +37,8 @@ def commit(number: int) -> list[Change]:
 
 def content_after(number: int) -> Content:
     """Return the expected content of the record after `number` commits."""
-    jobs = {str(each): b"job %d" % each for each in range(max(0, number - RECENT_JOBS) + 1, number + 1)}
-    old = {f"old {each}": b"%d" % each for each in range(ROWS)}
+    jobs = {str(job_id): b"job %d" % job_id for job_id in range(max(0, number - RECENT_JOBS) + 1, number + 1)}
+    old = {f"old {index}": b"%d" % index for index in range(ROWS)}
     return {"tasks": old, **({"jobs": jobs, "meta": {"sequence": b"%d" % number}} if number else {})}
 
 

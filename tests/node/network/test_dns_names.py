@@ -156,7 +156,7 @@ def test_response_keeps_address_order_and_the_case_of_the_question() -> None:
     assert question is not None
     assert question.name == "job-7.fofoca"
     (records,) = dns.message.from_wire(build_response(question, NO_ERROR, addresses)).answer
-    assert (str(records.name), [str(each) for each in records]) == ("Job-7.FOFOCA.", addresses)
+    assert (str(records.name), [str(record) for record in records]) == ("Job-7.FOFOCA.", addresses)
 
 
 def test_srv_target_is_not_compressed_and_an_invalid_target_gives_servfail() -> None:

@@ -139,7 +139,7 @@ def resolve(known: ServiceNames, name: str, requester: str) -> list[str] | None:
 def targets(known: ServiceNames, name: str) -> list[SrvTarget]:
     query = parse_service(name)
     assert query is not None
-    return sorted(known.targets(query, "Ana"), key=lambda each: each.name)
+    return sorted(known.targets(query, "Ana"), key=lambda target: target.name)
 
 
 def query(name: str, kind: int = A) -> bytes:
@@ -170,7 +170,7 @@ def test_service_addresses_are_unique_and_identical_on_all_nodes(seed: int):
     pool = ip_network(f"10.{seed}.0.0/22")  # small enough to cause collisions
     known = ServiceAddresses(pool).assign(keys)
     assert len(set(known.values())) == len(keys)
-    assert all(ip_address(each) in [*pool.hosts()] for each in known.values())
+    assert all(ip_address(address) in [*pool.hosts()] for address in known.values())
     assert ServiceAddresses(pool).assign(keys) == known, "on another node"
     there = dict.fromkeys([*keys][: rng.randrange(1, len(keys))], 0)
     younger = ServiceAddresses(pool).assign(there)

@@ -20,11 +20,11 @@ def test_no_owner_or_container_is_starved_of_shared_slots_by_a_heavier_user(
     shares, held = FairSlots(SLOTS_MAX, SLOTS_PER_CONTAINER_MAX), dict[object, FairSlot]()
     for number, ((owner, container), leaves) in enumerate(steps):
         if leaves:
-            for name in [name for name, each in held.items() if (each.owner, each.container) == (owner, container)][:1]:
+            for name in [name for name, slot in held.items() if (slot.owner, slot.container) == (owner, container)][:1]:
                 shares.release(held.pop(name))
             continue
-        owners = Counter(each.owner for each in held.values())
-        per_container = Counter(each.container for each in held.values() if each.owner == owner)
+        owners = Counter(slot.owner for slot in held.values())
+        per_container = Counter(slot.container for slot in held.values() if slot.owner == owner)
         slot = shares.acquire(owner, container, lambda name=number: held.pop(name))
         if slot is not None:
             held[number] = slot
@@ -39,5 +39,5 @@ def test_owner_with_all_slots_is_preempted_until_shares_are_equal() -> None:
     for number in range(8):
         shares.acquire("ann", f"a{number % 2}", lambda name=str(number): evicted.append(name))
     taken = [shares.acquire("bob", "b", lambda: evicted.append("bob")) for _ in range(5)]
-    assert [each is not None for each in taken] == [True] * 4 + [False]
+    assert [slot is not None for slot in taken] == [True] * 4 + [False]
     assert evicted == ["0", "1", "2", "3"], "the oldest first, by turns of its containers"

@@ -42,7 +42,7 @@ class World:
 
     @property
     def is_running(self) -> bool:
-        nodes = {self.nodes[each] for each in MOUNTED}
+        nodes = {self.nodes[volume] for volume in MOUNTED}
         return (
             bool(self.replicas) and len(nodes) == 1 and self.busy not in nodes and not (self.drained and "n1" in nodes)
         )

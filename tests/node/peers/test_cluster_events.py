@@ -71,7 +71,7 @@ class Cluster:
         return ClusterEvents(
             log,
             Calls(name, self.wire),
-            alive=lambda: [each for each in others if each not in self.wire.cut],
+            alive=lambda: [peer for peer in others if peer not in self.wire.cut],
             members=lambda: others,
         )
 

@@ -117,7 +117,7 @@ def test_sql_query_and_in_memory_filter_agree() -> None:
             service=rng.choice(["", "web"]), since_unix_s=rng.choice([0.0, middle]),
             kinds=rng.choice([(), ("task",), ("task.ended", "node")]),
         )  # fmt: skip
-        assert events._select(EventQuery(wanted), 1 << 62) == [each for each in everything if wanted.matches(each)]
+        assert events._select(EventQuery(wanted), 1 << 62) == [event for event in everything if wanted.matches(event)]
 
 
 def test_similar_events_of_array_tasks_are_merged() -> None:
@@ -140,16 +140,16 @@ def test_merging_preserves_event_order_of_each_task() -> None:
         lives = {index: list(kinds) for index in range(6)}
         emitted = []
         while any(lives.values()):
-            index = rng.choice([each for each, left in lives.items() if left])
+            index = rng.choice([task_index for task_index, left in lives.items() if left])
             emitted.append((1.0, Notice(lives[index].pop(0), "x", job=1, tasks=((index, index),))))
             if rng.random() < 0.1:
                 emitted.append((1.0, Notice(NoticeKind.JOB_HELD, "held", job=1)))
         notices = [notice for _, notice in condense(emitted)]
         for index in range(6):
-            task_kinds = [each.kind for each in notices if any(a <= index <= b for a, b in each.tasks)]
+            task_kinds = [notice.kind for notice in notices if any(a <= index <= b for a, b in notice.tasks)]
             assert task_kinds == kinds
-        assert sum(each.kind == NoticeKind.JOB_HELD for each in notices) == sum(
-            each.kind == NoticeKind.JOB_HELD for _, each in emitted
+        assert sum(notice.kind == NoticeKind.JOB_HELD for notice in notices) == sum(
+            notice.kind == NoticeKind.JOB_HELD for _, notice in emitted
         )
 
 

@@ -70,9 +70,9 @@ def test_node_report_that_changes_only_load_is_published_as_load_update():
     machine.restore(0.0, 0.0, {})
     published = [
         [
-            each.load
-            for each in machine.handle(now, event).actions
-            if isinstance(each, Publish) and each.key == REPORT_KEY
+            action.load
+            for action in machine.handle(now, event).actions
+            if isinstance(action, Publish) and action.key == REPORT_KEY
         ]
         for now, event in (
             (1.0, ResourcesMeasured(size, size, Resources())),

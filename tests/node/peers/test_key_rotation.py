@@ -51,7 +51,7 @@ class KeyNodes:
         for other, node in self.nodes.items():
             peers.set_member(other, None, other)
             node.peers.set_member(name, None, name)
-        exchange = KeyRotation(held, ring, path, peers, lambda: [each for each in self.nodes if each != name])
+        exchange = KeyRotation(held, ring, path, peers, lambda: [node for node in self.nodes if node != name])
         self.nodes[name] = KeyNode(exchange, ring, path, peers)
 
     def __getitem__(self, name: str) -> KeyNode:
@@ -78,7 +78,7 @@ def test_key_file_round_trips_and_stays_private(tmp_path: Path) -> None:
     write_keys(path, ClusterKeys(4, (NEW, OLD)))
     assert read_keys(path) == ClusterKeys(4, (NEW, OLD))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert [each.name for each in tmp_path.iterdir()] == ["key"]
+    assert [file.name for file in tmp_path.iterdir()] == ["key"]
 
 
 @pytest.mark.parametrize("count", [0, 2, 9])

@@ -14,7 +14,7 @@ def event_texts(*changes: tuple[Status, str]) -> list[str]:
     for state, host in changes:
         events.on_member(MemberChanged(Member("n1", (host, 1), state, 1, 1), old, state, "", "n2"))
         old = state
-    return [each.text for each in notices]
+    return [notice.text for notice in notices]
 
 
 def test_stopped_failover_agent_is_not_reported_as_a_host_with_running_tasks() -> None:

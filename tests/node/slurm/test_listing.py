@@ -57,7 +57,7 @@ def task(index: int, state: str, node: str = "n1", **result: Any) -> dict[str, A
 
 
 def texts(form: str, *jobs: dict[str, Any]) -> list[str]:
-    return list(table(by_letters(form, BY_LETTER), [line for each in jobs for line in lines(each)], header=False))
+    return list(table(by_letters(form, BY_LETTER), [line for job in jobs for line in lines(job)], header=False))
 
 
 def test_node_constraints_are_printed_in_slurm_syntax() -> None:
@@ -125,7 +125,7 @@ def test_sacct_reports_script_usage_in_batch_step() -> None:
     ended = job("succeeded", listed=[task(0, "succeeded", memory_peak_bytes=5 << 20)], ended_unix_s=1061.5)
     ended["asked"]["directory"] = "/home/ana"
     columns = fields("JobID,State,ExitCode,ElapsedRaw,MaxRSS,TotalCPU,ReqMem")
-    rows = [[each.column.value(record) for each in columns] for record in records([ended], lambda _: ())]
+    rows = [[column.column.value(record) for column in columns] for record in records([ended], lambda _: ())]
     assert rows == [
         ["1001", "COMPLETED", "0:0", "61", "", "00:02.500", "2G"],
         ["1001.batch", "COMPLETED", "0:0", "61", "5120K", "00:02.500", ""],
@@ -166,7 +166,7 @@ def test_job_is_listed_by_its_original_name() -> None:
 def test_jobs_are_sorted_as_requested() -> None:
     """Scripts rely on the order, for example to cancel the first job that is listed."""
     jobs = [{**job("pending"), "id": 1000 * n + 1, "submitted_unix_s": 900.0 + n % 11} for n in (2, 10, 9)]
-    listed = [line for each in jobs for line in lines(each)]
+    listed = [line for job in jobs for line in lines(job)]
 
     def ids(order: str) -> list[int]:
         return [line.job["id"] // 1000 for line in sort_items(listed, order, BY_LETTER, SORT_KEYS)]
@@ -184,10 +184,10 @@ def test_job_killed_by_signal_has_no_exit_code() -> None:
 
 
 def test_every_column_has_value_for_pending_and_finished_jobs() -> None:
-    for each in (job("pending", waits_for="hold", started_unix_s=0.0), job("failed", listed=[task(0, "failed")])):
-        (line,) = lines(each)
+    for document in (job("pending", waits_for="hold", started_unix_s=0.0), job("failed", listed=[task(0, "failed")])):
+        (line,) = lines(document)
         assert all(isinstance(column.value(line), str) for column in BY_LETTER.values())
-        for record in records([each], lambda _: ()):
+        for record in records([document], lambda _: ()):
             assert all(isinstance(column.value(record), str) for column, _ in COLUMNS.values())
 
 
@@ -240,12 +240,12 @@ def test_nodes_have_slurm_states_and_partitions_list_their_nodes() -> None:
         node("n4", 0, accepting=False),
         node("n5", 0, state="failed"),
     ]
-    assert [node_state(each) for each in nodes] == ["idle", "mixed", "allocated", "drained", "down"]
+    assert [node_state(node) for node in nodes] == ["idle", "mixed", "allocated", "drained", "down"]
     (everything,) = partitions(nodes, [])
     assert (everything.name, everything.default, len(everything.nodes)) == ("all", True, 5)
     set_ones = {"kind": "partition", "name": "fast", "constraints": ["rack in (n2, n3)"], "default": True, "open": True}
     (fast,) = partitions(nodes, [{**set_ones, "time_limit_max_s": 60, "time_limit_default_s": None}])
-    assert [each["name"] for each in fast.nodes] == ["n2", "n3"]
+    assert [node["name"] for node in fast.nodes] == ["n2", "n3"]
     urgent = {**set_ones, "time_limit_max_s": 60, "time_limit_default_s": None, "tier": 9}
     (fast,) = partitions(nodes, [urgent, {"kind": "preemption", "mode": "freeze", "grace_s": 120.0}])
     assert {"PriorityTier=10", "PreemptMode=SUSPEND", "GraceTime=120"} <= set(" ".join(partition_entry(fast)).split())
@@ -257,7 +257,9 @@ def test_user_text_cannot_forge_lines_or_move_cursor() -> None:
     (line,) = lines(job(asked=spec, home="n1"))
     shown = show.text(show.job_entry(line), one_line=False)
     assert "\x1b" not in shown
-    assert [each.split()[0] for each in shown.splitlines() if each.split()[0].startswith("JobId=")] == ["JobId=1001"]
+    assert [
+        output_line.split()[0] for output_line in shown.splitlines() if output_line.split()[0].startswith("JobId=")
+    ] == ["JobId=1001"]
 
 
 def test_array_element_ids_are_safe_for_json_parsers() -> None:
@@ -267,10 +269,10 @@ def test_array_element_ids_are_safe_for_json_parsers() -> None:
     listed = [task(0, "succeeded") | {"job_id": 2001}, task(2, "running") | {"job_id": 1001}]
     array = job(asked={"array": "0-9", "directory": "/"}, listed=listed, untried={"waiting": "3-9"}, untouched=[3, 9])
     elements = list(lines(array))
-    shown = [each for each in json.loads(jobs_document(elements))["jobs"] if not each["array_task_string"]]
-    ids = {each["array_task_id"]["number"]: each["job_id"] for each in shown}
+    shown = [job for job in json.loads(jobs_document(elements))["jobs"] if not job["array_task_string"]]
+    ids = {element["array_task_id"]["number"]: element["job_id"] for element in shown}
     assert ids == {0: 2001, 2: 1001}
-    assert [COLUMNS["jobidraw"][0].of(each) for each in records([array], lambda _: [])] == [
+    assert [COLUMNS["jobidraw"][0].of(record) for record in records([array], lambda _: [])] == [
         "1001", "2001", "2001.batch", "1001", "1001.batch",
     ]  # fmt: skip
     named = [(2001, ()), (1001, ((4, 5),)), (7, ())]
@@ -311,7 +313,7 @@ def test_pending_jobs_show_start_time_expected_by_queue(
         for id_, reason, begin in ((1001, "resources", 0), (2001, "priority", 0), (3001, "begin", now + 5000))
     ]
     queue = {"jobs": [{"job": 1001, "start_in_s": 1000.0}, {"job": 2001, "start_in_s": None}]}
-    monkeypatch.setattr(AgentClient, "jobs", lambda self, **_: [dict(each) for each in waiting])
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **_: [dict(document) for document in waiting])
     monkeypatch.setattr(AgentClient, "get_once", lambda self, path: queue)
     monkeypatch.setenv("SLURM_TIME_FORMAT", "%s")
     assert squeue_main(["--start", "-h", "-o", "%i %S %e"]) == 0
@@ -361,8 +363,8 @@ def test_crash_of_the_script_differs_from_that_of_its_last_program() -> None:
 def test_job_cancelled_before_start_ends_at_cancellation_time() -> None:
     (end,) = fields("End")
     array = job("cancelled", started_unix_s=0.0, untried={"cancelled": "0-9"}, asked={"array": "0-9"})
-    for each in (job("cancelled", started_unix_s=0.0), array):
-        (record,) = records([each | {"ended_unix_s": 1061.0}], None)
+    for document in (job("cancelled", started_unix_s=0.0), array):
+        (record,) = records([document | {"ended_unix_s": 1061.0}], None)
         assert (end.column.value(record), record.line.run_s()) == (format_timestamp(1061.0), 0.0)
 
 
@@ -401,7 +403,7 @@ def test_only_remaining_dependencies_are_listed(states: list[str], after_any: bo
 
 def test_failed_node_is_not_responding_unless_it_has_another_reason() -> None:
     nodes = [node("n1", 0), node("n2", 0, state="failed"), node("n3", 0, state="failed", closed_for="bad disk")]
-    assert [node_reason(each) for each in nodes] == ["", "Not responding", "bad disk"]
+    assert [node_reason(node) for node in nodes] == ["", "Not responding", "bad disk"]
 
 
 @pytest.mark.parametrize(("by", "uid"), [("", 1000), ("daemon", 1), ("token-only-operator", 0)])
@@ -452,7 +454,7 @@ def test_home_that_fails_between_pages_does_not_hide_other_jobs(monkeypatch, cap
     monkeypatch.setattr(agent_client, "TASKS_PER_PAGE", 2)
     monkeypatch.setattr(AgentClient, "_list_whole", lambda *_: [array, job("pending", id=1002, home="n2", listed=[])])
     monkeypatch.setattr(AgentClient, "_job_from", unreachable)
-    assert [each["id"] for each in AgentClient().jobs(tasks="all")] == [1001, 1002]
+    assert [job["id"] for job in AgentClient().jobs(tasks="all")] == [1001, 1002]
     assert "no response from n1: only 2 tasks of job 1001 are listed" in capsys.readouterr().err
     with pytest.raises(agent_client.ClusterUnreachable):
         AgentClient().jobs(tasks="all", ids="1001")

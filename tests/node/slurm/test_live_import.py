@@ -43,7 +43,7 @@ def test_site_without_a_default_partition_gets_one(tmp_path: Path):
     (path := tmp_path / "slurm.conf").write_text("NodeName=n[1-2]\nPartitionName=a Nodes=n1\nPartitionName=b Nodes=n2")
     settings, skipped = site_settings(str(path), None, None, NOTHING)
     assert [settings["partition", name]["default"] for name in "ab"] == [True, False]
-    assert any("default partition" in each for each in skipped)
+    assert any("default partition" in note for note in skipped)
 
 
 def test_dump_is_converted_and_its_unsupported_words_are_listed():
@@ -108,7 +108,7 @@ def imported(directory: Path, *lines: str):
 def test_restricted_partition_stays_restricted(tmp_path: Path, rule: str, field: str, value: object):
     settings, skipped = imported(tmp_path, f"PartitionName=p Nodes=n1 {rule}")
     assert settings["partition", "p"][field] == value
-    assert any(each.startswith("partition p") for each in skipped) == (field == "open")
+    assert any(note.startswith("partition p") for note in skipped) == (field == "open")
     assert all(fields["members_only"] for (kind, _), fields in settings.items() if kind == "account")
     assert list(settings_writer.changes(settings, {}))
 
@@ -126,7 +126,7 @@ def test_every_directive_is_imported_or_listed(tmp_path: Path):
     assert settings["partition", "p"]["memory_per_cpu_bytes"] == 7150 << 20
     policy = settings["policy", "default"]
     assert (policy["require_association"], policy["stop_grace_max_s"], policy["bursting"]) == (True, 60, False)
-    assert [each.split()[0] for each in skipped] == [
+    assert [note.split()[0] for note in skipped] == [
         "partition",
         "prolog=/x",
         "novel=1",
@@ -144,7 +144,7 @@ def test_repeated_import_keeps_the_rules_that_an_operator_added(tmp_path: Path):
     own = {"users": ["ana"], "constraints": ["node in (n9)"], "job_resources_max": {"cpu": 2}}
     settings, skipped = site_settings(str(path), None, None, tree_of({("partition", "p"): own}))
     partition = settings["partition", "p"]
-    assert [partition[each] for each in own] == [["ana"], [], {"cpu": 2, "nodes": 2}]
+    assert [partition[field] for field in own] == [["ana"], [], {"cpu": 2, "nodes": 2}]
     assert "partition p: the absence of users (an import removes nothing)" in skipped
     assert not settings["partition", "old"]["open"]
 

@@ -22,9 +22,9 @@ IDS = [make_job_id(sequence, 7) for sequence in range(1, 500)]
 def test_colliding_port_gets_warning_with_working_fix(line, divisor):
     warning = port_warning(f"#!/bin/sh\n{line}\n")
     assert warning.startswith("line 2 ")
-    assert f"({len({each % divisor for each in IDS})})" in warning
+    assert f"({len({job_id % divisor for job_id in IDS})})" in warning
     better = int(re.search(r"% (\d+)", warning)[1])
-    assert len({each % better for each in IDS}) == len(IDS)
+    assert len({job_id % better for job_id in IDS}) == len(IDS)
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,9 @@ def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() ->
 def test_heterogeneous_job_gives_each_component_its_own_size() -> None:
     first, second = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}, {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
     request = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
-    sizes = [(each["nodes"], each["cpu_milli"], each["extra"]) for each in request["gang"]["components"]]
+    sizes = [
+        (component["nodes"], component["cpu_milli"], component["extra"]) for component in request["gang"]["components"]
+    ]
     assert sizes == [(1, 4000, {}), (2, 2000, {"gpu": 1})]
     assert (request["cpu_milli"], request["memory_bytes"], request["script"]["tasks"]) == (2000, 1 << 30, 5)
     env = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
@@ -209,7 +211,7 @@ def test_after_dependency_delay_is_in_minutes() -> None:
 
 def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
     nodes = [{"cpu_milli": cores * 1000, "memory_bytes": cores << 30, "extra": {"gpu": 4}} for cores in (4, 8)]
-    nodes = [{"state": "alive", "allocatable": each} for each in nodes]
+    nodes = [{"state": "alive", "allocatable": node} for node in nodes]
     nodes.append({"state": "failed", "allocatable": {"cpu_milli": 64_000}})
     option_sets = (
         {"ntasks": "20"},
@@ -223,7 +225,7 @@ def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
         {"ntasks": "3", "mem-per-cpu": "3G"},
         {"ntasks": "3", "mem": "9G"},
     )
-    assert [nodes_for(each, nodes) for each in option_sets] == [3, 4, 2, 0, 0, 3, 0, 0, 2, 0]
+    assert [nodes_for(options, nodes) for options in option_sets] == [3, 4, 2, 0, 0, 3, 0, 0, 2, 0]
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
 
     def request(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
         if method == "GET":
-            entries = [document(each.name, each.value) for each in settings.entries() if each.value is not None]
+            entries = [document(entry.name, entry.value) for entry in settings.entries() if entry.value is not None]
             return entries if path.startswith("/v1/settings") else []
         if path == "/v1/settings":
             for change in body["changes"]:
@@ -77,20 +77,20 @@ def show(capsys: pytest.CaptureFixture[str], words: str) -> list[str]:
 @pytest.mark.parametrize(
     ("word", "kind"),
     [(word, kind) for word in WORDS for kind in word.kinds],
-    ids=lambda each: getattr(each, "name", each),
+    ids=lambda parameter: getattr(parameter, "name", parameter),
 )
 def test_every_word_is_stored_and_shown(
     word: Word, kind: str, store: ClusterSettings, capsys: pytest.CaptureFixture[str]
 ) -> None:
     value, before = (
         TEXTS.get(word.field) or VALUES.get(word.syntax, "0" if word.syntax == "reset" else "3"),
-        {each.name: each.value for each in store.entries()},
+        {entry.name: entry.value for entry in store.entries()},
     )
     for name in word.names.split():
         assert run(f"modify {TARGETS[kind]} set {name}={value}") == 0
         shown = show(capsys, f"{TARGETS[kind]} {'withassoc' * (kind == 'association')} format={name}")
-        assert [each.removesuffix(".000000") for each in shown] == ["" if word.syntax == "reset" else value]
-    assert {each.name: each.value for each in store.entries()} != before
+        assert [cell.removesuffix(".000000") for cell in shown] == ["" if word.syntax == "reset" else value]
+    assert {entry.name: entry.value for entry in store.entries()} != before
 
 
 @pytest.mark.parametrize("name", [*UNSUPPORTED, "Bogus", "Max"])
@@ -167,7 +167,9 @@ def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsy
 
     queue = [{"job": 2, "waiting_s": 26, "share_s": 80_000}, {"job": 1, "waiting_s": 49, "share_s": 100}]
     monkeypatch.setattr(AgentClient, "get", lambda _, path, **__: {"jobs": queue} if path == "/v1/queue" else [])
-    monkeypatch.setattr(AgentClient, "jobs", lambda *_, **__: [{"id": each, "submitted_unix_s": 0} for each in (1, 2)])
+    monkeypatch.setattr(
+        AgentClient, "jobs", lambda *_, **__: [{"id": job_id, "submitted_unix_s": 0} for job_id in (1, 2)]
+    )
     monkeypatch.setattr(sprio, "lines", lambda job: [Line(job)])
     assert sprio.main(["-h", "-o", "%i %Y %A %F"]) == 0
     assert capsys.readouterr().out.splitlines() == ["2 80026 26 80000", "1 149 49 100"]
@@ -195,9 +197,9 @@ def test_limit_on_a_gres_that_no_node_has_prints_a_warning(
     monkeypatch.setattr(AgentClient, "list_nodes", lambda _: nodes)
     assert run(command) == 0
     assert capsys.readouterr().err.splitlines() == [
-        f"sacctmgr: warning: No node has {each}, so its limit has no effect until a node offers it. "
-        f"The nodes have gres/gpu, gres/gpu:a100. To remove the limit, set {each}=-1."
-        for each in unknown
+        f"sacctmgr: warning: No node has {gres}, so its limit has no effect until a node offers it. "
+        f"The nodes have gres/gpu, gres/gpu:a100. To remove the limit, set {gres}=-1."
+        for gres in unknown
     ]
 
 

@@ -68,7 +68,9 @@ OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
 
 
 def used(table: OptionTable) -> Iterator[Option]:
-    return (each for each in table.options.values() if each.meaning is OptionSupport.USED and each.name not in HELP)
+    return (
+        option for option in table.options.values() if option.meaning is OptionSupport.USED and option.name not in HELP
+    )
 
 
 def words(option: Option, example: str) -> tuple[list[str], list[str]]:
@@ -174,7 +176,7 @@ def test_empty_array_and_output_none_follow_slurm() -> None:
 
 
 def test_step_reports_options_that_apply_only_to_new_job() -> None:
-    used_names = {each.name for each in used(SRUN)}
+    used_names = {option.name for option in used(SRUN)}
     assert set(IN_STEPS) <= STEP_OPTIONS <= used_names
     parsed = SRUN.parse(["--begin=now", "--mem-bind=local", "-n2", "--partition=x", "true"])
     assert [line.split(":")[0] for line in ignored_option_warnings(parsed, SRUN)] == [
@@ -219,7 +221,7 @@ def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> lis
         subprocess.run(command, env=base_env | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
         for task in range(tasks)
     ]
-    return [[int(index) for index in each.stdout.strip().split(",") if index] for each in results]
+    return [[int(index) for index in result.stdout.strip().split(",") if index] for result in results]
 
 
 def test_tasks_see_gpus_assigned_by_their_step() -> None:

@@ -41,7 +41,7 @@ def test_nodes_and_partitions_are_imported() -> None:
         SlurmNodes(("n01", "n02", "n03"), 32, 128_000, 0, ()),
         SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast"), gpu_types=(("a100", 2), ("t4", 1))),
     ]
-    settings = {(each["kind"], each["name"]): each for each in site.settings}
+    settings = {(setting["kind"], setting["name"]): setting for setting in site.settings}
     batch, gpu, old = (settings["partition", name] for name in ("batch", "gpu", "old"))
     assert (batch["default"], batch["time_limit_max_s"], batch["time_limit_default_s"]) == (True, 172_800, 3600)
     assert "constraints" not in batch
@@ -54,7 +54,7 @@ def test_nodes_and_partitions_are_imported() -> None:
 
 def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
     """The fair-share weight is twice the age weight, and age reaches its maximum after 7 days."""
-    ranking = next(each for each in read_slurm_conf(CONF).settings if each["kind"] == "ranking")
+    ranking = next(setting for setting in read_slurm_conf(CONF).settings if setting["kind"] == "ranking")
     assert ranking == {"kind": "ranking", "name": "default", "share_s": 14 * 86_400, "half_life_s": 14 * 86_400}
     plain = read_slurm_conf("NodeName=n1\nPriorityType=priority/basic\n").settings
     assert plain == [{"kind": "ranking", "name": "default", "share_s": 0}]
@@ -90,7 +90,7 @@ def test_included_files_are_read_and_identical_nodes_are_grouped() -> None:
     }
     text = "include nodes.conf\nInclude lost.conf\nNodeName=c\nNodeSet=near Feature=ib\nPartitionName=p Nodes=near"
     site = read_slurm_conf(text, files.get)
-    assert [each.names for each in site.nodes] == [("a", "b"), ("c",)]
+    assert [node.names for node in site.nodes] == [("a", "b"), ("c",)]
     assert site.settings[0]["constraints"] == ["node in (a, b)"]
     assert site.not_taken == ["include=lost.conf (unreadable file)"]
     with pytest.raises(InvalidValue, match="include each other"):
@@ -114,7 +114,7 @@ def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
         {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20, "shares_parent": True},
         {"kind": "user", "name": "ana", "account": "physics"},
     ]
-    assert [each.split()[2] for each in site.not_taken] == ["GrpWall", "the", "limits"]
+    assert [note.split()[2] for note in site.not_taken] == ["GrpWall", "the", "limits"]
     assert "ClusterName" in site.not_taken[1]
     with pytest.raises(InvalidValue, match="Share"):
         add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])

@@ -35,14 +35,14 @@ def test_invalid_time_is_rejected(text):
 
 
 def test_times_are_formatted_like_squeue_and_sacct():
-    assert [format_time(each) for each in (3, 303, 3600, 183_845, None)] == [
+    assert [format_time(duration_s) for duration_s in (3, 303, 3600, 183_845, None)] == [
         "0:03", "5:03", "1:00:00", "2-03:04:05", "UNLIMITED",
     ]  # fmt: skip
-    assert [format_elapsed(each) for each in (3.9, 183_845)] == ["00:00:03", "2-03:04:05"]
+    assert [format_elapsed(duration_s) for duration_s in (3.9, 183_845)] == ["00:00:03", "2-03:04:05"]
 
 
 def test_memory_defaults_to_megabytes():
-    assert [parse_memory(each) for each in ("100", "100M", "2G", "64k", "1T", "2GB", "0")] == [
+    assert [parse_memory(text) for text in ("100", "100M", "2G", "64k", "1T", "2GB", "0")] == [
         100 << 20, 100 << 20, 2 << 30, 64 << 10, 1 << 40, 2 << 30, 0,
     ]  # fmt: skip
     with pytest.raises(InvalidValue):
@@ -125,7 +125,7 @@ def test_directives_stop_at_first_command():
         "#!/bin/bash -l\n\n#SBATCH --job-name='two words'\n#SBATCH -n 4   # four\n# no directive\n##SBATCH -N 9\n"
         "#SBATCHX -N 8\n#SBATCH\t--time=5\necho\n#SBATCH -N 7\n"
     )
-    assert [each.values for each in script_components(script)] == [
+    assert [component.values for component in script_components(script)] == [
         {"job-name": "two words", "ntasks": "4", "time": "5"}
     ]
     with pytest.raises(OptionError, match="line 2"):
@@ -141,7 +141,7 @@ def test_non_option_word_in_directives_is_reported():
 
 def test_hetjob_directive_separates_components():
     components = script_components("#!/bin/sh\n#SBATCH -n 4 -J hetjob\n#SBATCH hetjob\n#SBATCH -N 2\n")
-    assert [each.values for each in components] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
+    assert [component.values for component in components] == [{"ntasks": "4", "job-name": "hetjob"}, {"nodes": "2"}]
 
 
 def test_unrunnable_scripts_are_rejected_like_sbatch():

@@ -350,7 +350,7 @@ def test_corrupted_step_list_is_read_within_bounds(tmp_path: Path) -> None:
 def test_step_runs_once_per_node_when_job_sets_no_task_count() -> None:
     plain = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"})
     requests = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-n5")]
-    assert [(each.tasks, each.node_count) for each in requests] == [(3, 3), (1, 1), (2, 2), (5, 3)]
+    assert [(request.tasks, request.node_count) for request in requests] == [(3, 3), (1, 1), (2, 2), (5, 3)]
 
 
 # --- Binding tasks to cores
@@ -376,9 +376,9 @@ def test_step_with_exact_cpus_is_bound_and_other_step_is_not(dedicated: Job) -> 
 @needs_two_cpus
 def test_concurrent_steps_get_different_cpus(dedicated: Job) -> None:
     running = [dedicated.start("-c1", "sh", "-c", f"{PRINT_CPUS[2]}; cat") for _ in range(2)]
-    assert len({each.stdout.readline() for each in running}) == 2
-    for each in running:
-        each.communicate(timeout=30)
+    assert len({process.stdout.readline() for process in running}) == 2
+    for process in running:
+        process.communicate(timeout=30)
 
 
 @needs_two_cpus

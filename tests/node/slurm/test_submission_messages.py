@@ -103,7 +103,7 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
             requests.append(f"{method} {path}")
             if method == "GET":
                 return nodes
-            if path.endswith("strict=1") and sum(each.endswith("strict=1") for each in requests) <= refusals:
+            if path.endswith("strict=1") and sum(request.endswith("strict=1") for request in requests) <= refusals:
                 raise ApiProblem(409, problem)
             return {"id": 1001}
 
@@ -219,7 +219,7 @@ def fake_cluster(
             return nodes
         if path.endswith("test_only=1"):
             return {}
-        large_enough = sum(each["allocatable"]["cpu_milli"] >= body["cpu_milli"] for each in usable)
+        large_enough = sum(node["allocatable"]["cpu_milli"] >= body["cpu_milli"] for node in usable)
         if path.endswith("strict=1") and large_enough < body.get("gang", {"nodes": 1})["nodes"]:
             raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": ["waits: cpu"], "warning_codes": ["no-such-node"]})
         accepted.append(body)
@@ -235,14 +235,14 @@ def test_tasks_are_spread_over_nodes_during_a_drain(words: str, count: int, monk
     nodes = [node(allocatable={"cpu_milli": 4000}, accepting=accepting) for accepting in (True, True, False)]
     accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
     assert program.run("sbatch", [*words.split(), "--wrap", "true"]) == 0
-    assert [each.get("gang", {"nodes": 1})["nodes"] for each in accepted] == [count]
+    assert [body.get("gang", {"nodes": 1})["nodes"] for body in accepted] == [count]
 
 
 def test_tasks_are_spread_over_small_nodes_if_large_ones_are_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [node(allocatable={"cpu_milli": cores * 1000}) for cores in (4, 4, 16)]
     accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
     assert program.run("sbatch", ["-p", "small", "-n8", "--wrap", "true"]) == 0
-    assert [each["gang"]["nodes"] for each in accepted] == [2]
+    assert [body["gang"]["nodes"] for body in accepted] == [2]
 
 
 def test_options_of_later_components_take_effect_or_are_reported(

@@ -46,7 +46,10 @@ def test_job_is_spread_unevenly_only_if_necessary(line, cores, layout):
 def test_each_node_requests_only_its_share():
     options = {"ntasks": "7", "mem-per-cpu": "1G"}
     fields = layout_fields(options | fitting_layout(options, nodes_with(2, 3, 2)))
-    groups = [(each["nodes"], each["cpu_milli"], each["memory_bytes"]) for each in fields["gang"]["components"]]
+    groups = [
+        (component["nodes"], component["cpu_milli"], component["memory_bytes"])
+        for component in fields["gang"]["components"]
+    ]
     assert groups == [(1, 3000, 3 * GIB), (2, 2000, 2 * GIB)]
 
 

@@ -67,7 +67,7 @@ def test_variables_match_slurm(options: str) -> None:
     assert {name: actual.get(name) for name in sorted(names)} == {name: expected.get(name) for name in sorted(names)}
 
 
-KNOWN = {name for each in REFERENCE.values() for name in each}
+KNOWN = {name for variables in REFERENCE.values() for name in variables}
 """Variables that none of the reference jobs has are not compared."""
 
 

@@ -64,9 +64,9 @@ async def test_all_reachable_nodes_have_a_change_when_it_is_acknowledged(nodes):
     seen = []
     tables[2].subscribe(seen.append)
     assert not (await tables[0].update("a/b", lambda _: 7)).unconfirmed
-    assert [each.items() for each in tables] == [[("a/b", 7)]] * 3
+    assert [table.items() for table in tables] == [[("a/b", 7)]] * 3
     await tables[1].update("a/b", lambda _: None)
-    assert [each.get("a/b") for each in tables] == [None] * 3
+    assert [table.get("a/b") for table in tables] == [None] * 3
     assert seen == [{}, {"a/b": 7}, {"a/b": None}]
 
 
@@ -150,7 +150,7 @@ async def test_concurrent_changes_on_several_nodes_are_all_applied(nodes):
     async with trio.open_nursery() as nursery:
         for table in tables * 4:
             nursery.start_soon(table.update, "a", lambda count: (count or 0) + 1)
-    await until(lambda: [each.get("a") for each in tables] == [12] * 3)
+    await until(lambda: [table.get("a") for table in tables] == [12] * 3)
 
 
 @with_etcd
@@ -311,7 +311,7 @@ async def test_damaged_row_does_not_lose_the_rest_of_the_file(tmp_path):
 def test_damaged_file_is_moved_aside(tmp_path):
     (tmp_path / "objects.db").write_bytes(b"not a database" * 100)
     assert not lone_store(tmp_path / "objects.db").cache.replica.records()
-    assert [each.name.partition("-")[0] for each in tmp_path.iterdir()] == ["objects.db.aside"]
+    assert [path.name.partition("-")[0] for path in tmp_path.iterdir()] == ["objects.db.aside"]
 
 
 async def test_file_of_a_newer_release_is_refused(tmp_path, monkeypatch):

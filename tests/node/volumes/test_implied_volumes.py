@@ -79,12 +79,16 @@ async def test_instance_finds_its_private_volume_until_it_has_left_the_node(
         for job, attempt in ((1001, 1), (1001, 2), (2001, 1))
     ]
     assert first.spec.files.volumes == restarted.spec.files.volumes != other.spec.files.volumes
-    paths = [host.directory / "ana" / mount.folder for each in (first, other) for mount in each.spec.files.volumes]
+    paths = [
+        host.directory / "ana" / mount.folder
+        for allocation in (first, other)
+        for mount in allocation.spec.files.volumes
+    ]
     for path in paths:
         path.mkdir()
     for expected in ([True, True], [True, False]):
         await volumes.sweep(lambda: [restarted])
-        assert [each.exists() for each in paths] == expected
+        assert [path.exists() for path in paths] == expected
         autojump_clock.jump(UNUSED_S)
 
 

@@ -52,7 +52,7 @@ class Host:
         self.directory.mkdir()
         self.events: list[Notice] = []
         peers = wire.join(name)
-        self.store = Store(root / "objects.db", peers, lambda: [each for each in wire.nodes if each != name])
+        self.store = Store(root / "objects.db", peers, lambda: [node for node in wire.nodes if node != name])
         self.book = VolumeRegistry(self.store)
         self.volumes = UserVolumes(
             self.book, VolumeQuotas(self.store), self.directory, 1 << 30, peers, self.events.extend, has_disk=has_disk
@@ -77,7 +77,7 @@ async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_pa
         with pytest.raises(VolumeUnavailable, match="rows is missing on n1") as refusal:
             await reinstalled.start_task("rows")
     assert is_node_fault(refusal.value)
-    assert [(each.kind, each.owner) for each in reinstalled.events] == [(NoticeKind.VOLUME_MISSING, "ana")]
+    assert [(event.kind, event.owner) for event in reinstalled.events] == [(NoticeKind.VOLUME_MISSING, "ana")]
     await other.volumes.forget("ana", "rows")
     await reinstalled.start_task("rows")
 
@@ -173,7 +173,7 @@ async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
         await home.submit_all("ana", [using("listed"), using("listed", "job")])
         await home.deploy(service())
         await home.set_schedule(schedule(), new=False, test=False, by="ana")
-        assert [each.name for each in book.of("ana")] == ["job", "listed", "schedule", "service"]
+        assert [volume.name for volume in book.of("ana")] == ["job", "listed", "schedule", "service"]
 
 
 async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -> None:

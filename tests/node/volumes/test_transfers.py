@@ -56,7 +56,7 @@ async def test_move_keeps_the_id_and_excludes_tasks_and_deletion(tmp_path: Path,
     with pytest.raises(Conflict, match="is being moved"):
         await source.volumes.remove("ana", "rows")
     assert await outcome(move) is TransferState.SUCCEEDED, move.status
-    assert [(each.node, each.id) for each in target.book.of("ana")] == [("n2", entry.id)]
+    assert [(volume.node, volume.id) for volume in target.book.of("ana")] == [("n2", entry.id)]
     assert (source.files(), target.files(), target.events) == ([], ["rows"], [])
     assert (target.directory / "ana/rows/table").stat().st_size == 4_000_000
 

@@ -33,7 +33,7 @@ def test_registry_converges_in_any_merge_order() -> None:
         for entry in entries:
             registry.merge([entry])
         assert (registry.node_of("ana", "data"), registry.node_of("ana", "old")) == ("n2", "")
-        assert [each.name for each in registry.of("ana")] == ["data"]
+        assert [volume.name for volume in registry.of("ana")] == ["data"]
 
 
 async def test_entries_and_tombstones_survive_restart(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def test_task_health_reaches_home_and_resets_with_next_attempt() -> None:
     cluster.run(1.0)
     cluster.report_condition(job, Condition(health=HealthState.HEALTHY, frozen=True))
     assert cluster.task(job).condition == Condition(health=HealthState.HEALTHY, frozen=True)
-    (line,) = [each for each in cluster.agent("n2").jobs() if each.id == job]
+    (line,) = [summary for summary in cluster.agent("n2").jobs() if summary.id == job]
     assert (line.frozen, line.unhealthy, line.counts[State.RUNNING]) == (1, 0, 1)
     cluster.report_condition(job, UNHEALTHY)
     cluster.run(60.0)
@@ -128,7 +128,7 @@ def test_unhealthy_task_keeps_running_with_report_policy() -> None:
     cluster.run(60.0)
     task = cluster.task(job)
     assert (task.state, task.attempt, task.condition) == (State.RUNNING, 1, UNHEALTHY)
-    (line,) = [each for each in cluster.agent("n2").jobs() if each.id == job]
+    (line,) = [summary for summary in cluster.agent("n2").jobs() if summary.id == job]
     assert line.unhealthy == 1
 
 

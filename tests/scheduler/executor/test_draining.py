@@ -44,7 +44,7 @@ def test_services_migrate_immediately_and_batch_tasks_at_deadline() -> None:
     assert placement(cluster, batch)[0] != "n1"
     assert placement(cluster, batch)[1:] == (2, State.RUNNING)
     assert placement(cluster, fixed)[1:] == (1, State.LOST)
-    (report,) = [each.report for each in cluster.agent("n2").nodes() if each.name == "n1"]
+    (report,) = [node.report for node in cluster.agent("n2").nodes() if node.name == "n1"]
     assert report is not None
     assert (report.draining, report.accepting, report.containers) == (True, False, 0)
 
@@ -74,14 +74,16 @@ def test_drain_and_deadline_survive_agent_restart() -> None:
     assert placement(cluster, batch)[0] != node
     cluster.world.hosts[node].post(SetAccepting(True))
     cluster.run(1)
-    (report,) = [each.report for each in cluster.agent("n1").nodes() if each.name == node]
+    (report,) = [status.report for status in cluster.agent("n1").nodes() if status.name == node]
     assert report is not None
     assert (report.draining, report.accepting) == (False, True)
 
 
 def reported_error(cluster: Cluster, node: str) -> str:
     """Return the error in `node`'s report, as received by n1."""
-    return next(each.report.trouble for each in cluster.agent("n1").nodes() if each.name == node and each.report)
+    return next(
+        status.report.trouble for status in cluster.agent("n1").nodes() if status.name == node and status.report
+    )
 
 
 def test_draining_node_reports_unreachable_home_that_blocks_migration() -> None:
@@ -123,7 +125,7 @@ def test_drain_reason_is_gossiped_until_uncordon() -> None:
 
     def gossiped_reason() -> tuple[str, str, int]:
         cluster.run(15)
-        (report,) = [each.report for each in cluster.agent("n2").nodes() if each.name == "n1"]
+        (report,) = [node.report for node in cluster.agent("n2").nodes() if node.name == "n1"]
         assert report is not None
         return report.closed_for
 

@@ -279,13 +279,13 @@ def test_newer_attempt_stops_older_attempt():
     node.admit(ID, spec(10))
     before = len(node.actions)
     node.admit(AllocationId(1001, 0, 2), spec(10))
-    assert any(isinstance(each, StopContainer) and each.id == ID for each in node.actions[before:])
+    assert any(isinstance(action, StopContainer) and action.id == ID for action in node.actions[before:])
 
 
 def test_stop_from_node_other_than_home_is_ignored():
     node = Node()
     node.admit(ID, spec(10))
-    assert not any(isinstance(each, StopContainer) for each in node.receive("n2", Stop(ID, "mischief")))
+    assert not any(isinstance(action, StopContainer) for action in node.receive("n2", Stop(ID, "mischief")))
 
 
 def test_result_is_resent_until_acknowledged_and_survives_restart():
@@ -321,7 +321,7 @@ def test_allocation_status_is_sent_to_home_periodically():
 def test_unknown_container_is_stopped_and_removed():
     node = Node()
     unknown_id = AllocationId(5001, 0, 1)
-    assert any(isinstance(each, StopContainer) for each in node.handle(ContainerStarted(unknown_id, 0.0)))
+    assert any(isinstance(action, StopContainer) for action in node.handle(ContainerStarted(unknown_id, 0.0)))
     assert RemoveContainer(unknown_id) in node.handle(ContainerEnded(unknown_id, Result(signal=9)))
 
 
@@ -346,7 +346,7 @@ def test_node_with_full_disk_refuses_tasks_until_space_is_freed():
 
 
 def is_accepting(node):
-    (status,) = [each for each in node.machine.nodes() if each.name == "n9"]
+    (status,) = [status for status in node.machine.nodes() if status.name == "n9"]
     return status.report.accepting
 
 

@@ -68,8 +68,10 @@ class FreezingCluster(Cluster):
         return job
 
     def frozen(self, *jobs: int) -> list[int]:
-        containers = [(id_, each) for host in self.world.hosts.values() for id_, each in host.containers.items()]
-        return [job for job in jobs if any(id_.job == job and each.frozen for id_, each in containers)]
+        containers = [
+            (id_, container) for host in self.world.hosts.values() for id_, container in host.containers.items()
+        ]
+        return [job for job in jobs if any(id_.job == job and container.frozen for id_, container in containers)]
 
     def finish(self, job: int) -> None:
         container = self.host.containers[AllocationId(job, 0, 1)]
@@ -134,7 +136,7 @@ def test_frozen_task_shows_preempting_job_until_it_resumes() -> None:
     assert task(cluster, low).condition.frozen
     assert expected_text in cluster.agent("n1").explain(low).summary
     assert expected_text in cluster.agent("n1").explain(low).placed[0].reason
-    assert [each.frozen for each in cluster.agent("n1").jobs() if each.id == low] == [1]
+    assert [job.frozen for job in cluster.agent("n1").jobs() if job.id == low] == [1]
     cluster.finish(high)
     cluster.run(2)
     assert msgspec.structs.replace(task(cluster, low).condition, freeze_totals=None) == Condition()
@@ -299,7 +301,7 @@ def test_higher_tier_uses_reclaimed_cpu_without_freezing_more_tasks() -> None:
     second = cluster.submit("n1", spec("high", request=Resources(700, 64 * MIB)))
     cluster.run(5)
     assert (cluster.frozen(low), states(cluster, first, second)) == ([low], ["running", "running"])
-    assert [type(each) for each in cluster.container_actions] == [FreezeContainer]
+    assert [type(action) for action in cluster.container_actions] == [FreezeContainer]
 
 
 def test_frozen_task_of_higher_tier_resumes_first() -> None:
@@ -373,7 +375,7 @@ def test_failed_freeze_is_not_retried_and_preemption_is_declined() -> None:
     cluster.run(30)
     assert states(cluster, low, high) == ["running", "pending"]
     assert task(cluster, low).freeze_totals == FreezeTotals()
-    assert [type(each) for each in cluster.container_actions] == [FreezeContainer]
+    assert [type(action) for action in cluster.container_actions] == [FreezeContainer]
     assert cluster.agent("n1").frozen() == {}
     assert _record(cluster, low).frozen_for is None
     assert cluster.agent("n1").explain(high).making_room == 0
@@ -394,8 +396,8 @@ def test_restarted_agent_refreezes_task_before_admitting_others() -> None:
     cluster.host.start()
     cluster.run(10)
     assert (cluster.frozen(low), states(cluster, low, high)) == ([low], ["running", "running"])
-    again = [each for each in cluster.container_actions if isinstance(each, FreezeContainer)]
-    assert [each.recovering for each in again] == [False, True]
+    again = [action for action in cluster.container_actions if isinstance(action, FreezeContainer)]
+    assert [action.recovering for action in again] == [False, True]
     assert task(cluster, low).reason.startswith(f"frozen for job {high} by preemption")
     cluster.finish(high)
     cluster.run(2)
@@ -411,7 +413,7 @@ def test_cancelled_frozen_task_gets_no_grace_period() -> None:
     cluster.host.request(CancelJob(low, 0.0), lambda _: None)
     cluster.run(1)
     assert states(cluster, low, high) == ["cancelled", "running"]
-    (stop,) = [each for each in cluster.container_actions if isinstance(each, StopContainer)]
+    (stop,) = [action for action in cluster.container_actions if isinstance(action, StopContainer)]
     assert stop.grace_s == 0
 
 
@@ -423,7 +425,9 @@ def test_checker_detects_grace_period_for_cancelled_frozen_task(monkeypatch: pyt
     cluster.run(5)
     cluster.host.request(CancelJob(low, 0.0), lambda _: None)
     cluster.world.run_until(cluster.world.kernel.now + 0.5)
-    assert [each.guarantee for each in cluster.world.checks.violations] == ["nodes never exceed their capacity"]
+    assert [violation.guarantee for violation in cluster.world.checks.violations] == [
+        "nodes never exceed their capacity"
+    ]
 
 
 def test_limits_of_frozen_task_cannot_be_updated() -> None:

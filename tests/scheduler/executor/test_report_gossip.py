@@ -39,7 +39,9 @@ class GossipingNode(Node):
 
     def apply_outcome(self, outcome):
         effects = super().apply_outcome(outcome)
-        self.updates += [(self.now, each) for each in effects if isinstance(each, Publish) and each.key != "leader"]
+        self.updates += [
+            (self.now, effect) for effect in effects if isinstance(effect, Publish) and effect.key != "leader"
+        ]
         return effects
 
     def work(self, seconds: int, swing_milli: int) -> None:
@@ -54,7 +56,7 @@ class GossipingNode(Node):
             )
 
     def view_of(self, name: str) -> Report | None:
-        return next(each.report for each in self.machine.nodes() if each.name == name)
+        return next(node.report for node in self.machine.nodes() if node.name == name)
 
 
 @pytest.mark.parametrize("nodes", [50, 200])

@@ -90,16 +90,16 @@ class Node:
         reactions = []
         for _ in range(times):
             self.now += 30
-            reactions += self.measure(tuple(TaskUse(*each, 0, 0) for each in uses))
+            reactions += self.measure(tuple(TaskUse(*usage, 0, 0) for usage in uses))
         return reactions
 
     def pop_notices(self):
-        notices, self.notices = [(each.kind, each.job, each.text) for each in self.notices], []
+        notices, self.notices = [(notice.kind, notice.job, notice.text) for notice in self.notices], []
         return notices
 
 
 def of_type(actions, kind):
-    return [each for each in actions if isinstance(each, kind)]
+    return [action for action in actions if isinstance(action, kind)]
 
 
 def test_only_tasks_that_may_exceed_their_request_are_guarded_and_capped_at_start():
@@ -126,7 +126,7 @@ def test_memory_caps_leave_headroom_if_all_tasks_reach_them():
             sizes[grows] += 0.5
             free -= 0.5
         caps = of_type(node.memory(free, **{str(id_): size for id_, size in sizes.items()}), CapMemory)
-        held |= {each.id: each.size_bytes / GIB for each in caps}
+        held |= {cap.id: cap.size_bytes / GIB for cap in caps}
         headroom = {id_: held[id_] - max(0.5, sizes[id_]) for id_ in held}
         assert sum(headroom.values()) < free
         if grows is not None:
@@ -182,8 +182,8 @@ def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
     ended = node.handle(ContainerEnded(larger, Result(exit_code=137, signal=9)))
     (result,) = [
         item.result
-        for each in of_type(ended, Send)
-        for item in decode(each.message, 1 << 20)
+        for action in of_type(ended, Send)
+        for item in decode(action.message, 1 << 20)
         if isinstance(item, Ended)
     ]
     assert result.oom_killed
@@ -249,7 +249,7 @@ def test_task_is_not_frozen_indefinitely_under_memory_pressure():
     node = Node(memory_ratio_permille=2000)
     stays = node.run(4, on_lost=OnLost.FAIL)
     used = {str(stays): 1, **{str(node.run(4, kind=JobKind.SERVICE)): 3.9 for _ in range(2)}}
-    assert [each.id for each in of_type(node.memory(0.1, **used), FreezeContainer)] == [stays]
+    assert [action.id for action in of_type(node.memory(0.1, **used), FreezeContainer)] == [stays]
     node.handle(ContainerFrozen(stays))
     node.now = 29.0
     assert not of_type(node.memory(0.5, **used), ThawContainer), "others may leave meanwhile"
@@ -326,7 +326,7 @@ def test_disk_that_is_about_to_be_full_stops_largest_writer_despite_its_request(
     node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), (("files", "scratch"),)))
     tasks = node.run(), node.run(files=Files(scratch=Scratch(target="/s", size_bytes=500 * GIB)))
     stopped = of_type(node.handle(DiskMeasured(GIB // 8, GIB, tuple(zip(tasks, sizes, strict=True)))), StopContainer)
-    assert [(each.id, "the most of all tasks" in each.reason) for each in stopped] == [(tasks[1], True)] * stops
+    assert [(action.id, "the most of all tasks" in action.reason) for action in stopped] == [(tasks[1], True)] * stops
 
 
 def test_full_disk_stops_only_tasks_that_exceed_their_request():
@@ -353,7 +353,7 @@ def test_full_disk_stops_only_tasks_that_exceed_their_request():
         "although its home has not acknowledged its end"
     )
     del sizes[hog]
-    assert [each.id for each in of_type(measured(), StopContainer)] == [next_]
+    assert [action.id for action in of_type(measured(), StopContainer)] == [next_]
     del sizes[next_]
     assert not of_type(measured(), StopContainer), "others fill the disk"
     (stop,) = of_type(
@@ -367,7 +367,7 @@ def test_volume_that_uses_up_the_disk_stops_only_its_writers(free, growth, stops
     node = Node()
     node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), (("volumes", "own"), ("volumes-writable", "own"))))
     mounts = (Volume("own", "/d", "big/sub"), Volume("own", "/d", "big", read_only=True), Volume("own", "/d", "other"))
-    writer, *_ = (node.run(files=Files(volumes=(each,))) for each in mounts)
+    writer, *_ = (node.run(files=Files(volumes=(mount,))) for mount in mounts)
     volumes = VolumeGrowth("ana", "big", GIB // growth), VolumeGrowth("ben", "other", GIB)
     stopped = of_type(node.handle(DiskMeasured(GIB // free, GIB, (), volumes=volumes)), StopContainer)
-    assert [(each.id, "in the volume big" in each.reason) for each in stopped] == [(writer, True)] * stops
+    assert [(action.id, "in the volume big" in action.reason) for action in stopped] == [(writer, True)] * stops

@@ -166,7 +166,7 @@ class ArrayControlMachine(RuleBasedStateMachine):
         assert {index for index, state in states.items() if state is State.CANCELLED} == self.cancelled
         assert {index for index, state in states.items() if state is State.SUCCEEDED} == self.done
         for state in State:
-            assert view.counts[state] == sum(each is state for each in states.values())
+            assert view.counts[state] == sum(task_state is state for task_state in states.values())
         assert view.state.final == (len(self.cancelled | self.done) == COUNT)
 
     @invariant()

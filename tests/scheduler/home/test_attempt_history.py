@@ -41,7 +41,7 @@ def test_recent_attempts_of_crashing_service_survive_home_restart():
     for _ in range(2):
         view = home.machine.job(job)
         previous = view.tasks[0].previous
-        assert [each.attempt for each in previous] == list(range(3, 3 + ATTEMPT_HISTORY_MAX))
+        assert [attempt.attempt for attempt in previous] == list(range(3, 3 + ATTEMPT_HISTORY_MAX))
         assert previous[-1].result == failed(10.0 + ATTEMPT_HISTORY_MAX + 1, weights=())
         assert view.last_failure == home.machine.explain(job).last_failure
         assert (view.last_failure.attempt, view.last_failure.unix_s) == (
@@ -63,7 +63,7 @@ def test_restart_backoff_is_not_reported_as_lack_of_capacity():
         home.handle(GossipReceived(node, "report", encode_gossip(report)))
     explained = home.machine.explain(job)
     assert explained.summary == "1 task waiting: backing off before the next attempt"
-    assert (explained.short, [each.kind for each in explained.blocks]) == ((), ["pause"])
+    assert (explained.short, [block.kind for block in explained.blocks]) == ((), ["pause"])
     home.wait(31.0)
     assert "insufficient cpu on 2 of 3 nodes" in home.machine.explain(job).summary
 

@@ -43,7 +43,9 @@ PROGRESS_CASES = {None: None, "new": JobProgress(), "begun": BEGUN, "ok": OK, "b
 
 @pytest.mark.parametrize("kind", list(After))
 def test_each_dependency_kind_matches_documentation(kind: After) -> None:
-    verdicts = {name: evaluate(Dependency(kind=kind, job=1), each, 10.0).value for name, each in PROGRESS_CASES.items()}
+    verdicts = {
+        name: evaluate(Dependency(kind=kind, job=1), progress, 10.0).value for name, progress in PROGRESS_CASES.items()
+    }
     assert verdicts == EXPECTED_STATES[kind]
 
 
@@ -63,8 +65,8 @@ def test_met_dependency_stays_met_for_any_update_order(kind: After, news: list[J
     if OK in news and BAD in news:
         return
     known, met = JobProgress(), False
-    for each in news:
-        known.merge(each)
+    for progress in news:
+        known.merge(progress)
         now_met = evaluate(Dependency(kind=kind, job=1), known, 10.0) is DependencyState.MET
         assert now_met or not met
         met = now_met
@@ -236,13 +238,13 @@ def test_job_status_is_visible_only_to_owner_among_watchers_on_same_home() -> No
     owner_jobs = [cluster.submit("n2", depending(kind, first)) for kind in (After.OK, After.ANY)]
     cluster.run(30)
     assert "no such job" in summary(cluster, eves[0])
-    assert all("that job is running" in summary(cluster, each) for each in owner_jobs), (
+    assert all("that job is running" in summary(cluster, job) for job in owner_jobs), (
         "eve's questions cost the owner nothing"
     )
     cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(1)
     assert "no such job" in summary(cluster, eves[0]), "nor does she hear how it ended"
-    assert [state(cluster, each) for each in owner_jobs] == [State.PENDING, State.RUNNING]
+    assert [state(cluster, job) for job in owner_jobs] == [State.PENDING, State.RUNNING]
 
 
 def test_held_job_waits_until_authorized_release() -> None:
@@ -351,7 +353,7 @@ def test_job_summary_has_state_of_each_dependency() -> None:
     cluster.submit("n2", msgspec.structs.replace(SPEC, queueing=Queueing(after=after)))
     cluster.world.hosts["n1"].request(CancelJob(cancelled, 0.0), lambda _: None)
     cluster.run(1)
-    assert [each.dependency_states for each in cluster.agent("n2").jobs()] == [("satisfied", "failed", "pending")]
+    assert [job.dependency_states for job in cluster.agent("n2").jobs()] == [("satisfied", "failed", "pending")]
 
 
 @pytest.mark.parametrize(("by", "shown"), [("user", ""), ("olga", "olga")])
@@ -360,4 +362,4 @@ def test_job_summary_names_canceller_other_than_owner(by: str, shown: str) -> No
     job = cluster.submit("n1", SPEC)
     cluster.world.hosts["n1"].request(CancelJob(job, 0.0, by=by), lambda _: None)
     cluster.run(1)
-    assert [(each.owner, each.cancelled_by) for each in cluster.agent("n1").jobs()] == [("user", shown)]
+    assert [(summary.owner, summary.cancelled_by) for summary in cluster.agent("n1").jobs()] == [("user", shown)]

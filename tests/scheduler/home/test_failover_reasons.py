@@ -25,7 +25,7 @@ def fail_over(home: Dispatcher, node: str) -> None:
 def refuse(home: Dispatcher, node: str, job: int, cause: str = NODE_RESTARTED) -> list[tuple[str, str, str]]:
     """Deliver a refusal that contains epochs, and return the resulting events."""
     (message,) = encode([Refused(job, ((0, 1),), cause, 1798281811, 1798281959)])
-    return [(each.kind, each.node, each.text) for each in home.handle(MessagesReceived(node, message)).notices]
+    return [(notice.kind, notice.node, notice.text) for notice in home.handle(MessagesReceived(node, message)).notices]
 
 
 def home_with_own_task(on_lost: OnLost) -> tuple[Dispatcher, int]:
@@ -61,7 +61,7 @@ def test_requeued_task_of_failed_home_has_an_event_and_a_last_failure():
     assert refuse(home, "n9", job) == [(NoticeKind.TASK_LOST, "n9", "lost: node n9 failed")]
     assert home.machine.explain(job).last_failure.reason == "node n9 failed"
     (task,) = home.machine.job(job).tasks
-    assert [each.reason for each in task.previous] == ["node n9 failed"], "the next attempt counts as a restart"
+    assert [attempt.reason for attempt in task.previous] == ["node n9 failed"], "the next attempt counts as a restart"
 
 
 @pytest.mark.parametrize(("failed", "text"), [(True, "failed"), (False, "restarted and does not have the task")])

@@ -46,7 +46,7 @@ def test_attempt_history_includes_node_whose_prolog_failed() -> None:
     nodes = [task.node for task in cluster.agent("n1").job(job).tasks]
     cluster.world.hosts[nodes[1]]._end_container(AllocationId(job, 1, 1), Result(error="prolog failed", unfit=True))
     cluster.run(3)
-    assert [each.node for task in cluster.agent("n1").job(job).tasks for each in task.previous] == nodes
+    assert [attempt.node for task in cluster.agent("n1").job(job).tasks for attempt in task.previous] == nodes
 
 
 def test_gang_restarts_ever_less_often_while_one_of_its_nodes_is_unfit() -> None:

@@ -195,7 +195,7 @@ class NodeResponseMachine(RuleBasedStateMachine):
         nodes: dict[AllocationId, set[str]] = {}
         for node, id_ in self.home.requested_attempts():
             nodes.setdefault(id_, set()).add(node)
-        assert all(len(each) == 1 for each in nodes.values())
+        assert all(len(node) == 1 for node in nodes.values())
         for index in range(5):
             attempts = sorted({id_.attempt for id_ in nodes if id_.index == index})
             assert attempts == list(range(1, len(attempts) + 1))
@@ -307,7 +307,7 @@ def test_at_most_once_task_waits_for_lease_expiry_after_ambiguous_refusal(cause:
     home.boot()
     home.receive(node, Refused(job, ((0, 1),), cause))
     waits = [item.wanted for _, item in home.wait(60.0) if isinstance(item, PendingJob)]
-    assert (waits, len({each.attempt for _, each in home.requested_attempts()})) == ([], 1)
+    assert (waits, len({allocation_id.attempt for _, allocation_id in home.requested_attempts()})) == ([], 1)
     assert any(isinstance(item, PendingJob) and item.wanted == 1 for _, item in home.wait(10.0))
 
 

@@ -66,7 +66,9 @@ def test_job_cancelled_before_start_is_filtered_by_cancel_time() -> None:
     assert (listed.state, listed.started_unix_s) == (State.CANCELLED, 0.0)
     assert listed.ended_unix_s == pytest.approx(cancelled_unix_s, abs=0.5)
     for since_unix_s, expected in ((cancelled_unix_s - 1, [job]), (cancelled_unix_s + 1, [])):
-        assert [each.id for each in cluster.agent("n1").jobs(JobFilter(active_since_unix_s=since_unix_s))] == expected
+        assert [
+            summary.id for summary in cluster.agent("n1").jobs(JobFilter(active_since_unix_s=since_unix_s))
+        ] == expected
 
 
 def test_listed_task_start_times_are_recovered_after_home_restart() -> None:

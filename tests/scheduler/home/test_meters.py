@@ -51,9 +51,9 @@ class Truth:
     def advance(self) -> None:
         length_s, self._until_s = self._world.kernel.now - self._until_s, self._world.kernel.now
         for host in self._world.hosts.values():
-            for id_, each in host.containers.items():
-                if each.running and not each.frozen:
-                    self.core_s[id_.job] += length_s * each.allocation.spec.request.cpu_milli / 1000
+            for id_, container in host.containers.items():
+                if container.running and not container.frozen:
+                    self.core_s[id_.job] += length_s * container.allocation.spec.request.cpu_milli / 1000
 
 
 def sized(cpu_milli: int, **fields: object):
@@ -96,7 +96,7 @@ def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pyte
     rng, cluster = random.Random(seed), Cluster(run_mean_s=120.0, usage_interval_s=5.0)
     truth = Truth(cluster, monkeypatch)
     shapes = ({}, {}, {"gang": Gang(2)}, {"array": ArrayRange(0, 1)})
-    jobs = [cluster.submit(f"n{rng.randint(1, 3)}", sized(300, **each)) for each in shapes]
+    jobs = [cluster.submit(f"n{rng.randint(1, 3)}", sized(300, **shape)) for shape in shapes]
     for _ in range(14):
         cluster.run(rng.uniform(1, 8))
         act(cluster, rng, rng.choice(jobs))
@@ -105,7 +105,7 @@ def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pyte
         request(cluster, f"n{job % 1000}", CancelJob(job, 0.0))
     cluster.run(10)
     homes = [cluster.agent(name)._parts.home for name in cluster.world.hosts]
-    by_job = {each.job: each.used.core_ms / 1000 for home in homes for each in home.usage.of_jobs(home.jobs)}
+    by_job = {job.job: job.used.core_ms / 1000 for home in homes for job in home.usage.of_jobs(home.jobs)}
     assert by_job == pytest.approx(dict(truth.core_s), abs=0.3)
     daily = sum(row.used.core_ms for home in homes for row in home.usage.rows()) / 1000
     assert daily == pytest.approx(sum(by_job.values()))
@@ -140,7 +140,7 @@ def test_update_of_a_requeued_job_does_not_change_its_earlier_attempt(monkeypatc
         request(cluster, "n1", UpdateJob(job, replace(spec, request=sized(cpu_milli).request)))
     request(cluster, "n1", CancelJob(job, 0.0))
     jobs = cluster.agent("n1")._parts.home.jobs
-    assert [each.request.cpu_milli for each in jobs[job].record.former_terms] == [1000]
+    assert [term.request.cpu_milli for term in jobs[job].record.former_terms] == [1000]
     (row,), _ = ended_tasks(jobs, None, (0, 0), 1)
     assert row.cpu_milli / 1000 * row.held_s == pytest.approx(truth.core_s[job], abs=0.3)
 
@@ -226,8 +226,8 @@ def test_requeued_exclusive_gang_is_charged_for_all_its_nodes(monkeypatch: pytes
     request(cluster, "n1", CancelJob(job, 0.0))
     rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, None, (0, 0), 9)
     (charged,) = cluster.agent("n1").usage()
-    assert min(each.cpu_milli for each in rows) >= 1000
-    assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
+    assert min(row.cpu_milli for row in rows) >= 1000
+    assert charged.used.core_ms == pytest.approx(sum(row.cpu_milli * row.held_s for row in rows), rel=0.02)
 
 
 @pytest.mark.parametrize("is_requeued", [True, False])
@@ -243,7 +243,10 @@ def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restar
     if is_requeued:
         request(cluster, "n1", RequeueJob(job))
     cluster.run(200)
-    assert [[each.node for each in task.previous] for task in cluster.agent("n1").job(job).tasks] == [["n1"], ["n2"]]
+    assert [[attempt.node for attempt in task.previous] for task in cluster.agent("n1").job(job).tasks] == [
+        ["n1"],
+        ["n2"],
+    ]
 
 
 def test_new_billing_weights_apply_only_to_later_time() -> None:
@@ -280,7 +283,7 @@ def test_member_that_outlives_its_home_and_first_node_is_charged(monkeypatch: py
     rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, None, (0, 0), 9)
     (charged,) = cluster.agent("n1").usage()
     assert charged.used.core_ms >= 59_000
-    assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
+    assert charged.used.core_ms == pytest.approx(sum(row.cpu_milli * row.held_s for row in rows), rel=0.02)
 
 
 @pytest.mark.parametrize("on_lost", [OnLost.REQUEUE, OnLost.FAIL])

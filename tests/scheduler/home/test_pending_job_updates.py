@@ -88,8 +88,8 @@ def test_partition_change_replaces_inherited_values_and_keeps_explicit_ones() ->
     assert_refused(
         cluster, make_update(cluster, job, {"partition": "b"}, time_limit_s=2 * LONG), InvalidSpec, "at most"
     )
-    for each in (job, bound):
-        send_event(cluster, make_update(cluster, each, {"partition": "b"}))
+    for job_id in (job, bound):
+        send_event(cluster, make_update(cluster, job_id, {"partition": "b"}))
     spec = cluster.agent("n1").job(job).spec
     assert (spec.priority, spec.time_limit_s, nodes_of(cluster, job)) == (2, LONG, ["n2"])
     assert state(cluster, bound) is State.PENDING

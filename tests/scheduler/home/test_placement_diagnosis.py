@@ -40,7 +40,7 @@ def test_failed_over_node_is_diagnosed_as_unreachable():
     view = view_of(2)
     error, labels = "it only stands in", ((FAILOVER_LABEL, "n1"),)
     view.update_report(Report("n2", 2, 1, 2, SIZE, SIZE, Resources(), accepting=False, trouble=error, labels=labels))
-    assert [str(each) for each in DiagnosisCache(view).diagnose(REQUEST, ()).disabled()] == ["1 node unreachable: n2"]
+    assert [str(group) for group in DiagnosisCache(view).diagnose(REQUEST, ()).disabled()] == ["1 node unreachable: n2"]
 
 
 def test_diagnosis_is_cached_until_one_percent_of_nodes_change():
@@ -67,6 +67,6 @@ def test_diagnosis_in_small_cluster_reflects_every_change():
 
 def test_diagnosis_cache_is_bounded():
     diagnoses = DiagnosisCache(view_of(2))
-    for each in range(CACHE_MAX + 10):
-        diagnoses.diagnose(REQUEST, (Constraint(f"label{each}"),))
+    for index in range(CACHE_MAX + 10):
+        diagnoses.diagnose(REQUEST, (Constraint(f"label{index}"),))
     assert len(diagnoses._cache) <= CACHE_MAX

@@ -20,4 +20,4 @@ def test_refused_attempt_is_not_a_restart() -> None:
     assert (allocation.id.attempt, allocation.restarts) == (2, 0)
     hosts["n1"].request(RequeueJob(job), lambda _: None)
     cluster.run(30)
-    assert [each.restarts for each in cluster.agent("n2").allocations()] == [1]
+    assert [running.restarts for running in cluster.agent("n2").allocations()] == [1]

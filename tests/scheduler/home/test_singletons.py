@@ -85,7 +85,7 @@ def test_simultaneous_singletons_do_not_deadlock() -> None:
     peak = 0
     for _ in range(600):
         cluster.run(0.1)
-        peak = max(peak, len(running(cluster, [int(str(each)) for each in responses])))
+        peak = max(peak, len(running(cluster, [int(str(response)) for response in responses])))
     assert (len(responses), peak) == (3, 1)
     states = [cluster.agent(f"n{int(str(job)) % 1000}").job_state(int(str(job))) for job in responses]
     assert states == [State.SUCCEEDED] * 3

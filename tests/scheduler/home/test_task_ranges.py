@@ -46,7 +46,7 @@ class RangeCluster(Cluster):
     """
 
     def __init__(self, *offers: str, run_mean_s: float = 0.03) -> None:
-        labels = tuple(((RANGES, each),) if each else () for each in offers)
+        labels = tuple(((RANGES, offer),) if offer else () for offer in offers)
         self.world = World(replace(plan(len(offers), run_mean_s), labels=labels))
         self.world.begin()
         self.run(5.0)
@@ -65,7 +65,7 @@ class RangeCluster(Cluster):
     def extended(self) -> set[bool]:
         """Return the kinds of the ranges that have slots."""
         hosts = self.world.hosts.values()
-        return {each.work.extended for host in hosts for each in host.workers.ranges.values() if each.slots}
+        return {range_.work.extended for host in hosts for range_ in host.workers.ranges.values() if range_.slots}
 
     def set_run_time(self, run_s: float, *names: str) -> None:
         for host in map(self.world.hosts.__getitem__, names or self.world.hosts):
@@ -73,8 +73,8 @@ class RangeCluster(Cluster):
 
     def running(self) -> int:
         hosts = self.world.hosts.values()
-        in_ranges = sum(len(each.running) for host in hosts for each in host.workers.ranges.values())
-        return in_ranges + sum(each.result is None for host in hosts for each in host.containers.values())
+        in_ranges = sum(len(range_.running) for host in hosts for range_ in host.workers.ranges.values())
+        return in_ranges + sum(container.result is None for host in hosts for container in host.containers.values())
 
 
 def array(count: int, throttle: int = 0, **facts: object) -> JobSpec:
@@ -342,7 +342,7 @@ def test_task_range_sent_to_crashed_agent_is_completed_elsewhere():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n3"].crash()
     job = cluster.submit("n1", array(600))
-    assert "n3" in {each.node for each in cluster.agent("n1")._parts.home.job(job).ranges.values()}
+    assert "n3" in {range_.node for range_ in cluster.agent("n1")._parts.home.job(job).ranges.values()}
     cluster.run(90)
     assert cluster.counts(job) == {State.SUCCEEDED: 600}
 
@@ -359,4 +359,6 @@ def test_late_result_of_returning_node_is_added_to_succeeded_task_of_large_array
     cluster.run(60)
     assert cluster.counts(job) == {State.SUCCEEDED: PACKED_TASKS_MIN}
     assert len(cluster.tasks(job)) == PACKED_TASKS_MIN
-    assert any(each.node == "n2" and each.result for task in cluster.tasks(job).values() for each in task.previous)
+    assert any(
+        attempt.node == "n2" and attempt.result for task in cluster.tasks(job).values() for attempt in task.previous
+    )

@@ -196,13 +196,13 @@ def begin_new_timeline(node: Node) -> list[object]:
 )
 def test_different_job_with_same_id_is_refused(holder: Node, order: Admit) -> None:
     responses = holder.sent_items(holder.receive("n1", order), "n1")
-    assert [type(each) for each in responses if isinstance(each, Admitted | Refused)] == [Refused]
+    assert [type(response) for response in responses if isinstance(response, Admitted | Refused)] == [Refused]
 
 
 def test_repeated_admission_of_same_job_is_idempotent(holder: Node) -> None:
     for order in (make_admit(), make_admit(timeline="")):
         responses = holder.sent_items(holder.receive("n1", order), "n1")
-        assert [type(each) for each in responses if isinstance(each, Admitted | Refused)] == [Admitted]
+        assert [type(response) for response in responses if isinstance(response, Admitted | Refused)] == [Admitted]
 
 
 def test_orphaned_task_is_reported_and_stopped_after_grace_period(holder: Node) -> None:
@@ -211,11 +211,13 @@ def test_orphaned_task_is_reported_and_stopped_after_grace_period(holder: Node) 
     assert holder.machine._parts.executor.reporter.report().orphans == (("n1", 1),)
     holder.now += 50
     sent = holder.sent_items(holder.handle(Timer()), "n1")
-    assert not any(isinstance(each, AllocationStatus) for each in sent), "it is none of the new ledger's business"
-    assert not any(isinstance(each, StopContainer) for each in holder.receive("n1", Stop(ID, "not known")))
+    assert not any(isinstance(message, AllocationStatus) for message in sent), "it is none of the new ledger's business"
+    assert not any(isinstance(action, StopContainer) for action in holder.receive("n1", Stop(ID, "not known")))
     holder.now += 51
-    assert any(isinstance(each, StopContainer) for each in holder.handle(Timer()))
-    assert not any(isinstance(each, RemoveContainer) for each in holder.handle(ContainerEnded(ID, Result(signal=15))))
+    assert any(isinstance(action, StopContainer) for action in holder.handle(Timer()))
+    assert not any(
+        isinstance(action, RemoveContainer) for action in holder.handle(ContainerEnded(ID, Result(signal=15)))
+    )
     holder.now += 100
     assert RemoveContainer(ID) in holder.handle(Timer())
     assert not holder.disk[ALLOCATIONS]
@@ -223,11 +225,11 @@ def test_orphaned_task_is_reported_and_stopped_after_grace_period(holder: Node) 
 
 def test_orphaned_task_is_listed_and_can_be_stopped_immediately(holder: Node) -> None:
     assert holder.machine.held_tasks()[0].home_away == ""
-    assert not any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(ID.job)))
+    assert not any(isinstance(action, StopContainer) for action in holder.handle(StopOrphans(ID.job)))
     begin_new_timeline(holder)
     assert holder.machine.held_tasks()[0].home_away == "n1 restarted with no record of this task"
-    assert not any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(2002)))
-    assert any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(ID.job)))
+    assert not any(isinstance(action, StopContainer) for action in holder.handle(StopOrphans(2002)))
+    assert any(isinstance(action, StopContainer) for action in holder.handle(StopOrphans(ID.job)))
 
 
 def test_late_admission_from_lost_ledger_is_eventually_stopped() -> None:
@@ -255,8 +257,8 @@ def test_late_gossip_about_replaced_ledger_orphans_no_task() -> None:
 def test_result_is_retained_for_ledger_that_issued_the_job(holder: Node) -> None:
     begin_new_timeline(holder)
     actions = holder.handle(ContainerEnded(ID, Result(exit_code=0)))
-    assert not any(isinstance(each, Ended) for each in holder.sent_items(actions, "n1"))
-    assert not any(isinstance(each, RemoveContainer) for each in holder.receive("n1", EndedAck((ID,))))
+    assert not any(isinstance(message, Ended) for message in holder.sent_items(actions, "n1"))
+    assert not any(isinstance(action, RemoveContainer) for action in holder.receive("n1", EndedAck((ID,))))
     back = holder.handle(MemberUp("n1", 1, 3, (Timeline("c", LATER + 1), Timeline("a", 1, 1))))
     assert Ended(ID, Result(exit_code=0)) in holder.sent_items(back, "n1")
 
@@ -275,8 +277,8 @@ def test_returning_home_readopts_orphaned_task(holder: Node) -> None:
     holder.now += 1000
     holder.actions.clear()
     sent = holder.sent_items(holder.handle(Timer()), "n1")
-    assert any(isinstance(each, AllocationStatus) and ID in each.ids for each in sent)
-    assert not any(isinstance(each, StopContainer) for each in holder.actions)
+    assert any(isinstance(message, AllocationStatus) and ID in message.ids for message in sent)
+    assert not any(isinstance(action, StopContainer) for action in holder.actions)
 
 
 def test_job_of_lost_ledger_is_not_reported_finished_while_it_may_run() -> None:
@@ -285,7 +287,7 @@ def test_job_of_lost_ledger_is_not_reported_finished_while_it_may_run() -> None:
     for after_s, expected in ((50, []), (150, [WatchedJobStatus(1009, False, owner="user")])):
         home.machine._parts.clock.sync(home.now, ZERO_UNIX_S + YEAR_S + after_s)
         sent = [item for _, item in home.receive("n1", WatchJob(1009, "user", False, -1))]
-        assert [each for each in sent if isinstance(each, WatchedJobStatus)] == expected
+        assert [message for message in sent if isinstance(message, WatchedJobStatus)] == expected
     dependent_home = Dispatcher()
     dependent_home.handle(MemberUp("n2", 2, 2, (Timeline("b", LATER),)))
     pending_job = dependent_home.submit(queueing=Queueing(after=(Dependency(After.ANY, 5002),)))
@@ -300,7 +302,7 @@ def test_home_ignores_tasks_of_other_ledger_with_same_name() -> None:
     home.handle(BeginTimeline("b", LATER))
     foreign_id = AllocationId(1009, 0, 1)
     actions = home.receive("n1", AllocationStatus((foreign_id,), (True,)), Ended(foreign_id, Result(exit_code=0)))
-    assert not any(isinstance(each, Stop | EndedAck) for each in home.sent_items(actions, "n1"))
+    assert not any(isinstance(message, Stop | EndedAck) for message in home.sent_items(actions, "n1"))
 
 
 def test_stored_job_sequence_is_readable_by_first_release(holder: Node) -> None:
@@ -317,7 +319,7 @@ def test_at_most_once_job_restored_from_other_machine_waits_for_manual_release()
     home.handle(BeginTimeline("b", LATER, from_other_host=True))
     home.receive(node, Refused(job, ((0, 1),), MAY_HAVE_RUN[0]))
     home.wait(10_000.0)
-    assert {each.attempt for _, each in home.requested_attempts()} == {1}
+    assert {allocation_id.attempt for _, allocation_id in home.requested_attempts()} == {1}
     assert "possibly from another host that still runs the job" in str(home.machine.explain(job))
     home.sent.clear()
     home.handle(ReleaseJob(job))

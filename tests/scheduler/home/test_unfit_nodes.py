@@ -25,7 +25,7 @@ IMAGE_UNAVAILABLE = Result(error="image busybox: no node that answers has it", u
 
 
 def local_report(node: Node) -> Report:
-    return next(each.report for each in node.machine.nodes() if each.name == "n9")
+    return next(status.report for status in node.machine.nodes() if status.name == "n9")
 
 
 def home(**config):
@@ -42,7 +42,7 @@ def test_task_moves_from_faulty_node_without_counting_toward_attempt_limit():
     ((first, id_),) = dispatcher.requested_attempts()
     dispatcher.receive(first, Admitted(job, ((0, 1),)), Ended(id_, IMAGE_UNAVAILABLE))
     pending = [item for _, item in dispatcher.sent if isinstance(item, PendingJob) and item.wanted][-1]
-    assert [(each.label, each.values) for each in pending.constraints] == [("node", (first,))]
+    assert [(constraint.label, constraint.values) for constraint in pending.constraints] == [("node", (first,))]
     second = "n2" if first == "n1" else "n1"
     dispatcher.receive("n1", PlaceTasks(1001, 1, job, second, 1))
     assert dispatcher.requested_attempts()[-1][0] == second
@@ -64,7 +64,7 @@ def test_task_with_setup_error_is_retried_on_other_node_first():
     dispatcher.receive(first, Ended(id_, taken))
     dispatcher.wait(1.0)
     pending = [item for _, item in dispatcher.sent if isinstance(item, PendingJob) and item.wanted][-1]
-    assert [(each.label, each.values) for each in pending.constraints] == [("node", (first,))]
+    assert [(constraint.label, constraint.values) for constraint in pending.constraints] == [("node", (first,))]
     dispatcher.receive("n1", PlaceTasks(1001, 1, job, "n2" if first == "n1" else "n1", 1))
     second, id_ = dispatcher.requested_attempts()[-1]
     assert second != first
@@ -81,7 +81,7 @@ def test_faulty_node_is_retried_with_exponential_backoff():
         node, id_ = dispatcher.requested_attempts()[-1]
         dispatcher.receive(node, Ended(id_, IMAGE_UNAVAILABLE))
         excluded_s = dispatcher.now
-        while any(each.excluded for each in dispatcher.machine._parts.home.jobs[job].unfit.values()):
+        while any(unfit.excluded for unfit in dispatcher.machine._parts.home.jobs[job].unfit.values()):
             dispatcher.wait(0.5)
         pauses.append(dispatcher.now - excluded_s)
         dispatcher.receive("n1", PlaceTasks(1001, order, job, node, 1))
@@ -205,7 +205,7 @@ def computed_offset(mine: tuple[int, float], *others: tuple[int, float]) -> int:
 
 def test_clock_that_differs_from_majority_is_wrong():
     clocks = [(1, 3600.0), (2, 0.0), (3, 5.0), (4, -5.0)]
-    offsets = [computed_offset(mine, *(each for each in clocks if each != mine)) for mine in clocks]
+    offsets = [computed_offset(mine, *(clock for clock in clocks if clock != mine)) for mine in clocks]
     assert abs(offsets[0] - 3600) < 10
     assert offsets[1:] == [0, 0, 0]
 
@@ -217,8 +217,8 @@ def test_lower_node_number_decides_which_of_two_differing_clocks_is_right():
 
 def test_three_differing_clocks_leave_one_node_working():
     clocks = [(1, 0.0), (2, 1000.0), (3, 2000.0)]
-    offsets = [computed_offset(mine, *(each for each in clocks if each != mine)) for mine in clocks]
-    assert [bool(each) for each in offsets] == [False, True, True]
+    offsets = [computed_offset(mine, *(clock for clock in clocks if clock != mine)) for mine in clocks]
+    assert [bool(offset) for offset in offsets] == [False, True, True]
 
 
 def test_stale_reports_after_suspend_do_not_mark_clock_wrong():

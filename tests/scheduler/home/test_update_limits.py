@@ -53,6 +53,6 @@ def test_usage_by_job_stays_with_the_account_that_the_job_has_left() -> None:
     cluster.world.hosts["n1"].crash()
     cluster.world.hosts["n1"].start()
     home = cluster.agent("n1")._parts.home
-    by_job = {each.account: each.used.core_ms for each in home.usage.of_jobs(home.jobs)}
-    assert by_job == {each.account: each.used.core_ms for each in home.usage.rows()}
+    by_job = {row.account: row.used.core_ms for row in home.usage.of_jobs(home.jobs)}
+    assert by_job == {row.account: row.used.core_ms for row in home.usage.rows()}
     assert 0 < by_job["a"] < by_job["b"]

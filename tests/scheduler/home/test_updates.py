@@ -55,7 +55,7 @@ def container_memory_mib(cluster: Cluster, job: int) -> set[int]:
 
 
 def running(cluster: Cluster, job: int) -> int:
-    containers = [each for host in cluster.world.hosts.values() for each in host.containers.items()]
+    containers = [entry for host in cluster.world.hosts.values() for entry in host.containers.items()]
     return sum(id_.job == job and container.result is None for id_, container in containers)
 
 
@@ -111,7 +111,9 @@ class TimeLimitCluster(Cluster):
 
     def update_event(self, limit_s: float | None, *tasks: int, operator: bool = True) -> UpdateJob:
         spec = msgspec.structs.replace(self.agent("n1").job(self.job).spec, time_limit_s=limit_s)
-        return UpdateJob(self.job, spec, tuple((each, each) for each in tasks), sets_time_limit=True, operator=operator)
+        return UpdateJob(
+            self.job, spec, tuple((index, index) for index in tasks), sets_time_limit=True, operator=operator
+        )
 
     def apply(self, update_event: UpdateJob) -> None:
         self.world.hosts["n1"].request(update_event, lambda _: None)
@@ -259,8 +261,8 @@ def test_unresponsive_node_counts_as_refusal() -> None:
     home = next(name for name in cluster.world.hosts if name != node)
     if node == "n1":
         job = next(
-            each for each in (cluster.submit(home) for _ in range(20))
-            if (cluster.run(1.0) or cluster.agent(home).job(each).tasks[0].node) != home
+            job_id for job_id in (cluster.submit(home) for _ in range(20))
+            if (cluster.run(1.0) or cluster.agent(home).job(job_id).tasks[0].node) != home
         )  # fmt: skip
         node = cluster.agent(home).job(job).tasks[0].node
     else:
@@ -303,7 +305,9 @@ def test_late_older_update_does_not_undo_newer_one() -> None:
         for action in node.receive("n1", command):
             if isinstance(action, UpdateContainer):
                 node.handle(ContainerUpdated(id_, action.revision, ""))
-    assert [each.allocation.spec.request.cpu_milli for each in node.actions if isinstance(each, UpdateContainer)] == [
+    assert [
+        action.allocation.spec.request.cpu_milli for action in node.actions if isinstance(action, UpdateContainer)
+    ] == [
         200,
         300,
     ]

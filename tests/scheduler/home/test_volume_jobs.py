@@ -108,8 +108,8 @@ def test_evicted_job_follows_two_volumes_that_move_one_after_the_other(order: tu
 
 def test_job_is_released_from_a_failover_agent_when_its_volume_is_deleted() -> None:
     cluster = VolumeCluster()
-    for each in cluster.world.hosts.values():
-        each.post(SetAccepting(False))
+    for sim_host in cluster.world.hosts.values():
+        sim_host.post(SetAccepting(False))
     host = cluster.world.hosts["n2"]
     host.labels = (*host.labels, (FAILOVER_LABEL, "n1"))
     host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))

@@ -66,9 +66,9 @@ def test_renumbered_home_still_owns_old_jobs_and_reuses_no_id(before: int, after
     now_s += 100
     node.handle(BeginTimeline("b", first_sequence(now_s, after, last_sequence(node.disk, after))))
     issued += [submit(node) for _ in range(3)]
-    assert [home_number(each) for each in issued] == [before] * 3 + [after] * 3
+    assert [home_number(job_id) for job_id in issued] == [before] * 3 + [after] * 3
     for _ in range(2):
-        assert all(node.machine._parts.home.job_ids.has_issued(each) for each in issued)
+        assert all(node.machine._parts.home.job_ids.has_issued(job_id) for job_id in issued)
         assert not node.machine._parts.home.job_ids.has_issued(issued[-1] + issued[-1] - issued[-2])
         node.boot()
     assert submit(node) > issued[-1]
@@ -105,7 +105,7 @@ def test_each_array_element_has_unique_job_id(number: int) -> None:
     """As in Slurm, the last element shares the array's ID, which refers to all elements."""
     node = Node(number=number)
     before, arrays = submit(node), [ArrayRange(0, 9), ArrayRange(3, 9, 2), ArrayRange(0, 40, 1, 0, ((0, 1), (40, 40)))]
-    jobs = [submit_array(node, each) for each in arrays]
+    jobs = [submit_array(node, array) for array in arrays]
     after = submit(node)
     for _ in range(2):
         seen = {before, after}
@@ -118,7 +118,7 @@ def test_each_array_element_has_unique_job_id(number: int) -> None:
             assert seen.isdisjoint({job, *ids.values()})
             seen |= {job, *ids.values()}
             assert max(seen) < 2**32
-        assert [node.machine.element(each) for each in (before, *jobs, after)] == [None] * 5
+        assert [node.machine.element(job_id) for job_id in (before, *jobs, after)] == [None] * 5
         assert node.machine.element(make_job_id(split_job_id(after)[0] + 1, number)) is None
         node.boot()
     assert submit(node) > after

@@ -74,7 +74,7 @@ def patched(old, **fields):
 def test_label_form_has_no_typed_fields_and_converts_back(spec):
     old = downgrade_spec(spec, True)
     assert (old.project, old.deploy, old.files.external_volumes, old.files.root_volume) == ("", Deploy(), (), "")
-    assert all(each.mode == 0o400 for each in old.files.secrets)
+    assert all(secret.mode == 0o400 for secret in old.files.secrets)
     assert upgrade_spec(old, True) == spec
     assert upgrade_spec(spec, True) is spec
 

@@ -57,7 +57,8 @@ def test_network_options_become_node_requirements() -> None:
     check(requested)
     job = JobSpec("a", ("true",), Resources(1, 1 << 20))
     assert [
-        (each.label, *each.values) for each in requirements(msgspec.structs.replace(job, networking=requested))
+        (requirement.label, *requirement.values)
+        for requirement in requirements(msgspec.structs.replace(job, networking=requested))
     ] == [
         ("network", "publish"),
         ("network", "rates"),

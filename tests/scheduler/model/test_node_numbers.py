@@ -68,11 +68,13 @@ def test_ids_with_shared_node_number_resolve_to_issuing_home() -> None:
     index.set("n1", 1, ())
     index.set("n2", 2, (Timeline("a"),))
     index.set("n3", 2, (Timeline("b", 5000),))
-    assert [index.home_of(each) for each in (1001, 1002, 4999_002, 5000_002, 9999_002, 1004)] == [
+    assert [index.home_of(job_id) for job_id in (1001, 1002, 4999_002, 5000_002, 9999_002, 1004)] == [
         "n1", "n2", "n2", "n3", "n3", None,
     ]  # fmt: skip
     index.set("n3", 4, (Timeline("c", 6000, number=4), Timeline("b", 5000, 5001, number=2)))
-    assert [index.home_of(each) for each in (1002, 5000_002, 6000_004)] == ["n2", "n3", "n3"], "it kept its old jobs"
+    assert [index.home_of(job_id) for job_id in (1002, 5000_002, 6000_004)] == ["n2", "n3", "n3"], (
+        "it kept its old jobs"
+    )
     index.remove("n2")
     assert index.home_of(1002) == "n3", "who would know that it is gone"
 
@@ -92,4 +94,4 @@ def test_jobs_unknown_to_copied_data_directory_resolve_to_original_home(names: t
     timelines = {"n2": (Timeline("a"),), "copy": (Timeline("b", 5000), Timeline("a", 1, 20))}
     for name in names:
         index.set(name, 2, timelines[name], boot_epoch=8 if name == "copy" else 7)
-    assert [index.home_of(each) for each in (20_002, 21_002, 4999_002, 5000_002)] == ["copy", "n2", "n2", "copy"]
+    assert [index.home_of(job_id) for job_id in (20_002, 21_002, 4999_002, 5000_002)] == ["copy", "n2", "n2", "copy"]

@@ -136,7 +136,7 @@ def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
     assert upgrade_spec(msgspec.msgpack.decode(stored, type=JobSpec), True) == spec
     # The size of a map's header depends on how many fields its struct has.
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(downgrade_spec(spec, True))) == msgspec.msgpack.decode(stored)
-    assert [each.mode for each in spec.files.secrets] == [0o440, 0o444]
+    assert [secret.mode for secret in spec.files.secrets] == [0o440, 0o444]
     assert (spec.files.external_volumes, spec.deploy.volumes, spec.deploy.is_global) == (("rows",), ("/cache",), True)
     assert (spec.placement.labels, spec.constraints, dict(spec.env).keys()) == ((), (), {"A", "Z"})
 
@@ -164,7 +164,7 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(msgspec.structs.replace(record, s
 def test_options_that_the_previous_release_lacks_are_gated(code):
     script = "from scheduler.model.options import OPTIONS; print(*(each.field for each in OPTIONS))"
     known = set(output_of(code[PREVIOUS], script, b"").decode().split())
-    assert {each.field for each in OPTIONS if each.since <= PREVIOUS} == known
+    assert {option.field for option in OPTIONS if option.since <= PREVIOUS} == known
 
 
 def test_health_check_of_an_image_keeps_the_bytes_that_its_digest_covers(code):

@@ -93,7 +93,7 @@ def test_large_script_stays_on_home_until_fetched() -> None:
 
 
 def test_script_job_requires_nodes_that_allow_scripts() -> None:
-    needed = {each.values for each in requirements(spec(user=ANA, image="host"))}
+    needed = {requirement.values for requirement in requirements(spec(user=ANA, image="host"))}
     assert needed == {("users",), ("scripts",), ("files",)}
     (one,) = requirements(spec())
     assert describe_missing(one) == "jobs may not use the host's scripts"

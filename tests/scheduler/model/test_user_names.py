@@ -31,5 +31,5 @@ def test_derived_names_fit_job_names_and_dns(name):
 
 def test_short_names_keep_users_apart():
     assert short_name("ana.b") == "ana.b"
-    assert len({short_name(each) for each in ("ana-b", "Ana-b", "ana@b", "ana\\b")}) == 4
+    assert len({short_name(name) for name in ("ana-b", "Ana-b", "ana@b", "ana\\b")}) == 4
     assert dns_name("Ana@corp.example") == "ana.corp.example"

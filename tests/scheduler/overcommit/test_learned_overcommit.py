@@ -59,12 +59,12 @@ class Node:
                 self.disk[change.table][change.key] = change.value
             else:
                 self.disk[change.table].pop(change.key, None)
-        self.published += [each for each in outcome.actions if isinstance(each, Publish)]
+        self.published += [action for action in outcome.actions if isinstance(action, Publish)]
         return [
             item
-            for each in outcome.actions
-            if isinstance(each, Send) and each.to == "n1"
-            for item in decode(each.message, 1 << 20)
+            for action in outcome.actions
+            if isinstance(action, Send) and action.to == "n1"
+            for item in decode(action.message, 1 << 20)
         ]
 
     def admit(self, request=DEFAULT_REQUEST, memory=0.1, use=0.1, **spec):
@@ -75,7 +75,7 @@ class Node:
         id_ = AllocationId(next(self.numbers) * 1000 + 1, 0, 1)
         command = Admit(id_.job, "ana", JobSpec("web", ("x",), request, **spec), ((0, 1),), self.epoch)
         responses = self.handle(MessagesReceived("n1", *encode([command], 1 << 20)))
-        (response,) = [each for each in responses if isinstance(each, Admitted | Refused)]
+        (response,) = [response for response in responses if isinstance(response, Admitted | Refused)]
         if isinstance(response, Refused):
             return response.cause
         self.live[id_] = use, round(memory * request.memory_bytes)
@@ -173,7 +173,7 @@ def test_memory_is_overcommitted_only_with_limits_swap_or_operator_setting():
 
 
 def test_new_node_starts_from_gossiped_statistics(knowing):
-    digest = [each.value for each in knowing.published if each.key == GOSSIP_KEY][-1]
+    digest = [action.value for action in knowing.published if action.key == GOSSIP_KEY][-1]
     assert len(digest) < 200
     fresh, seeded = Node("n8", learn_cpu=True), Node("n7", learn_cpu=True)
     seeded.handle(GossipReceived("n9", GOSSIP_KEY, digest))
@@ -186,7 +186,7 @@ def test_idle_node_gossips_no_statistics():
     node.admit(use=0.0)
     for _ in range(30):
         node.step()
-    assert [each for each in node.published if each.key == GOSSIP_KEY] == []
+    assert [action for action in node.published if action.key == GOSSIP_KEY] == []
 
 
 def test_task_larger_than_node_is_infeasible_despite_overcommit(knowing):

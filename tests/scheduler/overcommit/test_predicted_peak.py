@@ -21,7 +21,7 @@ HARD, EASY = (1,), (2,)
 
 def peak(estimator, tasks):
     """Return the predicted peak demand in cores of `tasks`, given as tuples of name, group and request."""
-    loads = [estimator.load(*each) for each in tasks]
+    loads = [estimator.load(*task) for task in tasks]
     return estimator.peak_of(PeakContribution(*map(sum, zip(*loads, strict=True)))) if loads else 0.0
 
 
@@ -38,7 +38,7 @@ class Node:
         used = {task: min(1.0, share * self.busy(step) * chance(1)) for task, (_, share) in self.live.items()}
         self.over.append(sum(used.values()) > CORES)
         self.ratios.append(len(self.live) / CORES)
-        self.estimator.learn(step, [Sample(task, self.kind(task), 1.0, each) for task, each in used.items()], CORES)
+        self.estimator.learn(step, [Sample(task, self.kind(task), 1.0, usage) for task, usage in used.items()], CORES)
         while peak(self.estimator, [(task, self.kind(task), 1.0) for task in self.live]) + 1 <= CORES:
             life = self.rng.expovariate(1 / 100)
             self.live[self.number] = (step + life, 0.3 if self.kind(self.number) == HARD else 0.05)
@@ -58,8 +58,8 @@ def test_overcommit_is_high_and_stays_within_accepted_risk(swing):
     assert max(node.ratios[:12]) <= 2.1, "at first it is careful"
     assert sum(node.over) / len(node.over) < 0.01
     if swing:
-        night = [each for step, each in enumerate(node.ratios) if step > settled and step % 288 in range(200, 230)]
-        noon = [each for step, each in enumerate(node.ratios) if step > settled and step % 288 in range(60, 90)]
+        night = [ratio for step, ratio in enumerate(node.ratios) if step > settled and step % 288 in range(200, 230)]
+        noon = [ratio for step, ratio in enumerate(node.ratios) if step > settled and step % 288 in range(60, 90)]
         assert sum(night) / len(night) > 1.2 * sum(noon) / len(noon), "what is free at night is used at night"
 
 
@@ -112,7 +112,7 @@ def test_growing_tasks_do_not_inflate_estimate_for_new_task():
         tasks = [(number, step // 144 - number) for number in range(max(0, step // 144 - 9), step // 144 + 1)]
         samples = [Sample(number, (), 1.0, 0.05 + 0.01 * age + step % 144 / 14_400) for number, age in tasks]
         estimator.learn(step, samples, 8)
-    here = [(each.task, (), 1.0) for each in samples]
+    here = [(sample.task, (), 1.0) for sample in samples]
     assert peak(estimator, [*here, ("new", (), 1.0)]) < peak(estimator, here) + 0.3
 
 
@@ -128,6 +128,6 @@ def test_overload_raises_later_predictions():
 def test_estimator_state_is_bounded():
     estimator = PeakEstimator(0.001)
     for step in range(PEAKS_MAX + 10):
-        estimator.learn(step, [Sample((step, each), (step * 3 + each,), 1.0, 0.1) for each in range(3)], 8)
+        estimator.learn(step, [Sample((step, index), (step * 3 + index,), 1.0, 0.1) for index in range(3)], 8)
     assert (len(estimator.levels.tasks), len(estimator.levels.relatives)) == (3, RELATIVES_MAX)
     assert len(estimator.peaks) == PEAKS_MAX

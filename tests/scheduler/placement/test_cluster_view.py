@@ -33,9 +33,9 @@ def report(name: str, sequence: int, committed: Resources = NOTHING, **overrides
 def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
     """Build n1's view of a cluster in which all reporting nodes are alive."""
     view = ClusterView("n1", 1, POLICIES[policy], 5)
-    for each in reports:
-        view.set_membership(each.node, Membership.ALIVE, each.number)
-        view.update_report(each)
+    for report in reports:
+        view.set_membership(report.node, Membership.ALIVE, report.number)
+        view.update_report(report)
     return view
 
 

@@ -51,7 +51,7 @@ def test_gossiped_image_list_fits_one_kilobyte_and_keeps_first_images(held: list
 def test_decoded_image_list_is_bounded_for_any_input(value: bytes) -> None:
     held = decode(value)
     assert len(held) <= HELD_MAX
-    assert all(len(each) == PREFIX_BYTES for each in held)
+    assert all(len(prefix) == PREFIX_BYTES for prefix in held)
 
 
 @given(st.lists(digests, max_size=8), st.lists(digests, max_size=8))

@@ -171,7 +171,7 @@ class Cluster:
         )  # fmt: skip
 
 
-@pytest.mark.parametrize("policy", [name for name, each in POLICIES.items() if not each.uses_residue])
+@pytest.mark.parametrize("policy", [name for name, policy in POLICIES.items() if not policy.uses_residue])
 @pytest.mark.parametrize("per_mille", [0, 5, 100])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow

@@ -93,7 +93,7 @@ def test_affinity_tags_of_in_flight_tasks_are_added_to_reported_tags():
         ("labels", ("a,b",)),
         ("per_node", -1),
         ("spread", "~runs"),
-        ("near", tuple(f"id:{each}" for each in range(1, 10))),
+        ("near", tuple(f"id:{job_id}" for job_id in range(1, 10))),
     ],
 )
 def test_invalid_rule_is_rejected_with_field_name(field: str, value: object):
@@ -261,7 +261,7 @@ def test_anti_affinity_holds_for_concurrent_submissions_at_different_homes():
         cluster.world.hosts[home].request(SubmitJob("user", job_spec, 0.0), responses.append)
     cluster.run(20)
     places: Counter[str] = Counter()
-    for home, job in zip(("n1", "n2", "n3"), sorted(responses, key=lambda each: each % 1000), strict=True):
+    for home, job in zip(("n1", "n2", "n3"), sorted(responses, key=lambda job_id: job_id % 1000), strict=True):
         places += cluster.tasks_per_node(home, job)
     assert places == {"n1": 1, "n2": 1, "n3": 1}
 

@@ -23,7 +23,9 @@ class CheckedMachines(Machines):
 
     def post(self, host, event):
         super().post(host, event)
-        item_types = isinstance(event, MessagesReceived) and [type(each) for each in decode(event.message, 1 << 20)]
+        item_types = isinstance(event, MessagesReceived) and [
+            type(message) for message in decode(event.message, 1 << 20)
+        ]
         if isinstance(event, GossipReceived) or item_types == [ReportUpdate]:
             rest = host.agent._finish(Effects(self.kernel.now))
             self.reports += 1

@@ -45,10 +45,10 @@ def test_multi_node_batch_script_uses_its_licence_once() -> None:
     cluster = Cluster(run_mean_s=1e6)
     set_setting(cluster, "licence/solver", Licence(count=2))
     script = replace(LICENSED, argv=(), script=Script(text="#!/bin/sh\n"), gang=Gang(nodes=3))
-    labels = tuple((each.label, each.values[0]) for each in requirements(script))
+    labels = tuple((requirement.label, requirement.values[0]) for requirement in requirements(script))
     for host in cluster.world.hosts.values():
         host.labels = (*host.labels, *labels)
         host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
     cluster.run(10)
-    jobs = [cluster.submit("n1", each) for each in (script, LICENSED, LICENSED)]
+    jobs = [cluster.submit("n1", spec) for spec in (script, LICENSED, LICENSED)]
     assert states(cluster, *jobs) == [State.RUNNING, State.RUNNING, State.PENDING]

@@ -38,7 +38,7 @@ def whole_nodes(cluster: Cluster, gang: Gang | None = None, on: str = "") -> Job
 
 def racks_of(cluster: Cluster, job: int) -> str:
     cluster.run(10)
-    running = (name for name in RACKS for each in cluster.agent(name).allocations() if each.id.job == job)
+    running = (name for name in RACKS for allocation in cluster.agent(name).allocations() if allocation.id.job == job)
     return "".join(sorted(RACKS[name] for name in running))
 
 
@@ -76,7 +76,7 @@ def test_gang_larger_than_any_rack_is_explained_and_blocks_nothing(cluster: Clus
     spec = whole_nodes(cluster, Gang(nodes=4, within="rack"))
     (warning,) = cluster.agent("n1").warnings("user", spec, 0.0)
     assert "needs 4 nodes with the same rack at once, but only 3 could run its tasks" in warning
-    jobs = [cluster.submit("n1", each) for each in (spec, whole_nodes(cluster, Gang(nodes=6)))]
+    jobs = [cluster.submit("n1", job_spec) for job_spec in (spec, whole_nodes(cluster, Gang(nodes=6)))]
     cluster.run(10)
     assert [cluster.agent("n1").job_state(job) for job in jobs] == [State.PENDING, State.RUNNING]
 

@@ -44,7 +44,7 @@ class MixedCluster(RuleCluster):
     """Two nodes with four cores, and one with a single core and two GPUs."""
 
     def __init__(self, settings: dict[str, AnySetting]) -> None:
-        needs = ((each.label, each.values[0]) for each in requirements(SCRIPT))
+        needs = ((requirement.label, requirement.values[0]) for requirement in requirements(SCRIPT))
         labels = (*needs, (RANGES, RANGES_FOR_ALL), (LIMITS, f"{TIME},{ACCOUNTING}"))
         self.world = World(dataclasses.replace(plan(3, 1e9), labels=(labels,) * 3, capacities=CAPACITIES))
         self.world.begin()
@@ -54,13 +54,17 @@ class MixedCluster(RuleCluster):
     def running(self, job: int) -> dict[str, int]:
         """Map the job's nodes, in rank order, to the millicores that each has allocated to it."""
         self.run(5.0)
-        held = ((each, node) for node in self.world.hosts for each in self.agent(node).allocations())
-        ranked = sorted((each.id.index, node, each.spec.request.cpu_milli) for each, node in held if each.id.job == job)
+        held = ((allocation, node) for node in self.world.hosts for allocation in self.agent(node).allocations())
+        ranked = sorted(
+            (allocation.id.index, node, allocation.spec.request.cpu_milli)
+            for allocation, node in held
+            if allocation.id.job == job
+        )
         return {node: cpu_milli for _, node, cpu_milli in ranked}
 
     def row(self, job: int) -> JobRow:
         summaries = self.agent("n1").jobs(JobFilter(tasks=ShownTasks.ALL))
-        return next(lines(to_builtins(render.summary(next(each for each in summaries if each.id == job)))))
+        return next(lines(to_builtins(render.summary(next(summary for summary in summaries if summary.id == job)))))
 
     def update(self, job: int, tasks: Ranges = (), **fields: object) -> None:
         parts = self.agent("n1")._parts
@@ -189,7 +193,7 @@ def test_pending_element_gets_its_own_time_limit_within_the_limits() -> None:
     assert (cluster.row(job).index, cluster.row(job).asked["time_limit_s"]) == (2, 800.0)
     assert cluster.agent("n1")._parts.home.job(job).planning_spec.time_limit_s == 800.0
     cluster.run(30.0)
-    (held,) = (each for node in cluster.world.hosts for each in cluster.agent(node).allocations())
+    (held,) = (allocation for node in cluster.world.hosts for allocation in cluster.agent(node).allocations())
     assert (held.id.index, held.spec.time_limit_s) == (2, 800.0)
 
 

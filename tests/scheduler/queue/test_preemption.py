@@ -146,16 +146,16 @@ def test_gang_is_preempted_and_preempts_as_a_unit() -> None:
     cluster = tiered_cluster(nodes=2)
     low = cluster.submit("n1", spec(gang=Gang(nodes=2)))
     cluster.run(3)
-    assert {each.state for each in cluster.agent("n1").job(low).tasks} == {State.RUNNING}
+    assert {task.state for task in cluster.agent("n1").job(low).tasks} == {State.RUNNING}
     one = cluster.submit("n2", spec("high", time_limit_s=20.0))
     cluster.run(10)
     assert running(cluster, [one]) == [one]
-    assert {each.state for each in cluster.agent("n1").job(low).tasks} == {State.PENDING}
+    assert {task.state for task in cluster.agent("n1").job(low).tasks} == {State.PENDING}
     cluster.run(30)
-    assert {each.state for each in cluster.agent("n1").job(low).tasks} == {State.RUNNING}
+    assert {task.state for task in cluster.agent("n1").job(low).tasks} == {State.RUNNING}
     wide = cluster.submit("n2", spec("higher", gang=Gang(nodes=2)))
     cluster.run(15)
-    assert {each.state for each in cluster.agent("n2").job(wide).tasks} == {State.RUNNING}
+    assert {task.state for task in cluster.agent("n2").job(wide).tasks} == {State.RUNNING}
     assert AllocationId(low, 0, 3) not in cluster.world.hosts["n1"].containers
 
 
@@ -253,8 +253,8 @@ def test_preempted_job_that_must_not_rerun_ends(shape: dict[str, object]) -> Non
     cluster.submit("n1", spec("high", time_limit_s=20.0))
     cluster.run(60)
     tasks = cluster.agent("n1").job(low).tasks
-    assert {each.attempt for each in tasks} == {1}
-    (preempted,) = [each for each in tasks if each.state is State.LOST]
+    assert {task.attempt for task in tasks} == {1}
+    (preempted,) = [task for task in tasks if task.state is State.LOST]
     assert preempted.reason.startswith("preempted on")
 
 

@@ -318,8 +318,8 @@ def test_queue_listing_supports_count_and_owner_filters() -> None:
     for number in range(1, 6):
         lead.report_pending("n2", number * 1000 + 2, owner="ann" if number % 2 else "ben")
     machine = lead.machine
-    assert [(each.job, each.position) for each in machine.waiting(count=2)] == [(1002, 0), (2002, 1)]
-    assert [(each.job, each.position) for each in machine.waiting(owner="ben", count=9)] == [(2002, 1), (4002, 3)]
+    assert [(entry.job, entry.position) for entry in machine.waiting(count=2)] == [(1002, 0), (2002, 1)]
+    assert [(entry.job, entry.position) for entry in machine.waiting(owner="ben", count=9)] == [(2002, 1), (4002, 3)]
     assert machine.queue_length(lead.now)[:3] == (5, 5, 5)
 
 
@@ -344,7 +344,7 @@ def test_empty_queue_and_second_job_are_gossiped_immediately_and_length_as_load(
     for job in (1002, 2002, 3002):
         lead.report_pending("n2", job, wanted=0)
     assert lead.published[-1].waiting == 0
-    assert [each.waiting for each in lead.published_as_load] == [3]
+    assert [status.waiting for status in lead.published_as_load] == [3]
 
 
 def test_long_queue_is_served_in_bounded_passes():

@@ -64,7 +64,7 @@ class RuleCluster(Cluster):
     """Three nodes with one core and two GPUs each, on which only the tasks of ranges finish on their own."""
 
     def __init__(self, settings: dict[str, AnySetting], run_mean_s: float = 1e9) -> None:
-        needs = ((each.label, each.values[0]) for each in requirements(SHAPES["heterogeneous"]))
+        needs = ((requirement.label, requirement.values[0]) for requirement in requirements(SHAPES["heterogeneous"]))
         labels, capacity = (*needs, (RANGES, RANGES_FOR_ALL)), Resources(1000, 1024 * MIB, (("gpu", 2),))
         self.world = World(dataclasses.replace(plan(3, run_mean_s), labels=(labels,) * 3, capacities=(capacity,) * 3))
         self.world.begin()

@@ -52,7 +52,7 @@ def test_rank_order_is_independent_of_clock_offset(
     first: tuple[int, float, float], second: tuple[int, float, float], by: Ranking, offset_s: float
 ) -> None:
     def order(shift_s: float) -> float:
-        one, two = (rank(each[0], each[1] + shift_s, 0, each[2], by) for each in (first, second))
+        one, two = (rank(job[0], job[1] + shift_s, 0, job[2], by) for job in (first, second))
         return one.score - two.score
 
     assert order(0.0) == pytest.approx(order(offset_s), abs=1e-3)
@@ -148,7 +148,7 @@ def test_queue_order_matches_fair_share_factors_after_incremental_reranking(
         match rng.randrange(8):
             case 0:
                 known = rng.sample(owners, rng.randrange(4))
-                charges = tuple((*each, rng.choice((0.0, rng.uniform(0, 1e4)))) for each in known)
+                charges = tuple((*owner, rng.choice((0.0, rng.uniform(0, 1e4)))) for owner in known)
                 pending_jobs.shares.on_usage_charges(f"n{rng.randrange(3)}", charges)
             case 1:
                 pending_jobs.remove(job)
@@ -180,7 +180,9 @@ def test_reranking_long_queue_does_not_block_scheduling() -> None:
     cluster = Cluster(run_mean_s=20.0)
     jobs = [cluster.submit("n2") for _ in range(3 * RERANK_BATCH_SIZE)]
     cluster.run(120)
-    leader = next(each for each in map(cluster.agent, ("n1", "n2", "n3")) if each._parts.leader.leading)._parts.leader
+    leader = next(
+        agent for agent in map(cluster.agent, ("n1", "n2", "n3")) if agent._parts.leader.leading
+    )._parts.leader
     assert not leader.waitlist.shares.stale
     factor = leader.waitlist.shares.factor("", "user")
     assert factor < 1
@@ -201,14 +203,14 @@ def test_daily_and_per_job_usage_agree_under_faults(seed: int) -> None:
     for host in world.hosts.values():
         if host.agent is None or drawn.features.short_history:
             continue
-        by_day = sum((each.used for each in host.agent.usage()), UsageTotals())
-        by_job = sum((each.used for each in host.agent.usage_of_jobs()), UsageTotals())
+        by_day = sum((row.used for row in host.agent.usage()), UsageTotals())
+        by_job = sum((job.used for job in host.agent.usage_of_jobs()), UsageTotals())
         assert by_day == by_job, f"seed {seed}, {host.name}"
         assert by_day.succeeded <= by_day.attempts
         done = {job.id: job.counts for job in host.agent.jobs()}
-        for each in host.agent.usage_of_jobs():
-            succeeded = next(count for state, count in done[each.job].items() if state.value == "succeeded")
-            assert each.used.succeeded == succeeded, f"seed {seed}, job {each.job}"
+        for job in host.agent.usage_of_jobs():
+            succeeded = next(count for state, count in done[job.job].items() if state.value == "succeeded")
+            assert job.used.succeeded == succeeded, f"seed {seed}, job {job.job}"
 
 
 def test_usage_is_charged_by_request_and_survives_restart() -> None:
@@ -253,22 +255,22 @@ def test_lighter_user_is_served_first_despite_later_submission() -> None:
     for owner in ("greedy", "greedy", "greedy", "greedy", "modest"):
         submit(owner, whole)
     cluster.run(10)
-    pending_jobs = [each.job for each in cluster.agent("n1").waiting()]
+    pending_jobs = [entry.job for entry in cluster.agent("n1").waiting()]
     modest = submitted[-1][1]
     assert pending_jobs[0] == modest
     host = cluster.world.hosts["n2"]
     host.request(SetSetting("ranking/default", Ranking(share_s=0), host.unix()), lambda _: None)
     cluster.run(2)
-    assert [each.job for each in cluster.agent("n1").waiting()][-1] == modest
+    assert [entry.job for entry in cluster.agent("n1").waiting()][-1] == modest
 
 
 def test_undefined_account_is_shown_but_gets_no_share_until_defined() -> None:
     cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
     whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB), script=Script())
     host, jobs = cluster.world.hosts["n2"], list[int]()
-    for each in cluster.world.hosts.values():
-        labels = (*each.labels, (HOST, "scripts"))
-        each.post(ResourcesMeasured(each.capacity, each.capacity, Resources(), labels))
+    for sim_host in cluster.world.hosts.values():
+        labels = (*sim_host.labels, (HOST, "scripts"))
+        sim_host.post(ResourcesMeasured(sim_host.capacity, sim_host.capacity, Resources(), labels))
     cluster.run(5)
 
     def submit(owner: str, account: str) -> None:
@@ -283,12 +285,12 @@ def test_undefined_account_is_shown_but_gets_no_share_until_defined() -> None:
     for owner, account in (("greedy", ""), ("greedy", ""), ("greedy", ""), ("greedy", "x1"), ("modest", "")):
         submit(owner, account)
     cluster.run(10)
-    assert {each.account for each in cluster.agent("n1").waiting()} == {""}
-    pending_jobs = [each.job for each in cluster.agent("n1").waiting()]
+    assert {entry.account for entry in cluster.agent("n1").waiting()} == {""}
+    pending_jobs = [entry.job for entry in cluster.agent("n1").waiting()]
     assert (pending_jobs[0], pending_jobs[-1]) == (jobs[-1], jobs[-2])
     host.request(SetSetting("account/x1", Account(), host.unix()), lambda _: None)
     cluster.run(10)
-    assert {each.job: each.account for each in cluster.agent("n1").waiting()}[jobs[-2]] == "x1"
+    assert {entry.job: entry.account for entry in cluster.agent("n1").waiting()}[jobs[-2]] == "x1"
 
 
 def test_usage_of_job_lost_in_ledger_repair_is_dropped_but_daily_totals_stay() -> None:
@@ -299,7 +301,7 @@ def test_usage_of_job_lost_in_ledger_repair_is_dropped_but_daily_totals_stay() -
     days = home.machine.usage()
     del home.disk[JOBS][str(lost)]
     home.boot()
-    assert [each.job for each in home.machine.usage_of_jobs()] == [kept]
+    assert [job.job for job in home.machine.usage_of_jobs()] == [kept]
     assert home.machine.usage() == days
     assert f"job/{lost}" not in home.disk[USAGE]
 

@@ -33,7 +33,7 @@ def next_times(times: ScheduleTimes, since: int, count: int) -> list[int]:
 def local(times: ScheduleTimes, since: str, count: int) -> list[str]:
     """Return the next scheduled times in Berlin local time, with their UTC offsets."""
     due = next_times(times, unix(since), count)
-    return [datetime.fromtimestamp(each, BERLIN).strftime("%d %H:%M %z") for each in due]
+    return [datetime.fromtimestamp(unix_s, BERLIN).strftime("%d %H:%M %z") for unix_s in due]
 
 
 def random_field(rng: random.Random, low: int, high: int) -> tuple[str, str]:
@@ -74,7 +74,7 @@ def test_random_expressions_match_systemd(seed: int):
         env={"TZ": "UTC", "PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=True,
     ).stdout  # fmt: skip
     theirs = re.findall(r"(?:Next elapse|Iter(?:\.|ation) #\d+): \w+ (\S+ \S+) UTC", output)
-    assert [datetime.fromtimestamp(each, UTC).strftime("%Y-%m-%d %H:%M:%S") for each in ours] == theirs, calendar
+    assert [datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S") for unix_s in ours] == theirs, calendar
     for timestamp in ours:
         assert times.last(timestamp, 0) == times.last(timestamp + 59, 0) == timestamp
 
@@ -106,7 +106,7 @@ def test_last_and_next_agree_across_dst_changes(day: str, seed: int):
     while ahead[-1] < end:
         ahead.append(times.next(ahead[-1]))
     for at in range(ahead[1], end, 600 + seed):
-        assert times.last(at, 0) == max(each for each in ahead if each <= at), at
+        assert times.last(at, 0) == max(unix_s for unix_s in ahead if unix_s <= at), at
 
 
 def test_hourly_schedule_follows_elapsed_time_across_dst_changes():

@@ -64,8 +64,8 @@ def test_one_job_runs_per_scheduled_time_and_all_nodes_see_its_result():
     assert cluster.run_times() == [first, first + 10, first + 20]
     for node in cluster.world.hosts:
         runs = cluster.show(node).schedule.runs
-        assert [each.unix_s for each in runs] == cluster.run_times()
-        assert {each.state for each in runs} == {State.SUCCEEDED}
+        assert [run.unix_s for run in runs] == cluster.run_times()
+        assert {run.state for run in runs} == {State.SUCCEEDED}
 
 
 def test_failed_controller_is_replaced_without_duplicate_runs():
@@ -81,7 +81,7 @@ def test_failed_controller_is_replaced_without_duplicate_runs():
     cluster.run(30)
     run_times = cluster.run_times()
     assert len(set(run_times)) == len(run_times) >= 8
-    assert {each.state for each in cluster.show("n2").schedule.runs} == {State.SUCCEEDED}
+    assert {run.state for run in cluster.show("n2").schedule.runs} == {State.SUCCEEDED}
     assert run_times[-1] > cluster.world.hosts["n1"].unix() - 11
 
 
@@ -123,7 +123,7 @@ def test_runs_are_skipped_while_previous_run_is_active():
     cluster.set()
     cluster.run(35)
     first, *others = cluster.show().schedule.runs
-    assert [(each.job, each.why) for each in others] == [(0, f"job {first.job} is still running")] * 2
+    assert [(other.job, other.why) for other in others] == [(0, f"job {first.job} is still running")] * 2
 
 
 def test_overlap_queue_keeps_one_run_pending_and_skips_others():
@@ -210,7 +210,9 @@ def test_node_that_lost_its_ledger_denies_votes_for_past_times():
     (run,) = cluster.show("n3").schedule.runs
     vote_request = MessagesReceived("n2", next(encode([VoteRequest(KEY, run.unix_s)])))
     outcome = cluster.agent("n3").handle(host.clock(), vote_request)
-    (response,) = (each for action in outcome.actions if isinstance(action, Send) for each in decode(action.message))
+    (response,) = (
+        message for action in outcome.actions if isinstance(action, Send) for message in decode(action.message)
+    )
     assert response == VoteResponse(KEY, run.unix_s, granted=False)
 
 
@@ -239,7 +241,7 @@ def test_schedule_continues_after_clocks_were_two_hours_ahead(wrong):
         cluster.run(duration_s)
     now, run_times = cluster.world.hosts["n2"].unix(), cluster.run_times()
     assert len(set(run_times)) == len(run_times)
-    assert len([each for each in run_times if now - 31 < each <= now]) >= 3
+    assert len([run_time for run_time in run_times if now - 31 < run_time <= now]) >= 3
     assert (run_times[-1] > now) == (len(wrong) == 3)
 
 
@@ -251,7 +253,7 @@ def test_time_that_ran_while_the_clock_was_ahead_is_skipped_later():
     cluster.world.hosts["n1"].set_clock(0.0)
     cluster.run(350)
     assert cluster.run_times() == [first + 100 * number for number in range(4)]
-    assert [each.unix_s for each in cluster.show().schedule.runs if "clocks were ahead" in each.why] == [first + 200]
+    assert [run.unix_s for run in cluster.show().schedule.runs if "clocks were ahead" in run.why] == [first + 200]
 
 
 @pytest.mark.parametrize("overlap", list(Overlap))
@@ -328,7 +330,7 @@ def test_manual_runs_in_the_same_second_get_a_job_each():
     assert cluster.set("monthly").schedule.every == "monthly"
     run = ControlSchedule(KEY, ScheduleStep.RUN, cluster.world.hosts["n1"].unix())
     cluster.request(run)
-    assert len({each.job for each in cluster.request(run).schedule.runs}) == 2
+    assert len({entry.job for entry in cluster.request(run).schedule.runs}) == 2
 
 
 def test_listing_continues_when_a_schedule_is_removed_meanwhile():

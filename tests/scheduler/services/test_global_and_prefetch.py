@@ -36,14 +36,16 @@ def test_global_service_runs_once_on_each_eligible_node():
     spec = replace(version(1), deploy=Deploy(is_global=True), placement=Placement(per_node=1))
 
     def runs_on(*nodes: str) -> None:
-        cluster.until(lambda: cluster.healthy(1) and sorted(each.node for each in cluster.show().instances) == [*nodes])
+        cluster.until(
+            lambda: cluster.healthy(1) and sorted(instance.node for instance in cluster.show().instances) == [*nodes]
+        )
 
     cluster.request(cluster.deploy_event(spec, 1))
     runs_on("n1", "n2", "n3")
-    jobs = [each.job for each in cluster.show().instances]
+    jobs = [instance.job for instance in cluster.show().instances]
     cluster.request(cluster.deploy_event(spec, 1))
     cluster.advance(8)
-    assert [each.job for each in cluster.show().instances] == jobs
+    assert [instance.job for instance in cluster.show().instances] == jobs
     host = cluster.world.hosts["n2"]
     host.post(Drain(None, host.unix()))
     runs_on("n1", "n3")
@@ -56,7 +58,7 @@ def test_global_service_runs_once_on_each_eligible_node():
     runs_on("n1", "n2", "n3")
     cluster.request(cluster.deploy_event(replace(spec, env=version(2).env), 1))
     cluster.until(lambda: cluster.healthy(2))
-    assert sorted(each.node for each in cluster.show().instances) == ["n1", "n2", "n3"]
+    assert sorted(instance.node for instance in cluster.show().instances) == ["n1", "n2", "n3"]
 
 
 @pytest.mark.parametrize("field", ["default", "default_for_services"])
@@ -71,7 +73,7 @@ def test_global_service_counts_only_the_nodes_of_its_partition(field: str):
     cluster.request(cluster.deploy_event(replace(version(1), deploy=Deploy(is_global=True)), 1))
     cluster.advance(60)
     assert cluster.healthy(1)
-    assert sorted(each.node for each in cluster.show().instances) == ["n1", "n3"]
+    assert sorted(instance.node for instance in cluster.show().instances) == ["n1", "n3"]
 
 
 @pytest.mark.parametrize("prefetches", [True, False])
@@ -98,13 +100,13 @@ def test_restart_of_an_agent_does_not_replace_its_instance_of_a_global_service()
     spec = replace(version(1), deploy=Deploy(is_global=True), placement=Placement(per_node=1))
     cluster.request(cluster.deploy_event(spec, 1))
     cluster.until(lambda: cluster.healthy(1) and len(cluster.show().instances) == 3)
-    jobs = {each.job for each in cluster.show().instances}
+    jobs = {instance.job for instance in cluster.show().instances}
     node = next(name for name in ("n2", "n3") if name != cluster.show().service.keeper)
     cluster.world.hosts[node].crash()
     cluster.advance(25)
     cluster.world.hosts[node].start()
     cluster.advance(25)
-    assert {each.job for each in cluster.show().instances} == jobs
+    assert {instance.job for instance in cluster.show().instances} == jobs
     cluster.world.hosts[node].lose_power()
     cluster.until(lambda: cluster.show().service.replicas == 2, seconds=200)
 

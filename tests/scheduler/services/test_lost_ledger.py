@@ -44,7 +44,7 @@ def test_orphaned_instance_is_adopted_and_stays_the_only_writer(pause_s: float, 
         assert running(cluster) == ["2"]
     for node in cluster.world.hosts:
         assert cluster.healthy(2, node)
-        assert [each.job for each in cluster.show(node).instances] == [instance.job]
+        assert [view.job for view in cluster.show(node).instances] == [instance.job]
     deploy(cluster, 3)
 
 

@@ -53,14 +53,14 @@ class FakeNodes:
     def view(self) -> list[RolloutInstance]:
         return [
             RolloutInstance(
-                each.job,
-                each.version,
-                each.ready and each.leaving_s is None,
-                each.node,
-                None if each.node else self.now - each.since_s,
-                leaving=each.leaving_s is not None,
+                instance.job,
+                instance.version,
+                instance.ready and instance.leaving_s is None,
+                instance.node,
+                None if instance.node else self.now - instance.since_s,
+                leaving=instance.leaving_s is not None,
             )
-            for each in self.instances
+            for instance in self.instances
         ]
 
     def step(self, goal: RolloutGoal) -> bool:
@@ -70,30 +70,34 @@ class FakeNodes:
         decision = next_step(goal, view)
         assert not decision.abort_reason
         assert decision.done or decision.activity
-        for each in list(self.instances):
-            if each.job in decision.stop:
-                each.leaving_s = self.now + (LINGER_S if each.ready else 0.0)
+        for instance in list(self.instances):
+            if instance.job in decision.stop:
+                instance.leaving_s = self.now + (LINGER_S if instance.ready else 0.0)
         for _ in range(decision.start):
             self._jobs += 1
             self.instances.append(FakeInstance(self._jobs, goal.version, self.now, goal.in_place))
         self.now += STEP_S
-        self.instances = [each for each in self.instances if each.leaving_s is None or each.leaving_s > self.now]
-        for each in self.instances:
-            if not each.node:
-                each.node = self._place(each)
-                each.since_s = self.now if each.node else each.since_s
-            each.ready = bool(each.node) and self.now - each.since_s >= START_S
+        self.instances = [
+            instance for instance in self.instances if instance.leaving_s is None or instance.leaving_s > self.now
+        ]
+        for instance in self.instances:
+            if not instance.node:
+                instance.node = self._place(instance)
+                instance.since_s = self.now if instance.node else instance.since_s
+            instance.ready = bool(instance.node) and self.now - instance.since_s >= START_S
         return decision.done
 
     def _place(self, wanted: FakeInstance) -> str:
         for name, slots in self.slots.items():
-            on_node = [each for each in self.instances if each.node == name]
-            if len(on_node) < slots and (not wanted.apart or all(each.version == wanted.version for each in on_node)):
+            on_node = [instance for instance in self.instances if instance.node == name]
+            if len(on_node) < slots and (
+                not wanted.apart or all(instance.version == wanted.version for instance in on_node)
+            ):
                 return name
         return ""
 
     def serving(self) -> int:
-        return sum(each.ready and each.leaving_s is None for each in self.instances)
+        return sum(instance.ready and instance.leaving_s is None for instance in self.instances)
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -114,7 +118,7 @@ def test_rollout_converges_within_unavailability_and_surge_bounds(in_place: bool
             if nodes.step(goal):
                 break
             lowest = min(lowest, nodes.serving())
-            highest = max(highest, sum(each.leaving_s is None for each in nodes.instances))
+            highest = max(highest, sum(instance.leaving_s is None for instance in nodes.instances))
         else:
             raise AssertionError(f"seed {seed}: {nodes.slots} {goal} {nodes.instances}")
         beside = nodes.total_slots >= max(before, replicas) + 3 * at_once and not in_place
@@ -162,4 +166,4 @@ def test_old_instance_is_not_stopped_if_that_frees_no_usable_capacity():
 
 def test_unplaced_surplus_instance_stops_before_one_that_is_warming_up():
     instances = [RolloutInstance(1, 1, False, "n1"), RolloutInstance(2, 1, False, waits_s=0.0)]
-    assert [each.job for each in pick_surplus(instances, 1)] == [2]
+    assert [instance.job for instance in pick_surplus(instances, 1)] == [2]

@@ -20,7 +20,7 @@ def test_service_address_choice_is_replicated_and_survives_updates() -> None:
     cluster.world.hosts["n1"].post(PinServiceAddress(KEY, 1))
     cluster.deploy(2)
     cluster.advance(1.0)
-    assert [cluster.agent(each).service_address_steps() for each in cluster.world.hosts] == [{KEY: 1}] * 3
+    assert [cluster.agent(node).service_address_steps() for node in cluster.world.hosts] == [{KEY: 1}] * 3
 
 
 def test_port_conflict_names_the_other_service_only_to_its_owner_and_to_operators() -> None:
@@ -46,7 +46,7 @@ def test_update_to_one_instance_starts_after_all_old_writers_on_the_node_have_st
     overlaps = []
 
     def is_updated() -> bool:
-        is_submitted = any(each.version == 2 for each in cluster.show().instances)
+        is_submitted = any(instance.version == 2 for instance in cluster.show().instances)
         overlaps.append(is_submitted and "1" in running(cluster))
         return cluster.healthy(2)
 
@@ -77,14 +77,14 @@ def test_automatic_rollback_adds_no_writer(before: int) -> None:
     cluster.request(cluster.deploy_event(with_own_volume(2, read_only=True), 3))
     cluster.until(lambda: cluster.show().service.failed == 2)
     cluster.advance(60)
-    assert [each.version for each in cluster.show().instances] == [1] * before
+    assert [instance.version for instance in cluster.show().instances] == [1] * before
 
 
 def test_update_that_adds_readers_submits_them_after_the_writer_has_stopped() -> None:
     cluster, overlaps = cluster_with_a_writer(), []
 
     def is_updated() -> bool:
-        overlaps.append(any(each.version == 2 for each in cluster.show().instances) and "1" in running(cluster))
+        overlaps.append(any(instance.version == 2 for instance in cluster.show().instances) and "1" in running(cluster))
         return cluster.healthy(2)
 
     cluster.request(cluster.deploy_event(with_own_volume(2, read_only=True), 3))

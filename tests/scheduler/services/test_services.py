@@ -131,7 +131,7 @@ class ServiceCluster(Cluster):
     def serving(self, at: str = "n1") -> list[int]:
         """Return the versions of the instances to which node `at` would route requests."""
         served = self.agent(at).served()
-        return sorted(each.version for _, each in served.get(KEY, [])) if served is not None else []
+        return sorted(instance.version for _, instance in served.get(KEY, [])) if served is not None else []
 
     def healthy(self, number: int, at: str = "n1") -> bool:
         view = self.show(at)
@@ -152,7 +152,7 @@ def test_three_replicas_run_on_three_nodes_and_all_nodes_route_to_them():
     cluster = ServiceCluster()
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
-    assert {each.node for each in cluster.show().instances} == {"n1", "n2", "n3"}
+    assert {instance.node for instance in cluster.show().instances} == {"n1", "n2", "n3"}
     assert [cluster.serving(name) for name in cluster.world.hosts] == [[1, 1, 1]] * 3
 
 
@@ -164,7 +164,7 @@ def test_instance_without_health_check_gets_requests_only_after_delay_while_othe
 
         def observe(number: int = number, youngest_s: list[float] = youngest_s) -> bool:
             served = cluster.agent("n3").served() or {}
-            ages = [cluster.age_s(each.id) for _, each in served.get(KEY, []) if each.version == number > 1]
+            ages = [cluster.age_s(instance.id) for _, instance in served.get(KEY, []) if instance.version == number > 1]
             youngest_s.extend(ages)
             return cluster.healthy(number)
 
@@ -280,7 +280,7 @@ def test_instances_are_spread_over_rack_labels():
     cluster = ServiceCluster(6, racks=("a", "a", "a", "a", "b", "b"))
     cluster.deploy(1, replicas=4)
     cluster.until(lambda: cluster.healthy(1))
-    nodes = [each.node for each in cluster.show().instances]
+    nodes = [instance.node for instance in cluster.show().instances]
     assert len(set(nodes)) == 4
     assert sorted(dict(cluster.world.hosts[node].labels)["rack"] for node in nodes) == ["a", "a", "b", "b"]
 
@@ -303,18 +303,18 @@ def test_new_version_is_spread_when_every_node_has_old_instance():
     for number in (1, 2, 3):
         cluster.deploy(number, replicas=2)
         cluster.until(lambda n=number: cluster.healthy(n))
-        assert sorted(each.node for each in cluster.show().instances) == ["n1", "n2"]
+        assert sorted(instance.node for instance in cluster.show().instances) == ["n1", "n2"]
 
 
 def test_unchanged_spec_keeps_existing_instances():
     cluster = ServiceCluster()
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
-    before = {each.job for each in cluster.show().instances}
+    before = {instance.job for instance in cluster.show().instances}
     assert cluster.deploy(1).service.version == 1
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1) and len(cluster.show().instances) == 3)
-    assert before < {each.job for each in cluster.show().instances}
+    assert before < {instance.job for instance in cluster.show().instances}
 
 
 def test_adding_project_label_restarts_nothing_and_persists():
@@ -327,7 +327,7 @@ def test_adding_project_label_restarts_nothing_and_persists():
     assert cluster.healthy(1)
     assert running(cluster) == ["1", "1"]
     changed = cluster.deploy(2).service
-    assert [each.spec.project for each in changed.versions] == ["shop"] * 2
+    assert [version.spec.project for version in changed.versions] == ["shop"] * 2
     with pytest.raises(OperationNotAllowed, match="does not belong to project blog"):
         cluster.handle_directly(cluster.deploy_event(replace(marked, project="blog")))
 
@@ -370,7 +370,7 @@ def test_removed_services_free_quota_and_one_owner_cannot_use_all_of_it(monkeypa
         cluster.handle_directly(deploy_event("ana", "web-8"))
     cluster.request(deploy_event("bob", "web"))
     cluster.advance(3.0)
-    known = [[each.service.key for each in cluster.agent(node).services("", 0.0)] for node in ("n1", "n2", "n3")]
+    known = [[service.service.key for service in cluster.agent(node).services("", 0.0)] for node in ("n1", "n2", "n3")]
     assert known == [[*(f"ana/web-{number}" for number in range(8)), "bob/web"]] * 3
 
 
@@ -378,14 +378,14 @@ def test_unhealthy_version_is_abandoned_and_old_version_keeps_serving():
     cluster = ServiceCluster()
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
-    before = {each.job for each in cluster.show().instances}
+    before = {instance.job for instance in cluster.show().instances}
     cluster.bad.add("2")
     cluster.deploy(2)
     seen = []
     cluster.until(lambda: seen.append(cluster.serving("n3")) or cluster.show().service.failed == 2)
     cluster.until(lambda: cluster.healthy(1))
-    assert all(each == [1, 1, 1] for each in seen)
-    assert {each.job for each in cluster.show().instances} == before
+    assert all(versions == [1, 1, 1] for versions in seen)
+    assert {instance.job for instance in cluster.show().instances} == before
     assert "no answer" in cluster.show().service.why
 
 
@@ -495,10 +495,10 @@ def test_restart_creates_new_version_that_rollback_skips():
         cluster.deploy(number, replicas=2)
         cluster.until(lambda n=number: cluster.healthy(n))
     for number in (3, 4, 5):
-        before, seen = {each.job for each in cluster.show().instances}, []
+        before, seen = {instance.job for instance in cluster.show().instances}, []
         assert cluster.deploy(2, force_restart=True).service.version == number
         cluster.until(lambda n=number, s=seen: s.append(len(cluster.serving("n3"))) or cluster.healthy(n))
-        assert not before & {each.job for each in cluster.show().instances}
+        assert not before & {instance.job for instance in cluster.show().instances}
         assert min(seen) >= 2
     cluster.until(lambda: running(cluster) == ["2", "2"])
     cluster.request(RollBackService(KEY))
@@ -537,10 +537,10 @@ def test_instance_of_failed_node_reports_lack_of_capacity():
     cluster = ServiceCluster()
     cluster.request(cluster.deploy_event(replace(version(1), request=Resources(900, 64 * MIB)), 3))
     cluster.until(lambda: cluster.healthy(1))
-    assert not any("capacity" in each.why for each in cluster.show().instances)
+    assert not any("capacity" in instance.why for instance in cluster.show().instances)
     cluster.world.injector.inject(Fault(0, "partition", ("n3",), 600.0))
     cluster.advance(60)
-    (waiting,) = [each for each in cluster.show().instances if not each.ready]
+    (waiting,) = [instance for instance in cluster.show().instances if not instance.ready]
     assert "no node has the capacity to restart it" in waiting.why, waiting
 
 
@@ -550,8 +550,8 @@ def test_version_that_exits_and_loses_its_capacity_is_rolled_back():
 
     def end(number: str) -> bool:
         for host in cluster.world.hosts.values():
-            for id_, each in list(host.containers.items()):
-                if each.running and dict(each.allocation.spec.env)["V"] == number:
+            for id_, container in list(host.containers.items()):
+                if container.running and dict(container.allocation.spec.env)["V"] == number:
                     host._end_container(id_, Result(exit_code=0))
         return cluster.show().service.failed == 2
 
@@ -573,18 +573,20 @@ def test_instances_with_writable_volume_are_replaced_in_place():
     files = Files(volumes=(Volume(name="data", target="/data", folder="web"),))
     cluster.request(cluster.deploy_event(replace(version(1), files=files), 3))
     cluster.until(lambda: cluster.healthy(1))
-    nodes, seen, versions = {each.node for each in cluster.show().instances}, [], []
+    nodes, seen, versions = {instance.node for instance in cluster.show().instances}, [], []
 
     def observe() -> None:
         seen.append(len(cluster.serving("n2")))
         for host in cluster.world.hosts.values():
-            live = [each for each in host.containers.values() if each.running and each.result is None]
-            versions.append(len({dict(each.allocation.spec.env)["V"] for each in live}))
+            live = [
+                container for container in host.containers.values() if container.running and container.result is None
+            ]
+            versions.append(len({dict(container.allocation.spec.env)["V"] for container in live}))
 
     cluster.request(cluster.deploy_event(replace(version(2), files=files), 3))
     cluster.until(lambda: observe() or cluster.healthy(2))
     assert (min(seen), max(versions)) == (2, 1)
-    assert {each.node for each in cluster.show().instances} == nodes
+    assert {instance.node for instance in cluster.show().instances} == nodes
 
 
 def test_plan_lists_action_per_instance_and_changes_nothing():
@@ -592,7 +594,7 @@ def test_plan_lists_action_per_instance_and_changes_nothing():
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
     plan = cluster.deploy(2, replicas=3, plan=True)
-    assert ([each.action for each in plan.instances], plan.starts, plan.changes) == (
+    assert ([instance.action for instance in plan.instances], plan.starts, plan.changes) == (
         ["replace", "replace"],
         1,
         ("env",),
@@ -604,14 +606,14 @@ def test_new_controller_adopts_running_instances_after_failover():
     cluster = ServiceCluster(lost_grace_s=3.0)
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
-    before = {each.job for each in cluster.show().instances if each.node != "n1"}
+    before = {instance.job for instance in cluster.show().instances if instance.node != "n1"}
     cluster.world.hosts["n1"].lose_power()
     seen = []
     cluster.until(lambda: seen.append(len(cluster.serving("n2"))) or cluster.show("n2").service.keeper != "n1")
     controller_node = cluster.show("n2").service.keeper
     assert min(seen) >= 2
     cluster.until(lambda: cluster.healthy(1, controller_node))
-    assert before < {each.job for each in cluster.show(controller_node).instances}
+    assert before < {instance.job for instance in cluster.show(controller_node).instances}
     cluster.request(cluster.deploy_event(version(2)), controller_node)
     cluster.until(lambda: cluster.healthy(2, controller_node))
     cluster.world.hosts["n1"].power_on()
@@ -625,17 +627,19 @@ def test_status_names_failed_node_and_fate_of_its_instance():
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
     controller_node = cluster.show().service.keeper
-    lost = next(each.node for each in cluster.show(controller_node).instances if each.node != controller_node)
+    lost = next(
+        instance.node for instance in cluster.show(controller_node).instances if instance.node != controller_node
+    )
     cluster.world.hosts[lost].lose_power()
     cluster.until(lambda: cluster.show(controller_node).state is ServiceState.DEGRADED)
     cluster.advance(2)
     view = cluster.show(controller_node)
     unreachable = "its node is unreachable; its tasks will be rescheduled"
     assert view.doing == f"waiting for 1 instance of version 1 on {lost}: {unreachable}"
-    (why,) = (each.why for each in view.instances if each.node == lost)
+    (why,) = (instance.why for instance in view.instances if instance.node == lost)
     assert re.fullmatch(rf"{unreachable} in [5-8] s", why)
     cluster.until(lambda: cluster.healthy(1, controller_node))
-    assert not any(each.why.startswith("its node") for each in cluster.show(controller_node).instances)
+    assert not any(instance.why.startswith("its node") for instance in cluster.show(controller_node).instances)
     other = next(name for name in cluster.world.hosts if name not in (controller_node, lost))
     cluster.world.hosts[controller_node].lose_power()
     unreachable = f"its controller, {controller_node}, is unreachable; another node will take over"
@@ -646,7 +650,7 @@ def test_agent_restart_does_not_affect_routing():
     cluster = ServiceCluster()
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
-    before = [each.job for each in cluster.show().instances]
+    before = [instance.job for instance in cluster.show().instances]
     for name in ("n1", "n2", "n3"):
         host = cluster.world.hosts[name]
         host.crash()
@@ -658,21 +662,21 @@ def test_agent_restart_does_not_affect_routing():
             other = "n2" if name != "n2" else "n3"
             seen.append(len(cluster.serving(other)))
         assert set(seen) == {3}
-    assert [each.job for each in cluster.show().instances] == before
+    assert [instance.job for instance in cluster.show().instances] == before
 
 
 def test_drain_never_reduces_serving_instances():
     cluster = ServiceCluster(4)
     cluster.deploy(1, replicas=3)
     cluster.until(lambda: cluster.healthy(1))
-    drained = next(each.node for each in cluster.show().instances if each.node != "n1")
+    drained = next(instance.node for instance in cluster.show().instances if instance.node != "n1")
     host = cluster.world.hosts[drained]
     host.post(Drain(None, host.unix()))
     seen = []
     cluster.until(
         lambda: (
             seen.append(len(cluster.serving("n1")))
-            or (cluster.healthy(1) and drained not in {each.node for each in cluster.show().instances})
+            or (cluster.healthy(1) and drained not in {instance.node for instance in cluster.show().instances})
         )
     )
     assert min(seen) >= 3
@@ -691,7 +695,9 @@ def test_instance_migrates_to_occupied_node_without_downtime_if_necessary(why: s
         host.request(SetSetting("reservation/maint", window, host.unix()), lambda _: None)
     seen = []
     cluster.until(
-        lambda: seen.append(len(cluster.serving())) or {each.node for each in cluster.show().instances} == {"n2"}
+        lambda: (
+            seen.append(len(cluster.serving())) or {instance.node for instance in cluster.show().instances} == {"n2"}
+        )
     )
     cluster.until(lambda: seen.append(len(cluster.serving())) or cluster.healthy(1))
     assert min(seen) == 2
@@ -703,11 +709,13 @@ def test_new_controller_stops_an_instance_whose_home_crashed_while_migrating_it(
     cluster.until(lambda: cluster.healthy(1))
     drained, table = cluster.world.hosts["n2"], cluster.agent("n2")._parts.services.table
     drained.post(Drain(None, drained.unix()))
-    cluster.until(lambda: any(each.id.attempt == 2 for _, each in table.of_service(KEY)))
+    cluster.until(lambda: any(instance.id.attempt == 2 for _, instance in table.of_service(KEY)))
     cluster.world.hosts["n1"].crash()
     cluster.until(lambda: cluster.show("n2").service.keeper == "n2")
     cluster.request(ScaleService(KEY, 0), "n2")
-    cluster.until(lambda: not any(each.running and each.result is None for each in drained.containers.values()), 30)
+    cluster.until(
+        lambda: not any(container.running and container.result is None for container in drained.containers.values()), 30
+    )
 
 
 def test_old_instance_on_unreachable_agent_gets_no_requests_and_stops_on_return():
@@ -760,8 +768,8 @@ def test_unplaceable_new_version_leaves_old_version_running(how: str):
     cluster.until(lambda: cluster.healthy(1))
     host = cluster.world.hosts["n1"]
     if how == "cordoned":
-        for each in cluster.world.hosts.values():
-            each.post(SetAccepting(False))
+        for sim_host in cluster.world.hosts.values():
+            sim_host.post(SetAccepting(False))
     else:
         window = Reservation(("n1", "n2"), host.unix(), host.unix() + 60, ("root",))
         host.request(SetSetting("reservation/maint", window, host.unix()), lambda _: None)
@@ -770,15 +778,15 @@ def test_unplaceable_new_version_leaves_old_version_running(how: str):
     cluster.advance(40)
     assert cluster.serving() == [1, 1]
     assert how in cluster.show().doing
-    for each in cluster.world.hosts.values():
-        each.post(SetAccepting(True))
+    for sim_host in cluster.world.hosts.values():
+        sim_host.post(SetAccepting(True))
     cluster.until(lambda: cluster.healthy(2))
 
 
 def apply_random_event(cluster: ServiceCluster, draw: random.Random, down: dict[str, str]) -> None:
     """Apply one random event: a node fault, a node's recovery, or a request for the service."""
     hosts = cluster.world.hosts
-    alive = [each for each in hosts.values() if each.agent is not None]
+    alive = [host for host in hosts.values() if host.agent is not None]
     controller_node = cluster.agent(draw.choice(alive).name).service_keeper(KEY)
     match draw.choice(("deploy", "scale", "roll back", "crash", "lose", "drain", "return", "return")):
         case "crash" if len(alive) > 2:
@@ -824,7 +832,7 @@ def test_service_converges_to_desired_state_after_random_faults(seed: int):
         service, *others = (cluster.show(name).service for name in cluster.world.hosts)
         spec = service.spec_of(service.version)
         wanted = [dict(spec.env)["V"]] * service.replicas if spec is not None else []
-        return all(each == service for each in others) and running(cluster) == wanted
+        return all(other == service for other in others) and running(cluster) == wanted
 
     cluster.until(has_converged, 200)
     cluster.advance(10)

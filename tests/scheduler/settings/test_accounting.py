@@ -24,7 +24,7 @@ GPU_TASK = replace(TASK, request=TASK.request + Resources(extra=(("gpu", 1),)))
 
 def waits_for(cluster: RuleCluster, job: int) -> str:
     cluster.run(2)
-    return next(each.why for each in cluster.agent(f"n{job % 1000}").jobs() if each.id == job)
+    return next(summary.why for summary in cluster.agent(f"n{job % 1000}").jobs() if summary.id == job)
 
 
 def check(cluster: RuleCluster, spec: JobSpec, owner: str = "user") -> JobSpec:
@@ -115,7 +115,7 @@ def test_running_job_cannot_grow_beyond_its_limit() -> None:
 def test_usage_of_a_sibling_lowers_the_fair_share_of_the_whole_subtree() -> None:
     accounts = {"top": Account(), "busy": Account(parent="top"), "idle": Account(parent="top"), "other": Account()}
     settings = ClusterSettings()
-    settings.merge([SettingEntry(f"account/{name}", 1, 1, each) for name, each in accounts.items()], 0.0)
+    settings.merge([SettingEntry(f"account/{name}", 1, 1, account) for name, account in accounts.items()], 0.0)
     shares = FairShare(settings)
     shares.on_usage_charges("n1", (("busy", "ana", 1000.0), ("idle", "ben", 1.0), ("other", "cai", 1.0)))
     assert shares.factor("busy", "ana") < shares.factor("idle", "ben") < shares.factor("other", "cai")
@@ -156,7 +156,7 @@ def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatc
 def test_cluster_without_qos_ignores_the_option_with_a_warning() -> None:
     cluster, spec = RuleCluster({}), queued(TASK, qos="long")
     assert check(cluster, spec).queueing.qos == ""
-    assert [each.code for each in cluster.agent("n1").warnings("user", spec, 0.0)] == ["qos-ignored"]
+    assert [warning.code for warning in cluster.agent("n1").warnings("user", spec, 0.0)] == ["qos-ignored"]
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_default_time_limit_that_needs_the_whole_budget_causes_a_warning(
         account = replace(account, job_time_max_s=time_max_s)
     cluster = RuleCluster({**LAB, "account/lab": account})
     warnings = cluster.agent("n1").warnings("user", replace(GPU_TASK, time_limit_s=time_limit_s), 0.0)
-    assert any("needs the whole budget of account/lab" in each for each in warnings) == warns
+    assert any("needs the whole budget of account/lab" in warning for warning in warnings) == warns
 
 
 @pytest.mark.parametrize(

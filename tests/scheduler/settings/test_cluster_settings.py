@@ -55,9 +55,9 @@ def test_merge_is_order_independent_and_idempotent(heard: list[SettingEntry], se
     first.merge(heard, NOW)
     shuffled = heard * 2
     random.Random(seed).shuffle(shuffled)
-    for each in shuffled:
-        second.merge([each], NOW)
-    assert {each.name: each for each in first.entries()} == {each.name: each for each in second.entries()}
+    for entry in shuffled:
+        second.merge([entry], NOW)
+    assert {entry.name: entry for entry in first.entries()} == {entry.name: entry for entry in second.entries()}
     assert first.digest == second.digest
 
 
@@ -66,7 +66,7 @@ def test_digests_are_equal_exactly_when_settings_are_equal(left: list[SettingEnt
     first, second = ClusterSettings(), ClusterSettings()
     first.merge(left, NOW)
     second.merge(right, NOW)
-    same = {each.name: each for each in first.entries()} == {each.name: each for each in second.entries()}
+    same = {entry.name: entry for entry in first.entries()} == {entry.name: entry for entry in second.entries()}
     assert same == (first.digest == second.digest)
 
 
@@ -135,7 +135,7 @@ def test_change_reaches_offline_node_and_survives_restarts() -> None:
     cluster.run(10)
     for _ in range(2):
         for name in ("n1", "n2", "n3"):
-            assert [each for each, _ in cluster.agent(name).settings()] == ["licence/matlab", "user/ana"]
+            assert [key for key, _ in cluster.agent(name).settings()] == ["licence/matlab", "user/ana"]
             cluster.world.hosts[name].crash()
             cluster.world.hosts[name].start()
         cluster.run(5)
@@ -293,8 +293,8 @@ def test_service_migrates_without_downtime_when_reservation_begins() -> None:
     cluster.world.hosts["n3"].post(SetAccepting(True))
     for _ in range(100):
         cluster.run(0.5)
-        containers = [each for host in cluster.world.hosts.values() for each in host.containers.values()]
-        assert any(each.running and each.allocation.id.job == service for each in containers)
+        containers = [container for host in cluster.world.hosts.values() for container in host.containers.values()]
+        assert any(container.running and container.allocation.id.job == service for container in containers)
     assert placements(cluster, service) == [("n3", State.RUNNING)]
     assert batch
 
@@ -338,7 +338,7 @@ def test_job_overlapping_reservation_waits_and_gets_suggested_time_limit() -> No
     pending_job = cluster.submit("n1", long)
     too_large = cluster.submit("n1", msgspec.structs.replace(long, request=SPEC.request * 1000))
     cluster.run(1)
-    assert {each.id: (each.waits_for, each.why) for each in cluster.agent("n1").jobs()} == {
+    assert {job.id: (job.waits_for, job.why) for job in cluster.agent("n1").jobs()} == {
         pending_job: ("reservation", "its nodes are reserved as maint"),
         too_large: ("resources", ""),
     }
@@ -391,7 +391,7 @@ def test_exclusive_task_runs_alone_and_is_not_starved() -> None:
     for _ in range(400):
         cluster.run(0.5)
         for host in cluster.world.hosts.values():
-            live = [each.allocation.id.job for each in host.containers.values() if each.result is None]
+            live = [container.allocation.id.job for container in host.containers.values() if container.result is None]
             if alone in live:
                 seen = True
                 assert live == [alone]

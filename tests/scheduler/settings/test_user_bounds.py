@@ -38,7 +38,8 @@ HOLD_NOTHING = """
 def rules_with(**named) -> JobPolicy:
     settings = ClusterSettings()
     entries = [
-        settings.new_entry(name.replace("__", "/").replace("_", ":"), each, 1, 0.0) for name, each in named.items()
+        settings.new_entry(name.replace("__", "/").replace("_", ":"), setting, 1, 0.0)
+        for name, setting in named.items()
     ]
     settings.merge(entries, 0.0)
     return JobPolicy(SchedulerConfig(), settings, WallClock())
@@ -47,7 +48,9 @@ def rules_with(**named) -> JobPolicy:
 def test_manual_names_the_bound_of_every_option_that_holds_something():
     text = (Path(__file__).parents[3] / "docs/reference/settings.md").read_text()
     table = text.partition("\n## Policy\n")[2].partition("\n## ")[0]
-    assert {each.name for each in OPTIONS if each.name and f"`--{each.name}`" not in table} == set(HOLD_NOTHING.split())
+    assert {option.name for option in OPTIONS if option.name and f"`--{option.name}`" not in table} == set(
+        HOLD_NOTHING.split()
+    )
 
 
 def test_default_policy_changes_nothing():
@@ -59,7 +62,7 @@ def test_default_policy_changes_nothing():
 def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
     policy = user_bounds.with_strict_defaults(Policy(service_stop_grace_max_s=120))
     (job, warnings), (service, _) = (
-        user_bounds.clamp_stop_grace(policy, replace(each, stop_grace_s=3600.0)) for each in (JOB, SERVICE)
+        user_bounds.clamp_stop_grace(policy, replace(spec, stop_grace_s=3600.0)) for spec in (JOB, SERVICE)
     )
     assert (job.stop_grace_s, service.stop_grace_s, len(warnings)) == (30, 120, 1)
 
@@ -152,4 +155,4 @@ def test_usage_factor_weighs_the_budget_and_minimum_holds_a_small_job():
         qos__normal=Qos(minutes_max={"cpu": 6}, usage_factor=2, job_resources_min={"gpu": 1})
     ).settings
     assert units_within(settings, {}, quota_demands(settings, "ana", JOB))[0] == 3
-    assert [each.dimension for each in exceeded_quotas(settings, "ana", JOB)] == ["min-gpu"]
+    assert [quota.dimension for quota in exceeded_quotas(settings, "ana", JOB)] == ["min-gpu"]

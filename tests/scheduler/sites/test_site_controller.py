@@ -854,7 +854,7 @@ def test_site_cron_runs_as_separate_job_while_site_sleeps() -> None:
     harness.stop_container(job)
 
     def runs() -> list[int]:
-        return [id_ for id_, each in harness.jobs.items() if each.spec.argv == wp.cron]
+        return [id_ for id_, submitted in harness.jobs.items() if submitted.spec.argv == wp.cron]
 
     (first,) = runs()
     spec = harness.jobs[first].spec

@@ -18,9 +18,9 @@ def make_site(owner: str, *hosts: str) -> Site:
 
 
 def winning_owner(*sites: Site) -> str:
-    views = [SiteView(each.key, each.owner, SitePhase.AWAKE, "n1", each.hosts, since=each.since) for each in sites]
-    owners = {each.owner for each in sites_of_host_owner(HOST, views)}
-    assert owners == {each.owner for each in sites_of_host_owner(HOST, views[::-1])}
+    views = [SiteView(site.key, site.owner, SitePhase.AWAKE, "n1", site.hosts, since=site.since) for site in sites]
+    owners = {view.owner for view in sites_of_host_owner(HOST, views)}
+    assert owners == {view.owner for view in sites_of_host_owner(HOST, views[::-1])}
     assert len(owners) == 1
     return owners.pop()
 

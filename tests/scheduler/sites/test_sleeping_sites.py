@@ -115,8 +115,8 @@ def sleepers(count: int) -> tuple[Cluster, list[int]]:
 def apply_measurement(cluster: Cluster, measured: MemoryMeasured) -> tuple[list[int], list[int]]:
     """Apply a memory measurement, and return the jobs that are swapped out and the jobs that are stopped."""
     actions = cluster.agent("n1").handle(cluster.world.kernel.now, measured).actions
-    swapped = [id_.job for each in actions if isinstance(each, SwapOut) for id_ in each.ids]
-    return swapped, [each.id.job for each in actions if isinstance(each, StopContainer)]
+    swapped = [id_.job for action in actions if isinstance(action, SwapOut) for id_ in action.ids]
+    return swapped, [action.id.job for action in actions if isinstance(action, StopContainer)]
 
 
 def test_sleeping_sites_are_evicted_to_keep_fifth_of_memory_free() -> None:
@@ -159,7 +159,7 @@ def test_site_may_use_half_of_free_memory_regardless_of_site_count(free_mib: int
     measured = handle(now, MemoryMeasured(free_mib * MIB, tuple((id_, 4 * MIB) for id_ in ids[10:])))
     woken = handle(now, WakeSiteTask(ids[9]))
     awake = (*ids[10:], ids[9]) if woken.answer else ids[10:]
-    caps = [each for each in (*measured.actions, *woken.actions) if isinstance(each, CapMemory)]
+    caps = [action for action in (*measured.actions, *woken.actions) if isinstance(action, CapMemory)]
     assert caps == [CapMemory(id_, (16 + free_mib // 2) * MIB, hard=False) for id_ in awake]
 
 

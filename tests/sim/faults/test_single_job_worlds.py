@@ -42,7 +42,7 @@ def test_no_two_attempts_of_at_most_once_job_run_concurrently(batch: int) -> Non
 
 
 def violated_guarantees(seeds: range) -> set[str]:
-    return {each.guarantee for seed in seeds for each in run_world(seed, plan=plan(seed)).violations}
+    return {violation.guarantee for seed in seeds for violation in run_world(seed, plan=plan(seed)).violations}
 
 
 @pytest.mark.slow

@@ -176,9 +176,9 @@ def test_detects_node_that_lends_cpu_before_task_is_frozen(monkeypatch: pytest.M
 
 def test_detects_node_that_thaws_before_cpu_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     def eager(self: freezing.PreemptionFreezer, fx: Any) -> None:
-        for each in list(self._frozen.values()):
-            if each.stage is freezing.FreezeStage.FROZEN:
-                self._thaw(fx, each)
+        for task in list(self._frozen.values()):
+            if task.stage is freezing.FreezeStage.FROZEN:
+                self._thaw(fx, task)
 
     monkeypatch.setattr(freezing.PreemptionFreezer, "return_cpu", eager)
     assert is_violated("nodes never exceed their capacity", FREEZING)

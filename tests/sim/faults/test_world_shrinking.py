@@ -38,7 +38,7 @@ def test_skipped_capacity_check_shrinks_to_few_steps(
     broken = first_violating_world("nodes never exceed their capacity")
     shrunk = shrink(broken)
     assert shrunk.steps <= 6 < shrunk.steps_before, format_shrunk(shrunk)
-    assert any(each.guarantee == shrunk.guarantee for each in shrunk.result.violations)
+    assert any(violation.guarantee == shrunk.guarantee for violation in shrunk.result.violations)
 
 
 @pytest.mark.slow

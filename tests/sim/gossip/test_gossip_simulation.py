@@ -41,8 +41,8 @@ def test_preloaded_membership_matches_membership_learned_by_gossip() -> None:
     kernel.run_until(20.0)
     assert world.has_converged()
     for node in nodes:
-        assert {(each.name, each.address, each.state) for each in node.machine.members()} == {
-            (each.name, each.address, Status.ALIVE) for each in world.nodes.values()
+        assert {(member.name, member.address, member.state) for member in node.machine.members()} == {
+            (peer.name, peer.address, Status.ALIVE) for peer in world.nodes.values()
         }
     nodes[1].set_state("load", b"new")
     kernel.run_until(kernel.now + 5)

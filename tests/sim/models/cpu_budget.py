@@ -85,11 +85,13 @@ class BudgetedHost(Host):
         return outcome
 
     def _cost_s(self, event: Event, outcome: Outcome) -> float:
-        cost_s = EVENT_S + ROW_S * len(outcome.changes) + sum(ACTION_S.get(type(each), 0.0) for each in outcome.actions)
-        called = {each.to for each in outcome.actions if isinstance(each, Send)}
+        cost_s = (
+            EVENT_S + ROW_S * len(outcome.changes) + sum(ACTION_S.get(type(action), 0.0) for action in outcome.actions)
+        )
+        called = {action.to for action in outcome.actions if isinstance(action, Send)}
         if isinstance(event, MessagesReceived):
             called.add(event.sender)
-            cost_s += sum(MESSAGE_S + MESSAGE_BYTE_S * len(each) for each in (event.message, *event.more))
+            cost_s += sum(MESSAGE_S + MESSAGE_BYTE_S * len(message) for message in (event.message, *event.more))
         elif isinstance(event, RangeProgressed):
             cost_s += RANGE_RESULT_S * len(event.progress.ended)
         return cost_s + CALL_S * len(called - {self.name})
@@ -101,7 +103,7 @@ class BudgetedHost(Host):
 
 def _combine(events: list[Event]) -> list[Event]:
     """Merge the waiting events of one source as an agent does."""
-    messages = [each for each in events if isinstance(each, MessagesReceived)]
+    messages = [event for event in events if isinstance(event, MessagesReceived)]
     if messages:
         return [MessagesReceived(messages[0].sender, messages[0].message, tuple(m.message for m in messages[1:]))]
     return events[:1] if isinstance(events[0], Timer) else events

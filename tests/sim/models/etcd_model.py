@@ -108,7 +108,9 @@ class EtcdModel:
         """Start a host's process. Without data, it becomes the member that is registered at its address."""
         host.etcd_runs = True
         if not host.disk.data_of and not host.is_disk_full and host.version[:2] >= self.version:
-            unstarted = (id_ for id_, each in self.members.items() if each.peer_url == host.peer_url and not each.name)
+            unstarted = (
+                id_ for id_, member in self.members.items() if member.peer_url == host.peer_url and not member.name
+            )
             host.disk.data_of, host.disk.index = next(unstarted, ""), 0
 
     def running(self) -> dict[str, EtcdHost]:
@@ -130,9 +132,9 @@ class EtcdModel:
     def can_lead(self, id_: str) -> bool:
         followers = self.followers(id_)
         votes = [
-            each
-            for each in self.voters
-            if each in followers and followers[each].disk.index <= followers[id_].disk.index
+            voter
+            for voter in self.voters
+            if voter in followers and followers[voter].disk.index <= followers[id_].disk.index
         ]
         return id_ in self.voters and len(votes) >= quorum(len(self.voters))
 

@@ -61,7 +61,7 @@ class _StarMembers(Members):
         self._world.kernel.after(1.0, self._introduce, host)
 
     def _peers(self, host: Host) -> list[Host]:
-        return [each for each in (self._world.hosts.values() if host in self._hubs else self._hubs) if each is not host]
+        return [peer for peer in (self._world.hosts.values() if host in self._hubs else self._hubs) if peer is not host]
 
     def _introduce(self, host: Host) -> None:
         for other in self._peers(host):

@@ -51,7 +51,7 @@ class ReplicationWorld:
         self._rng = rng = random.Random(seed)
         racks = rng.choice((1, 1, 3))
         count = rng.choice((3, 4, 5, 7, 10))
-        self.hosts = {f"n{each}": EtcdHost(f"n{each}", each, f"r{each % racks}") for each in range(count)}
+        self.hosts = {f"n{index}": EtcdHost(f"n{index}", index, f"r{index % racks}") for index in range(count)}
         self.etcd = EtcdModel(self.hosts)
         self.now_s = 0.0
         self.violations: list[str] = []
@@ -85,15 +85,17 @@ class ReplicationWorld:
         self._check(self._is_redundant(), f"etcd is not redundant: {list(self.etcd.members.values())}")
         self._check(all(self._holders.values()), f"a ledger has no owner: {self._holders}")
         self._check(len(self._joined()) == len(self.hosts), "an agent is still waiting")
-        voters = sorted((each.name, each.client_url) for each in self.etcd.members.values())
+        voters = sorted((member.name, member.client_url) for member in self.etcd.members.values())
         for host in self.hosts.values():
             self._check(list(host.disk.location.members) == voters, f"{host.name} has an outdated location")
 
     def _is_redundant(self) -> bool:
         running, members = self.etcd.running(), self.etcd.members
         return len(members) == len(self.etcd.voters) >= MEMBERS and all(
-            id_ in running and running[id_].peer_url == each.peer_url and running[id_].disk.index == self.etcd.committed
-            for id_, each in members.items()
+            id_ in running
+            and running[id_].peer_url == member.peer_url
+            and running[id_].disk.index == self.etcd.committed
+            for id_, member in members.items()
         )
 
     # --- Agents
@@ -127,7 +129,7 @@ class ReplicationWorld:
     def _round(self) -> None:
         self.now_s += ROUND_S
         due = [repair for at_s, repair in self._repairs if at_s <= self.now_s]
-        self._repairs = [each for each in self._repairs if each[0] > self.now_s]
+        self._repairs = [repair for repair in self._repairs if repair[0] > self.now_s]
         for repair in due:
             repair()
         self._check(self.etcd.tick(), "the leader lacks an acknowledged write")
@@ -272,7 +274,7 @@ class ReplicationWorld:
         if self._is_redundant() and not self._retiring:
             permanent: list[Callable[[EtcdHost], None]] = [self._move, self._reinstall, self._damage]
             permanent += [self._delete_data, self._cut_power]
-            if sum(each.version[:2] >= self.etcd.version for each in self.hosts.values()) > MEMBERS:
+            if sum(other.version[:2] >= self.etcd.version for other in self.hosts.values()) > MEMBERS:
                 permanent += [self._retire, self._destroy, self._cut_power_and_destroy, self._downgrade]
             faults += 2 * permanent
         fault = self._rng.choice(faults)

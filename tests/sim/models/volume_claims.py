@@ -37,7 +37,7 @@ def run_claims(seed: int) -> list[str]:
     """Run one simulation, and return the violations."""
     rng = random.Random(seed)
     loss = rng.choice((0.0, 0.0, 0.3))
-    replicas = {name: ReplicatedMap[Entry](lambda _: KEY, lambda each: each, lambda _: 0.0) for name in NODES}
+    replicas = {name: ReplicatedMap[Entry](lambda _: KEY, lambda entry: entry, lambda _: 0.0) for name in NODES}
     for name in rng.sample(NODES, rng.randrange(len(NODES))):
         replicas[name].store_newer([Entry(SKEW_MAX // 2, "")])
     claims = {name: VolumeClaim(KEY, name, NODES) for name in rng.sample(NODES, 3)}
@@ -69,6 +69,6 @@ def run_claims(seed: int) -> list[str]:
     checks = {
         f"a claim has no result: {results}": all(results.values()),
         f"the claimants disagree: {results}": any_alone or len(set(results.values())) == 1,
-        "the replicas differ": len({each.replica_digest for each in replicas.values()}) == 1,
+        "the replicas differ": len({replica.replica_digest for replica in replicas.values()}) == 1,
     }
     return [text for text, holds in checks.items() if not holds]

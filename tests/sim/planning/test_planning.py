@@ -146,7 +146,7 @@ def test_larger_size_that_misses_target_is_reported() -> None:
 
     sizing = size(judge, [NodeType("n", 1, "1G")], [parse_target("p95_wait<1m", BATCH_FIGURES)], 1.0, start=10)
     assert sizing.best.counts == (10,)
-    assert [each.counts for each in sizing.missed] == [(11,)]
+    assert [trial.counts for trial in sizing.missed] == [(11,)]
 
 
 def test_cheapest_mix_can_have_two_node_types() -> None:

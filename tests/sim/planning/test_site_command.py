@@ -99,7 +99,7 @@ def test_what_if_scenarios_depend_on_slurm_configuration(tmp_path: Path, more: s
     assert done.exit_code == 0, done.exception
     report = json.loads(done.stdout)
     assert name in report["waits"]
-    assert any(question in each for each in report["answers"])
+    assert any(question in answer for answer in report["answers"])
 
 
 def test_without_sacct_dump_cluster_files_are_written_and_report_is_refused(tmp_path: Path) -> None:

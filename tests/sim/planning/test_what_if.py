@@ -68,7 +68,7 @@ class Cluster(Machines):
 
 
 def by_name(waits: list[Wait]) -> dict[str, Wait]:
-    return {each.name: each for each in waits}
+    return {wait.name: wait for wait in waits}
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_both_forecasts_cover_same_period_and_horizon_is_respected(full: Cluster
     more = Changes(add=(Addition(2, parse_node_type("big:cpu=8,memory=16G")),), jobs=(new,))
     comparison = what_if(live, more)
     assert comparison.now.until_s == comparison.then.until_s > 900
-    assert [each.partition(":")[0] for each in list_assumptions(live, more)] == [
+    assert [assumption.partition(":")[0] for assumption in list_assumptions(live, more)] == [
         "batch tasks run until their time limits; 1 of 6 jobs have no limit and run for the nodes' default estimate",
         "the new jobs belong to 'what-if', a new user who ranks ahead of users with past usage",
     ]
@@ -124,10 +124,10 @@ def test_added_nodes_start_pending_jobs_immediately(full: Cluster) -> None:
 def test_removed_nodes_tasks_move_and_unplaced_ones_are_listed(full: Cluster) -> None:
     live = full.snapshot()
     then = what_if(live, Changes(remove=["n2"]), horizon_s=600).then
-    gone = {each.name: each for each in then.moved}
-    assert {each.was for each in gone.values()} == {"n2"}
+    gone = {move.name: move for move in then.moved}
+    assert {move.was for move in gone.values()} == {"n2"}
     assert any(name.startswith("web") for name in gone)
-    batch = next(each for name, each in gone.items() if name.startswith("batch"))
+    batch = next(move for name, move in gone.items() if name.startswith("batch"))
     assert (batch.now, batch.in_s, batch.lost) == ("", None, False)
     assert [load.node for load in then.loads] == ["n1"]
 
@@ -144,7 +144,7 @@ def test_task_without_requeue_is_lost_with_its_node() -> None:
 def test_drain_moves_services_and_lets_batch_tasks_finish(full: Cluster) -> None:
     added = [Addition(1, parse_node_type("big:cpu=16,memory=32G"))]
     then = what_if(full.snapshot(), Changes(drain={"n1": None}, add=added)).then
-    assert [(each.name[:3], each.was, each.now) for each in then.moved] == [("web", "n1", "big-new-1")]
+    assert [(move.name[:3], move.was, move.now) for move in then.moved] == [("web", "n1", "big-new-1")]
 
 
 def test_overcommit_ratio_admits_more_jobs(full: Cluster) -> None:
@@ -242,10 +242,10 @@ def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_pat
     jobs.write_text('[{"argv": ["x"], "name": "extra", "cpu_milli": 1000, "time_limit_s": 60}]')
     words = ("--snapshot", copy, "--remove", "n2", "--add", "2xn1", "--job", jobs, "--ratio", "memory=2")
     report = json.loads(command(*words, "--json").stdout)
-    assert {each["name"] for each in report["then"]["jobs"]} == {"first", "second", "third"}
-    assert [each["name"] for each in report["then"]["new_jobs"]] == ["extra"]
-    assert {each["now"] for each in report["then"]["moved"]} <= {"n1", "n1-new-1", "n1-new-2"}
-    assert {each["node"] for each in report["then"]["nodes"]} == {"n1", "n1-new-1", "n1-new-2"}
+    assert {job["name"] for job in report["then"]["jobs"]} == {"first", "second", "third"}
+    assert [job["name"] for job in report["then"]["new_jobs"]] == ["extra"]
+    assert {move["now"] for move in report["then"]["moved"]} <= {"n1", "n1-new-1", "n1-new-2"}
+    assert {node["node"] for node in report["then"]["nodes"]} == {"n1", "n1-new-1", "n1-new-2"}
     text = command(*words).output
     for word in (
         "running tasks are displaced",

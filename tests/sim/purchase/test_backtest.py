@@ -28,13 +28,13 @@ def history(factors):
 def test_interval_contains_nine_of_ten_held_out_periods():
     rng = Random(1)
     results = [backtest(*history([rng.lognormvariate(1, 0.5) for _ in range(PERIODS)]), METRIC) for _ in range(80)]
-    covered = [each.covered for result in results for each in result.predictions]
+    covered = [prediction.covered for result in results for prediction in result.predictions]
     assert len(covered) == 80 * PERIODS // 2
     assert sum(covered) / len(covered) == pytest.approx(0.9, abs=0.04)
 
 
 def test_period_does_not_widen_its_own_interval():
     *earlier, last = backtest(*history([2] * (PERIODS - 1) + [20]), METRIC).predictions
-    assert all(each.covered for each in earlier)
+    assert all(prediction.covered for prediction in earlier)
     assert not last.covered
     assert last.error == pytest.approx(10, rel=0.02)

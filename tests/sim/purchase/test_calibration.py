@@ -51,7 +51,7 @@ def test_growth_scales_only_the_named_account() -> None:
 
     def demand(jobs: Workload, account: str) -> float:
         return sum(
-            job.need * job.run_s for job, each in zip(jobs, jobs.details, strict=True) if each.account == account
+            job.need * job.run_s for job, detail in zip(jobs, jobs.details, strict=True) if detail.account == account
         )
 
     grown = grow(work, {"a": 0.3})

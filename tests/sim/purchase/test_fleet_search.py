@@ -15,18 +15,20 @@ def test_cheapest_fleet_matches_exhaustive_search(seed: int) -> None:
     rng = Random(seed)
     costs = [rng.randint(2, 30) for _ in range(3)]
     supplies = [[rng.randint(1, 8) * rng.randint(0, 1) for _ in costs] for _ in range(2)] + [[1, 2, 3]]
-    demands = [rng.randint(5, 15) * any(each) for each in supplies]
+    demands = [rng.randint(5, 15) * any(supply) for supply in supplies]
 
     def score(fleet: Fleet) -> Score:
-        totals = [sum(a * b for a, b in zip(fleet, each, strict=True)) for each in supplies]
+        totals = [sum(a * b for a, b in zip(fleet, supply, strict=True)) for supply in supplies]
         lack = sum(max(0, demand - total) for demand, total in zip(demands, totals, strict=True))
         return Score(0, lack, lack, not lack)
 
-    search = FleetSearch(costs, lambda fleets: list(map(score, fleets)), 400, [seed % 2 * each for each in costs])
+    search = FleetSearch(costs, lambda fleets: list(map(score, fleets)), 400, [seed % 2 * cost for cost in costs])
     cheapest = search.cheapest((1, 1, 1))
     assert cheapest is not None
     assert search.exhaustive
-    assert search.cost(cheapest) == min(search.cost(each) for each in product(range(16), repeat=3) if score(each).met)
+    assert search.cost(cheapest) == min(
+        search.cost(fleet) for fleet in product(range(16), repeat=3) if score(fleet).met
+    )
 
 
 def test_search_gives_up_when_nodes_do_not_help() -> None:

@@ -26,7 +26,7 @@ def history(peak_factor: int) -> Workload:
 
 
 def on_peak_days(work: Workload) -> int:
-    return sum(each // DAY_S % 7 == 0 for each in work.submit_s)
+    return sum(submit_s // DAY_S % 7 == 0 for submit_s in work.submit_s)
 
 
 def test_growth_doubles_a_weekly_peak():
@@ -44,7 +44,9 @@ def test_jobs_that_were_already_running_are_not_drawn_as_arrivals():
     work.details = [Details("ana", carried=job < 20) for job in range(len(work))]
     for seed in range(10):
         drawn = grow(work, {"": 1.0}, seed=seed)
-        assert [at_s for at_s, each in zip(drawn.submit_s, drawn.details, strict=True) if each.carried] == [0.0] * 40
+        assert [at_s for at_s, detail in zip(drawn.submit_s, drawn.details, strict=True) if detail.carried] == [
+            0.0
+        ] * 40
 
 
 def test_test_jobs_long_before_production_belong_to_no_period():

@@ -32,7 +32,7 @@ def test_pending_jobs_are_demand() -> None:
     cluster = Cluster(1)
     for name in ("running", "pending"):
         cluster.submit(name, cores=3, time_limit_s=600.0)
-    assert [(each.need, each.limit_s) for each in unserved_jobs(cluster.snapshot(), [], 0.0)] == [(3, 600)]
+    assert [(job.need, job.limit_s) for job in unserved_jobs(cluster.snapshot(), [], 0.0)] == [(3, 600)]
 
 
 def test_trend_of_services_continues_their_recorded_growth() -> None:

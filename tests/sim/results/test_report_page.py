@@ -100,13 +100,13 @@ def test_agent_replay_shows_which_nodes_ran_jobs() -> None:
         work.append(Job(number + 1, 10 * number, 500, 600, 2, 1))
     config = ManyHomesConfig(homes=2, home_first=1, outages=(Outage(3, 100.0, 400.0),))
     run = replay_homes(work, 4, config)
-    assert {each.node for each in run.ran} == {0, 1, 2, 3}
+    assert {interval.node for interval in run.ran} == {0, 1, 2, 3}
     for node in range(4):
-        times = sorted((each.start_s, each.end_s) for each in run.ran if each.node == node)
+        times = sorted((interval.start_s, interval.end_s) for interval in run.ran if interval.node == node)
         assert all(end_s <= start_s for (_, end_s), (start_s, _) in itertools.pairwise(times)), node
-    lost = [each for each in run.ran if each.node == 3 and each.end_s == 100]
+    lost = [interval for interval in run.ran if interval.node == 3 and interval.end_s == 100]
     assert len(lost) == 1, "what a lost host ran is shown up to its loss"
-    assert sum(each.end_s - each.start_s for each in run.ran) >= 4 * 2 * 500
+    assert sum(interval.end_s - interval.start_s for interval in run.ran) >= 4 * 2 * 500
     assert busy_nodes(run.ran, 4) is not None
     parts = data_of(batch_report([run], "four"))["parts"]
     assert [part["noun"] for part in parts if part["kind"] == "grid"] == ["node"]
@@ -125,7 +125,7 @@ def test_overcommit_report_shows_committed_and_used_per_node() -> None:
     nodes = [NodeSpec(name, 8000, 8192) for name in ("a", "b")]
     visits = [Visit(0, 50, Demand(8000, 8192)), Visit(0, 100, Demand(8000, 8192)), Visit(100, 101, Demand(1, 1))]
     run = overcommit(nodes, visits, "best-fit", usage=Series([[Step(0.0, 0.5, 0.25)]]))
-    assert [(each.name, each.memory_committed, each.cpu_used, each.memory_used) for each in run.nodes] == [
+    assert [(node.name, node.memory_committed, node.cpu_used, node.memory_used) for node in run.nodes] == [
         ("a", pytest.approx(0.5), pytest.approx(0.25), pytest.approx(0.125)),
         ("b", pytest.approx(1.0), pytest.approx(0.5), pytest.approx(0.25)),
     ]

@@ -50,9 +50,9 @@ def test_fairness_is_one_when_all_values_are_equal() -> None:
 
 def test_timeline_includes_all_busy_and_waiting_time() -> None:
     steps = timeline(replay_jobs(TWO, 4, "fcfs"), steps_max=15)
-    assert [each.time_s for each in steps] == [10.0 * index for index in range(15)]
-    assert [each.busy for each in steps] == [4] * 15
-    assert [each.waiting for each in steps] == [0] + [1] * 9 + [0] * 5
+    assert [step.time_s for step in steps] == [10.0 * index for index in range(15)]
+    assert [step.busy for step in steps] == [4] * 15
+    assert [step.waiting for step in steps] == [0] + [1] * 9 + [0] * 5
 
 
 def test_csv_has_one_line_per_job() -> None:

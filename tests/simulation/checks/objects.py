@@ -75,8 +75,10 @@ def refused_changes_have_no_effect(evidence: Evidence):
     accepted = str([change.request for change in evidence.history.unrefused("(PUT|PATCH|POST) .*")])
     for listing in evidence.history.successes("GET /v1/host-names"):
         # A deployment holds its host names until it is refused.
-        earlier = (each for each in evidence.history.exchanges if each.sent_unix_s <= listing.received_unix_s)
-        undecided = str([each.request for each in earlier if each.received_unix_s > listing.sent_unix_s])
+        earlier = (
+            exchange for exchange in evidence.history.exchanges if exchange.sent_unix_s <= listing.received_unix_s
+        )
+        undecided = str([exchange.request for exchange in earlier if exchange.received_unix_s > listing.sent_unix_s])
         for route in listing.document:
             if route["host"] not in accepted + undecided:
                 yield listing.sent_unix_s, f"only refused requests name {route['host']}, but it is claimed: {route}"

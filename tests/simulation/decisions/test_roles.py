@@ -115,7 +115,7 @@ def test_permission_table_and_tested_requests_cover_each_other() -> None:
 
 def _row(rows: list[tuple[list[str], dict[str, str]]], request: str) -> int:
     name = heading(request)
-    return next(n for n, (patterns, _) in enumerate(rows) if any(fnmatchcase(name, each) for each in patterns))
+    return next(n for n, (patterns, _) in enumerate(rows) if any(fnmatchcase(name, pattern) for pattern in patterns))
 
 
 def create_callers(shell: Shell) -> dict[str, Caller]:
@@ -178,8 +178,8 @@ def test_each_role_has_documented_permissions(shell: Shell) -> None:
     callers = create_callers(shell)
     start_transfers(callers)
     rows, mismatches = documented(), []
-    requests = [each for each in REQUESTS if each != LOST]
-    for request in sorted(requests, key=lambda each: any(word in each for word in LAST)):
+    requests = [request for request in REQUESTS if request != LOST]
+    for request in sorted(requests, key=lambda request: any(word in request for word in LAST)):
         for role, cell in rows[_row(rows, request)][1].items():
             if (access := _permission(callers[role], request, cell)) != cell:
                 mismatches.append(f"{heading(request)}: {role} may {access}, and the page says {cell}")

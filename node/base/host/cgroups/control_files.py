@@ -185,7 +185,7 @@ def _parse_list(text: str) -> set[int]:
 
 def _throttle(name: str, rate: Callable[[DiskRate], int]) -> ControlFile:
     def values(limits: Limits) -> Values:
-        return {each.device: str(rate(each)) for each in limits.disks if rate(each)}
+        return {disk.device: str(rate(disk)) for disk in limits.disks if rate(disk)}
 
     return ControlFile("blkio", (f"blkio.throttle.{name}_device",), values, unlimited="0", copy_to_children=True)
 
@@ -195,7 +195,7 @@ def _io_max(limits: Limits) -> Values:
         rates = {"rbps": disk.read_bytes, "wbps": disk.write_bytes, "riops": disk.read_ops, "wiops": disk.write_ops}
         return " ".join(f"{key}={rate or 'max'}" for key, rate in rates.items())
 
-    return {each.device: format_rates(each) for each in limits.disks}
+    return {disk.device: format_rates(disk) for disk in limits.disks}
 
 
 def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
@@ -206,7 +206,7 @@ def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
     """
 
     def values(limits: Limits) -> Values:
-        requested = next((each.bytes for each in limits.huge_pages if each.page == page), None)
+        requested = next((limit.bytes for limit in limits.huge_pages if limit.page == page), None)
         return {} if requested is None else {"": str(requested // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
 
     return ControlFile(

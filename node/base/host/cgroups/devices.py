@@ -40,7 +40,10 @@ def merge_rules(rules: Iterable[str]) -> set[str]:
     letters: dict[str, str] = {}
     for device, _, access in (rule.rpartition(" ") for rule in rules):
         letters[device] = letters.get(device, "") + access
-    return {f"{device} {''.join(each for each in 'rwm' if each in access)}" for device, access in letters.items()}
+    return {
+        f"{device} {''.join(permission for permission in 'rwm' if permission in access)}"
+        for device, access in letters.items()
+    }
 
 
 def restrict(path: Path, granted: Sequence[str]) -> None:

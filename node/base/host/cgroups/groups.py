@@ -117,7 +117,14 @@ class Cgroups:
         """
         controllers = dict.fromkeys(write.file.controller for write in self._writes(Limits(), limits))
         available = filter(self._hierarchy_for, (*controllers, "devices"))
-        return next((each for each in available if not os.path.exists(f"{self._payload(each, name)}/{group}")), None)
+        return next(
+            (
+                controller
+                for controller in available
+                if not os.path.exists(f"{self._payload(controller, name)}/{group}")
+            ),
+            None,
+        )
 
     def supported_settings(self) -> set[str]:
         """Return the names of the settings that this kernel supports. Call `ensure` first."""
@@ -206,7 +213,7 @@ class Cgroups:
 
     def _compute_plan(self, limits: Limits, group: str) -> list[tuple[str, str]] | None:
         name, changes, plan_writes = NAME_PLACEHOLDER, self._writes(Limits(), limits), []
-        if self._devices or any(each.key or each.file.listed or each.file.is_summed for each in changes):
+        if self._devices or any(change.key or change.file.listed or change.file.is_summed for change in changes):
             return None
         for change in changes:
             controller, file = change.file.controller, change.file.names[0]
@@ -273,11 +280,11 @@ class Cgroups:
         if self.layout.unified is not None and (unified or self._is_unified("memory")):
             return [(f"{self.layout.unified.mount}/{self.root}/{name}/{PAYLOAD}/{group}", "")]
         available = [
-            each
-            for each in VISIBLE_CONTROLLERS_V1
-            if self._hierarchy_for(each) is not None and not self._is_unified(each)
+            controller
+            for controller in VISIBLE_CONTROLLERS_V1
+            if self._hierarchy_for(controller) is not None and not self._is_unified(controller)
         ]
-        return [(f"{self._payload(each, name)}/{group}", each) for each in available]
+        return [(f"{self._payload(controller, name)}/{group}", controller) for controller in available]
 
     def find_mismatch(self, name: str, limits: Limits) -> str | None:
         """Describe a value from `inner_writes` that is not in effect below the payload, or return None."""
@@ -363,7 +370,7 @@ class Cgroups:
     def _file_of(self, name: str, change: ControlWrite) -> str | None:
         """Return the container's file for a write, or None if this kernel does not have it."""
         group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
-        return next(filter(os.path.exists, (f"{group}/{each}" for each in change.file.names)), None)
+        return next(filter(os.path.exists, (f"{group}/{file_name}" for file_name in change.file.names)), None)
 
     def _apply(self, name: str, change: ControlWrite, *, is_empty: bool = False) -> None:
         """Perform one write and verify it. `is_empty` means that the group has no processes or children yet."""
@@ -409,7 +416,7 @@ class Cgroups:
         assert hierarchy is not None, "missing controllers have already been rejected"
         with self._sum_lock:
             while group != hierarchy.mount:
-                child_files = [each / file.names[0] for each in group.iterdir() if each.is_dir()]
+                child_files = [path / file.names[0] for path in group.iterdir() if path.is_dir()]
                 write(group / file.names[0], str(sum(map(read_number, child_files))))
                 group = group.parent
 

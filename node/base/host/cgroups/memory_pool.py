@@ -82,7 +82,7 @@ class MemoryPool:
             write(group / "memory.force_empty", "1")
             return
         swap_limits = {
-            each / SWAP_V2: read(each / SWAP_V2) for each in (group, *child_groups(group)) if _has_swap(each)
+            path / SWAP_V2: read(path / SWAP_V2) for path in (group, *child_groups(group)) if _has_swap(path)
         }
         try:
             for file in swap_limits:

@@ -20,7 +20,7 @@ def creation_steps(cgroups: Cgroups, name: str, limits: Limits) -> Iterator[str]
             continue
         yield str(group)
         if hierarchy.unified and (enabled := read(group / "cgroup.subtree_control").split()):
-            yield f"{group}/cgroup.subtree_control {' '.join(f'+{each}' for each in enabled)}"
+            yield f"{group}/cgroup.subtree_control {' '.join(f'+{controller}' for controller in enabled)}"
         yield f"{group}/{PAYLOAD}"
         if "devices" in hierarchy.controllers and not hierarchy.unified:
             yield f"{group}/{PAYLOAD}/devices.deny a"

@@ -167,7 +167,7 @@ def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Devi
 
 def spec_files(directories: Sequence[Path]) -> list[Path]:
     """Return the CDI specs in these directories, in order of increasing precedence."""
-    return [each for directory in directories for each in sorted(directory.glob("*")) if each.suffix in SUFFIXES]
+    return [path for directory in directories for path in sorted(directory.glob("*")) if path.suffix in SUFFIXES]
 
 
 def _load_spec(path: Path) -> Any:
@@ -196,8 +196,8 @@ def _kind(path: Path, directory_index: int, skipped: set[str]) -> tuple[str, Dev
         raise ValueError(f"invalid kind {name!r}")
     common = _edits(document.get("containerEdits") or {}, (), skipped)
     devices = {
-        str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
-        for each in document["devices"]
+        str(device["name"]): _edits(device.get("containerEdits") or {}, common.files, skipped)
+        for device in document["devices"]
     }
     origin = Origin(directory_index, path.stat().st_mtime_ns, ALL_DEVICES in devices)
     files = {device: identifying(edits.device_paths) for device, edits in devices.items()}
@@ -205,18 +205,21 @@ def _kind(path: Path, directory_index: int, skipped: set[str]) -> tuple[str, Dev
 
 
 def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:
-    variables = (each.partition("=") for each in table.get("env") or ())
+    variables = (variable.partition("=") for variable in table.get("env") or ())
     files = tuple(_files(table.get("mounts") or (), skipped))
     links = dict(_requested_links(table.get("hooks") or (), skipped))
     skipped.update(f"{key} is not supported" for key in UNSUPPORTED_EDITS if table.get(key))
-    nodes = {each.get("hostPath") or each["path"]: _device(each) for each in table.get("deviceNodes") or ()}
-    libraries = (each["hostPath"] for each in table.get("mounts") or () if is_library(each["hostPath"]))
+    nodes = {
+        devicenode.get("hostPath") or devicenode["path"]: _device(devicenode)
+        for devicenode in table.get("deviceNodes") or ()
+    }
+    libraries = (mount["hostPath"] for mount in table.get("mounts") or () if is_library(mount["hostPath"]))
     missing = [path for path, device in nodes.items() if device is None and path not in OPTIONAL_DEVICES]
     return Edits(
         tuple(filter(None, nodes.values())),
         (*files, *_linked_files(links, (*common, *files), skipped)),
         tuple((name, value) for name, _, value in variables),
-        (*missing, *(each for each in libraries if not os.path.exists(each))),
+        (*missing, *(library for library in libraries if not os.path.exists(library))),
     )
 
 
@@ -225,9 +228,9 @@ def _requested_links(hooks: Sequence[Mapping[str, Any]], skipped: set[str]) -> I
     for hook in hooks:
         program, *arguments = hook.get("args") or (hook["path"],)
         # The toolkit's hooks are called as `nvidia-cdi-hook NAME` or `nvidia-ctk hook NAME`.
-        name = next((each for each in arguments if each != "hook"), "")
+        name = next((argument for argument in arguments if argument != "hook"), "")
         if name == SYMLINK_HOOK:
-            for word in (each.removeprefix("--link=") for each in arguments if "::" in each):
+            for word in (argument.removeprefix("--link=") for argument in arguments if "::" in argument):
                 target, _, link = word.partition("::")
                 yield os.path.normpath(link), os.path.normpath(os.path.join(os.path.dirname(link), target))
         elif name not in COVERED_HOOKS:
@@ -236,7 +239,7 @@ def _requested_links(hooks: Sequence[Mapping[str, Any]], skipped: set[str]) -> I
 
 def _linked_files(links: Mapping[str, str], mounted: Sequence[HostFile], skipped: set[str]) -> Iterator[HostFile]:
     """Yield a mount for each link that leads to a mounted file, directly or through other links."""
-    sources = {os.path.normpath(each.target): each.path for each in mounted}
+    sources = {os.path.normpath(file.target): file.path for file in mounted}
     for link in links:
         if link in sources:
             continue
@@ -263,22 +266,22 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
     letter = "b" if stat.S_ISBLK(status.st_mode) else "c" if stat.S_ISCHR(status.st_mode) else ""
     if not letter:
         return None
-    ordered = "".join(each for each in "rwm" if each in access)
+    ordered = "".join(permission for permission in "rwm" if permission in access)
     rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {ordered}"
     return Device(Path(path), rule, target or path, open=True)
 
 
 def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[HostFile]:
     """Yield the bind mounts. A library is also mounted under the names of its symlinks, which programs load it by."""
-    for each in mounts:
-        path, target = each["hostPath"], each["containerPath"]
-        if (each.get("type") or "bind") not in ("bind", "none"):
+    for mount in mounts:
+        path, target = mount["hostPath"], mount["containerPath"]
+        if (mount.get("type") or "bind") not in ("bind", "none"):
             skipped.add(f"{target} is not a bind mount")
             continue
         if not os.path.exists(path):
             skipped.add(f"{path} does not exist")
             continue
-        options = each.get("options") or ("ro",)
+        options = mount.get("options") or ("ro",)
         yield HostFile(Path(path), target, writable="ro" not in options and not is_library(path))
         if is_library(path):
             yield from (HostFile(Path(path), os.path.join(os.path.dirname(target), name)) for name in _links_to(path))
@@ -290,5 +293,5 @@ def is_library(path: str) -> bool:
 
 def _links_to(path: str) -> list[str]:
     directory, stem = os.path.dirname(path), os.path.basename(path).partition(".so")[0]
-    links = (each for each in os.scandir(directory) if each.name.startswith(f"{stem}.so") and each.is_symlink())
-    return sorted(each.name for each in links if os.path.realpath(each.path) == os.path.realpath(path))
+    links = (entry for entry in os.scandir(directory) if entry.name.startswith(f"{stem}.so") and entry.is_symlink())
+    return sorted(entry.name for entry in links if os.path.realpath(entry.path) == os.path.realpath(path))

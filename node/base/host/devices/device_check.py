@@ -18,12 +18,12 @@ def check_devices(
 ) -> Iterator[Finding]:
     """Yield a warning for each withdrawn device. The arguments are those of `describe_instances`."""
     for name, instances in describe_instances(extra, read_kinds(directories), find=find).items():
-        for each in instances:
-            if each.withdrawal_reason:
+        for instance in instances:
+            if instance.withdrawal_reason:
                 yield Finding(
-                    f"{name} {each.source}",
+                    f"{name} {instance.source}",
                     Severity.WARNING,
-                    each.withdrawal_reason,
+                    instance.withdrawal_reason,
                     "the node does not offer this device",
-                    DUPLICATE_ADVICE if each.duplicate_of else MISSING_ADVICE,
+                    DUPLICATE_ADVICE if instance.duplicate_of else MISSING_ADVICE,
                 )

@@ -113,11 +113,13 @@ def usable(described: Instances) -> dict[str, list[DeviceInstance]]:
     """
     offered: dict[str, list[DeviceInstance]] = {}
     for name, instances in described.items():
-        for each in instances:
-            if each.withdrawal_reason:
-                log.warning("a device is withdrawn", resource=name, device=each.source, why=each.withdrawal_reason)
+        for instance in instances:
+            if instance.withdrawal_reason:
+                log.warning(
+                    "a device is withdrawn", resource=name, device=instance.source, why=instance.withdrawal_reason
+                )
             else:
-                offered.setdefault(name, []).append(each)
+                offered.setdefault(name, []).append(instance)
     return offered
 
 
@@ -127,12 +129,12 @@ def describe_instances(extra: Mapping[str, str], kinds: Mapping[str, DeviceKind]
     If `find` is true and `extra` does not configure `gpu`, the GPUs in the host's CDI files are added.
     """
     by_name = {
-        name: [each for entry in text.split() for each in _instances(name, entry, kinds)]
+        name: [instance for entry in text.split() for instance in _instances(name, entry, kinds)]
         for name, text in extra.items()
         if not text.isdigit()
     }
     if find and GPU not in extra:
-        by_name[GPU] = [each for kind in _gpus(kinds) for each in _instances(GPU, kind, kinds)]
+        by_name[GPU] = [instance for kind in _gpus(kinds) for instance in _instances(GPU, kind, kinds)]
     return {name: _mark_duplicates(_numbered(devices)) for name, devices in by_name.items()}
 
 
@@ -171,8 +173,8 @@ def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
     singles = {name: kind.individual_devices() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
     chosen: list[str] = []
     seen: set[str] = set()
-    for name in sorted(singles, key=lambda each: (-len(singles[each]), len(each), each)):
-        files = [file for each in singles[name] for file in kinds[name].devices[each].devices]
+    for name in sorted(singles, key=lambda kind_name: (-len(singles[kind_name]), len(kind_name), kind_name)):
+        files = [file for device in singles[name] for file in kinds[name].devices[device].devices]
         numbers = {file.rule.rpartition(" ")[0] for file in files}
         if not numbers & seen:
             chosen.append(name)
@@ -199,9 +201,11 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
             why=f"no CDI file describes {source} (known kinds: {known})",
         )
         return
-    for each in [device] if equals else kind.individual_devices():
-        instance = DeviceInstance(f"{kind_name}={each}", type, kind.edits_of(each), kind.files[each])
-        yield _completed(name, instance, kind.names_of(each) if instance.files else [each])
+    for device_name in [device] if equals else kind.individual_devices():
+        instance = DeviceInstance(
+            f"{kind_name}={device_name}", type, kind.edits_of(device_name), kind.files[device_name]
+        )
+        yield _completed(name, instance, kind.names_of(device_name) if instance.files else [device_name])
 
 
 def _completed(resource: str, device: DeviceInstance, cdi_names: Sequence[str]) -> DeviceInstance:
@@ -271,11 +275,11 @@ def _is_listed(files: frozenset[str], paths: Sequence[str]) -> bool:
 def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
     """Return the amount of each resource, and of each of its types under a name such as `gpu/a100`."""
     counts = Counter({name: int(text) for name, text in extra.items() if text.isdigit() and int(text)})
-    for name, each in instances.items():
-        counts.update(name for _ in each)
-        counts.update(f"{name}/{instance.type}" for instance in each if instance.type)
+    for name, devices in instances.items():
+        counts.update(name for _ in devices)
+        counts.update(f"{name}/{instance.type}" for instance in devices if instance.type)
     return dict(counts)
 
 
 def rules(instances: Instances) -> list[str]:
-    return sorted({file.rule for devices in instances.values() for each in devices for file in each.edits.devices})
+    return sorted({file.rule for devices in instances.values() for device in devices for file in device.edits.devices})

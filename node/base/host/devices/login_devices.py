@@ -19,13 +19,15 @@ EVERY_DEVICE = ("c *:* rwm", "b *:* rwm")
 
 def rules_without(withheld: Iterable[Device]) -> tuple[str, ...]:
     """Return the cgroup rules that allow all devices except `withheld`. Raises OSError if /proc is unreadable."""
-    denied = {each.rule.rpartition(" ")[0] for each in withheld}
+    denied = {device.rule.rpartition(" ")[0] for device in withheld}
     if not denied:
         return EVERY_DEVICE
-    mixed = {each.partition(":")[0] for each in denied}
+    mixed = {device.partition(":")[0] for device in denied}
     whole = (f"{driver}:*" for driver in _drivers(Path("/proc/devices")) if driver not in mixed)
-    single = (each for each in _device_files(Path("/dev")) if each.partition(":")[0] in mixed and each not in denied)
-    return tuple(f"{each} rwm" for each in sorted({*whole, *single}))
+    single = (
+        device for device in _device_files(Path("/dev")) if device.partition(":")[0] in mixed and device not in denied
+    )
+    return tuple(f"{device} rwm" for device in sorted({*whole, *single}))
 
 
 def _drivers(table: Path) -> Iterator[str]:
@@ -41,7 +43,7 @@ def _drivers(table: Path) -> Iterator[str]:
 def _device_files(directory: Path) -> Iterator[str]:
     """Yield the type and numbers of each device file, such as "c 195:0"."""
     for parent, directories, names in os.walk(directory):
-        directories[:] = (each for each in directories if each not in ("shm", "mqueue", "hugepages"))  # users' files
+        directories[:] = (name for name in directories if name not in ("shm", "mqueue", "hugepages"))  # users' files
         for name in names:
             with suppress(FileNotFoundError):  # a terminal has just been closed
                 status = os.lstat(f"{parent}/{name}")

@@ -41,7 +41,7 @@ class HostMounts:
 
     def __init__(self, writable: Iterable[str], *, system: bool) -> None:
         self._types = mount_calls.mount_types()
-        wanted = [path for each in writable if (path := each.rstrip("/") or "/") not in PRIVATE_DIRECTORIES]
+        wanted = [path for directory in writable if (path := directory.rstrip("/") or "/") not in PRIVATE_DIRECTORIES]
         top_level = [path for path in self._types if system and path.count("/") == 1]
         self.unavailable = remote_mounts.unavailable({*wanted, *top_level}, self._types)
         """The reason for each directory that the container does not get."""
@@ -129,4 +129,4 @@ def _outermost(types: Mapping[str, str], hidden: tuple[str, ...]) -> Iterator[tu
 
 
 def _is_in(path: str, directories: Iterable[str]) -> bool:
-    return any(path == each or path.startswith(f"{each}/") for each in directories)
+    return any(path == directory or path.startswith(f"{directory}/") for directory in directories)

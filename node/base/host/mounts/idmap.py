@@ -102,7 +102,7 @@ def _runs(ids: list[int], avoided: int) -> list[tuple[int, int]]:
     """
     gaps = [(low, high) for low, high in pairwise(ids) if high - low > 1]
     gaps.sort(key=lambda gap: (gap[0] < avoided < gap[1], gap[0] <= SYSTEM_ID_MAX, gap[1] - gap[0]), reverse=True)
-    bounds = sorted([*ids[:1], *(each for gap in gaps[: RUNS_MAX - 1] for each in gap), *ids[-1:]])
+    bounds = sorted([*ids[:1], *(bound for gap in gaps[: RUNS_MAX - 1] for bound in gap), *ids[-1:]])
     return list(zip(bounds[::2], bounds[1::2], strict=True))
 
 
@@ -113,28 +113,30 @@ def _renumber(maps: tuple[IdMap, ...], id: int, stored: int) -> tuple[IdMap, ...
 
 
 def _without(maps: Iterable[IdMap], id: int) -> Iterator[IdMap]:
-    for each in maps:
-        before = id - each.on_disk
-        if not 0 <= before < each.count:
-            yield each
+    for id_map in maps:
+        before = id - id_map.on_disk
+        if not 0 <= before < id_map.count:
+            yield id_map
             continue
         parts = (
-            IdMap(each.on_disk, each.on_host, before),
-            IdMap(id + 1, each.on_host + before + 1, each.count - before - 1),
+            IdMap(id_map.on_disk, id_map.on_host, before),
+            IdMap(id + 1, id_map.on_host + before + 1, id_map.count - before - 1),
         )
         yield from (part for part in parts if part.count)
 
 
 def _shift_on_disk(maps: Iterable[IdMap], first_id: int, count: int) -> tuple[IdMap, ...]:
     return tuple(
-        IdMap(first_id + each.on_disk, each.on_host, min(each.count, count - each.on_disk))
-        for each in maps
-        if each.on_disk < count
+        IdMap(first_id + id_map.on_disk, id_map.on_host, min(id_map.count, count - id_map.on_disk))
+        for id_map in maps
+        if id_map.on_disk < count
     )
 
 
 def _on_host(maps: Iterable[IdMap], id: int) -> int:
-    ids = (each.on_host + id - each.on_disk for each in maps if each.on_disk <= id < each.on_disk + each.count)
+    ids = (
+        id_map.on_host + id - id_map.on_disk for id_map in maps if id_map.on_disk <= id < id_map.on_disk + id_map.count
+    )
     return next(ids, NOBODY)
 
 
@@ -264,5 +266,5 @@ def _user_namespace(ids: IdMapping) -> int:
 def write_maps(pid: int, ids: IdMapping) -> None:
     """Set the id mapping of a process's user namespace. It cannot be changed later. Raises OSError on failure."""
     for file, maps in (("uid_map", ids.users), ("gid_map", ids.groups)):
-        text = "".join(f"{each.on_disk} {each.on_host} {each.count}\n" for each in maps)
+        text = "".join(f"{id_map.on_disk} {id_map.on_host} {id_map.count}\n" for id_map in maps)
         Path(f"/proc/{pid}/{file}").write_text(text)

@@ -173,7 +173,7 @@ def _shift(top: Path, first_id: int, width: int) -> None:
             continue
         if status.st_nlink > 1:
             seen.add(status.st_ino)
-        owner, group = (first_id + min(each, width - 2) for each in (status.st_uid, status.st_gid))
+        owner, group = (first_id + min(owner_id, width - 2) for owner_id in (status.st_uid, status.st_gid))
         os.lchown(path, owner, group)
         if status.st_mode & (stat.S_ISUID | stat.S_ISGID) and not stat.S_ISLNK(status.st_mode):
             os.chmod(path, stat.S_IMODE(status.st_mode))

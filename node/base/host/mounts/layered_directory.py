@@ -28,8 +28,8 @@ def mount_layers(directory: Path, layers: Sequence[Path]) -> Path:
     with ExitStack() as stack:
         # The options must fit in one page, and paths can contain separators. Descriptors avoid both problems.
         upper, work, *lowers = (
-            f"/proc/self/fd/{stack.enter_context(closing_fd(os.open(each, os.O_PATH | os.O_CLOEXEC)))}"
-            for each in (directory / UPPER, directory / _KERNEL, *reversed(layers))
+            f"/proc/self/fd/{stack.enter_context(closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)))}"
+            for path in (directory / UPPER, directory / _KERNEL, *reversed(layers))
         )
         # Without redirect_dir, a task could not rename a directory of a layer.
         options = f"lowerdir={':'.join(lowers)},upperdir={upper},workdir={work},redirect_dir=on,index=off"
@@ -46,8 +46,8 @@ def unsupported_reason(parent: Path) -> str:
     """Return the reason why layered directories cannot be mounted below `parent`, or "" if they can."""
     with tempfile.TemporaryDirectory(dir=parent) as name:
         directory = Path(name)
-        for each in (UPPER, "layer"):
-            (directory / each).mkdir()
+        for subdirectory in (UPPER, "layer"):
+            (directory / subdirectory).mkdir()
         try:
             mount_calls.detach(mount_layers(directory, [directory / "layer"]))
         except mount_calls.MountError as error:

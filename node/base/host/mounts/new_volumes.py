@@ -46,7 +46,7 @@ def initialize_volume(
     temporary = destination.with_name(f".new-{directory}")  # same directory, because the owner may have a quota
     shutil.rmtree(temporary, ignore_errors=True)  # left by an interrupted agent
     temporary.mkdir()
-    os.chown(temporary, *(root.first_id + each for each in owner_ids))
+    os.chown(temporary, *(root.first_id + owner_id for owner_id in owner_ids))
     temporary.chmod(MODE)
     for source in reversed(image):
         _copy(source, temporary, root.first_id)
@@ -98,7 +98,7 @@ def _copy(top: Path, destination: Path, first_id: int) -> None:
         status = source.lstat()
         if stat.S_ISDIR(status.st_mode):
             target.mkdir(exist_ok=True)
-            pending += [(each, target / each.name) for each in source.iterdir()]
+            pending += [(path, target / path.name) for path in source.iterdir()]
         elif stat.S_ISLNK(status.st_mode):
             target.unlink(missing_ok=True)
             target.symlink_to(source.readlink())

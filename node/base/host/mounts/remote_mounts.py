@@ -50,8 +50,8 @@ def may_block(path: str, mounts: Mapping[str, str]) -> bool:
     The root file system counts as local, because nothing works without it.
     """
     parts = PurePosixPath(path)
-    prefixes = (str(each) for each in (*reversed(parts.parents), parts) if each.name)
-    return any(is_remote(mounts.get(each, "")) or os.path.islink(each) for each in prefixes)
+    prefixes = (str(prefix) for prefix in (*reversed(parts.parents), parts) if prefix.name)
+    return any(is_remote(mounts.get(prefix, "")) or os.path.islink(prefix) for prefix in prefixes)
 
 
 def unavailable(paths: Iterable[str], mounts: Mapping[str, str]) -> dict[str, str]:

@@ -232,8 +232,8 @@ class StagedMounts:
                 mount_calls.detach(self._directory)  # left by an agent that was killed at this point
                 mount_calls.isolate(self._directory)
             directory.mkdir(mode=0o711, exist_ok=True)
-        for each in (self._directory, directory):
-            each.chmod(0o711)  # override the umask: containers' root users must traverse it
+        for path in (self._directory, directory):
+            path.chmod(0o711)  # override the umask: containers' root users must traverse it
         mount_point = directory / str(len(list(directory.iterdir())))
         mount_point.touch(0o600, exist_ok=False) if is_file else mount_point.mkdir(mode=0o700)
         return mount_point

@@ -89,7 +89,7 @@ class VolumeRoot(msgspec.Struct, frozen=True):
 
     def stored_ids(self, ids: tuple[int, int]) -> tuple[int, int]:
         """Return the (uid, gid), counted from `first_id`, under which a command with these ids stores its files."""
-        uid, gid = (each if each < IDS_MAX or self.stores_host_ids else LARGE_ID_ON_DISK for each in ids)
+        uid, gid = (owner_id if owner_id < IDS_MAX or self.stores_host_ids else LARGE_ID_ON_DISK for owner_id in ids)
         return uid, gid
 
     def mapping(self, container: IdMapping, command_ids: tuple[int, int]) -> IdMapping:
@@ -200,7 +200,7 @@ def _read_ids(field: str, text: str) -> tuple[int, int]:
 def _is_private(path: Path) -> bool:
     """Return whether this directory or one of its ancestors is not traversable by other users of the host."""
     real = path.resolve()
-    return any(not each.stat().st_mode & stat.S_IXOTH for each in (real, *real.parents))
+    return any(not directory.stat().st_mode & stat.S_IXOTH for directory in (real, *real.parents))
 
 
 def _nosuid(path: Path) -> bool:
@@ -266,7 +266,7 @@ def _make(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int])
         with closing_fd(open_beneath(parent, name, follow=False)) as created:
             # Change the owner only of the directory just created. Another one may have been renamed to this path.
             if os.fstat(created).st_uid == os.geteuid():
-                os.chown(f"/proc/self/fd/{created}", *(root.first_id + each for each in owner_ids))
+                os.chown(f"/proc/self/fd/{created}", *(root.first_id + owner_id for owner_id in owner_ids))
 
 
 def _reason(error: OSError) -> str:

@@ -69,7 +69,7 @@ def check_host(host: HostView) -> Iterator[Finding]:
 
 def worst_severity(findings: Iterable[Finding]) -> Severity:
     order = list(Severity)
-    return max((each.severity for each in findings), key=order.index, default=Severity.OK)
+    return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)
 
 
 def _programs(host: HostView) -> Iterator[Finding]:

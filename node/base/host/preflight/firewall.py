@@ -59,7 +59,7 @@ class _DenyChain(NamedTuple):
 def check_firewall(host: HostView) -> Iterator[Finding]:
     closed = [*_deny_chains(host.ruleset()), *_legacy_deny_chains(host.legacy_ruleset())]
     for hook in _HOOKS:
-        yield _containers(host, hook, [each for each in closed if each.hook == hook])
+        yield _containers(host, hook, [chain for chain in closed if chain.hook == hook])
     if host.nodes_network:
         yield _nodes_finding(host, [deny for deny in closed if deny.hook == "input" and not _allows_nodes(host, deny)])
 
@@ -67,9 +67,13 @@ def check_firewall(host: HostView) -> Iterator[Finding]:
 def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
     """Check one hook for the containers' traffic, and for published ports that are forwarded to other nodes."""
     name, bridge = f"firewall, {hook}", host.bridge
-    chains = [each.chain for each in closed if not _allows_bridge(bridge, each)]
-    forwarding = [each.chain for each in closed if hook == "forward" and not _ACCEPTS_FORWARDED.search(each.rules)]
-    fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, each) for each in forwarding)]
+    chains = [deny_chain.chain for deny_chain in closed if not _allows_bridge(bridge, deny_chain)]
+    forwarding = [
+        deny_chain.chain
+        for deny_chain in closed
+        if hook == "forward" and not _ACCEPTS_FORWARDED.search(deny_chain.rules)
+    ]
+    fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, chain) for chain in forwarding)]
     fix = " && ".join(filter(None, fixes))
     if chains:
         state = f"{', '.join(chains)}: drops by default, with no rule for {bridge}"
@@ -149,16 +153,16 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
     elif chain.startswith("ip filter ") and _has_ufw(host):
         allow = {"input": f"in on {bridge}", "nodes": f"from {host.nodes_network}"}
         matches = [allow[traffic]] if traffic in allow else [f"in on {bridge}", f"out on {bridge}"]
-        yield from (f"ufw {'route ' * (traffic == 'forward')}allow {each}" for each in matches)
+        yield from (f"ufw {'route ' * (traffic == 'forward')}allow {match}" for match in matches)
     elif chain.startswith(_LEGACY):
         matches = (
             [f"-s {host.nodes_network}"] if nodes else [f"-i {bridge}", f"-o {bridge}"][: 1 + (traffic == "forward")]
         )
-        yield from (f"{_LEGACY} -I {chain.split()[1]} {each} -j ACCEPT" for each in matches)
+        yield from (f"{_LEGACY} -I {chain.split()[1]} {match} -j ACCEPT" for match in matches)
     else:
         family = "ip6" if ":" in host.nodes_network else "ip"
         matches = [f"{family} saddr {host.nodes_network}"] if nodes else [f"iifname {bridge}", f"oifname {bridge}"]
-        yield from (f"nft insert rule {chain} {each} accept" for each in matches[: 1 + (traffic == "forward")])
+        yield from (f"nft insert rule {chain} {match} accept" for match in matches[: 1 + (traffic == "forward")])
 
 
 def _firewalld_zone_command(bridge: str) -> str:
@@ -219,4 +223,7 @@ def _allows_nodes(host: HostView, closed: _DenyChain) -> bool:
         return True
     network = ip_network(host.nodes_network)
     allowed = re.findall(rf"(?:saddr|-s) ([0-9a-f.:/]+)(?: {_COUNTER})? {_ACCEPTS}", closed.rules)
-    return any(each.overlaps(network) and each.prefixlen <= network.prefixlen for each in map(ip_network, allowed))
+    return any(
+        allowed_network.overlaps(network) and allowed_network.prefixlen <= network.prefixlen
+        for allowed_network in map(ip_network, allowed)
+    )

@@ -79,7 +79,12 @@ class HostView:
             line.split(" ")[1] for line in (self.text("/proc/self/mounts") or "").splitlines() if " " in line
         )
         return next(
-            (each for each in mount_points if each.startswith(KERNEL_PATH_PREFIXES) and "binfmt_misc" not in each), ""
+            (
+                mount_point
+                for mount_point in mount_points
+                if mount_point.startswith(KERNEL_PATH_PREFIXES) and "binfmt_misc" not in mount_point
+            ),
+            "",
         )
 
     def has_program(self, program: str) -> bool:
@@ -124,11 +129,11 @@ class HostView:
         """Return the topmost directory on the way to `path` that other users cannot traverse, or None."""
         nearest_existing = self.nearest_existing(path)
         parents = [
-            each
-            for each in (nearest_existing, *nearest_existing.parents)
-            if each.is_relative_to(self.root) and each != self.root
+            directory
+            for directory in (nearest_existing, *nearest_existing.parents)
+            if directory.is_relative_to(self.root) and directory != self.root
         ]
-        closed = [each for each in parents if not each.stat().st_mode & stat.S_IXOTH]
+        closed = [parent for parent in parents if not parent.stat().st_mode & stat.S_IXOTH]
         return f"/{closed[-1].relative_to(self.root)}" if closed else None
 
     def ruleset(self) -> str:

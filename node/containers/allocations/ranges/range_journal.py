@@ -56,7 +56,7 @@ class RangeJournal:
 
     def store_output(self, entries: Iterable[JournalEntry]) -> None:
         """Move the output of finished tasks to the output store. Run this method in a thread, before `apply`."""
-        for name in (self.name(each.place) for each in entries if each.step is JournalStep.WROTE):
+        for name in (self.name(entry.place) for entry in entries if entry.step is JournalStep.WROTE):
             try:
                 self._output.move_in(name, self.directory.path / name)
             except OSError as error:

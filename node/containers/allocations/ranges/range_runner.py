@@ -129,9 +129,9 @@ class RangeRunner:
 
         `restarted` is whether the host has also rebooted.
         """
-        directories = [each for each in self._workers.directories() if _stop_range(each)]
+        directories = [directory for directory in self._workers.directories() if _stop_range(directory)]
         with trio.move_on_after(PREVIOUS_WORKERS_TIMEOUT_S):
-            while any(each.is_locked() for each in directories):  # noqa: ASYNC110
+            while any(directory.is_locked() for directory in directories):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL_S)
         events = []
         for directory in directories:
@@ -290,7 +290,7 @@ class RangeRunner:
     async def _poll(self, run: _Run, common: ContainerSpec) -> None:
         journal, exited, run.exited = run.journal, run.exited, []
         entries = journal.directory.read_journal()
-        if any(each.step is JournalStep.WROTE for each in entries):
+        if any(entry.step is JournalStep.WROTE for entry in entries):
             await trio.to_thread.run_sync(journal.store_output, entries)
         journal.apply(entries, common)
         run.cause = run.cause or journal.start_error

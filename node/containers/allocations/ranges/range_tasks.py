@@ -34,7 +34,9 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
     default_hostname = (HOSTNAME, first.hostname) if _has_own_hostname(first) else None
     if HOSTNAME in dict(allocation.spec.env):
         default_hostname = None
-    env = tuple(each for each in first.env if each[0] not in task_variables and each != default_hostname)
+    env = tuple(
+        variable for variable in first.env if variable[0] not in task_variables and variable != default_hostname
+    )
     label = b64encode(msgspec.msgpack.encode(in_label_form(work))).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 

@@ -66,13 +66,15 @@ class TaskContainers:
         specs = await self._task_specs(common, allocations)
         self._template_name = f"{common.name}.{secrets.token_hex(8)}"  # cannot occur in a job's command or environment
         template = await workers.make_template(replace(common, name=self._template_name, network=specs[0].network))
-        return template, [template.task_fields(each) for each in specs]
+        return template, [template.task_fields(spec) for spec in specs]
 
     async def _task_specs(self, common: ContainerSpec, allocations: list[Allocation]) -> list[ContainerSpec]:
         if self._network is None:
-            return [task_spec(common, each) for each in allocations]
+            return [task_spec(common, allocation) for allocation in allocations]
         networks = self._network.attach_all(allocations, await self._services.ranges.base(self._work.owner))
-        return [task_spec(common, each, network) for each, network in zip(allocations, networks, strict=True)]
+        return [
+            task_spec(common, allocation, network) for allocation, network in zip(allocations, networks, strict=True)
+        ]
 
     async def _wait_for_addresses(self, network: ContainerNetwork) -> int:
         """Return the number of tasks that may get addresses. Half of the free addresses remain for other jobs."""

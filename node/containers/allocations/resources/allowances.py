@@ -60,14 +60,14 @@ class Allowances(msgspec.Struct, frozen=True):
         return FileMounts(
             volumes=tuple(
                 VolumeMount(
-                    self._root(each.name, owner, not each.read_only),
+                    self._root(volume.name, owner, not volume.read_only),
                     owner,
-                    each.folder,
-                    ROOT_MOUNT if each.target == ROOT_TARGET else each.target,
-                    not each.read_only,
-                    each.target in requested.volume_files,
+                    volume.folder,
+                    ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target,
+                    not volume.read_only,
+                    volume.target in requested.volume_files,
                 )
-                for each in requested.volumes
+                for volume in requested.volumes
             ),
             tmpfs=requested.tmpfs,
             scratch=requested.scratch,

@@ -23,7 +23,7 @@ def core_request(job: JobSpec, container: ContainerSpec, node_cpu_milli: int) ->
         count = max(count, node_cpu_milli // 1000)
     variables = dict(job.env)
     one_per_core = variables.get("SLURM_THREADS_PER_CORE") == "1" or variables.get("SLURM_HINT") == "compute_bound"
-    near = memory_nodes_of(each.rule for each in container.limits.devices)
+    near = memory_nodes_of(device.rule for device in container.limits.devices)
     return CoreRequest(count, one_per_core, near)
 
 

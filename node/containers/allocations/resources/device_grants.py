@@ -54,10 +54,10 @@ class DeviceGrants:
         assigned = await self.assign(spec.name, request, all_gpus=all_gpus)
         if not assigned:
             return spec
-        edits = sum((each.edits for instances in assigned.values() for each in instances), Edits())
+        edits = sum((instance.edits for instances in assigned.values() for instance in instances), Edits())
         needed = (
-            *(each.path for each in edits.devices),
-            *(each.path for each in edits.files if is_library(each.target)),
+            *(device.path for device in edits.devices),
+            *(file.path for file in edits.files if is_library(file.target)),
         )
         if missing := await trio.to_thread.run_sync(_first_missing, needed):  # it vanished since the last poll
             raise DevicesUnavailable(f"Cannot use the assigned devices: {missing} is missing on this node.")
@@ -71,13 +71,13 @@ class DeviceGrants:
         files = edits.files
         if spec.host_folders is not None and spec.host_folders.system:
             # the host's file system has the others
-            files = tuple(each for each in files if each.target.startswith("/run/") and spec.login is None)
-        elif libraries := [HostFile(each.path, DRIVER_ROOT + each.target) for each in files if is_library(each.target)]:
-            directories = dict.fromkeys(os.path.dirname(each.target) for each in libraries)
+            files = tuple(file for file in files if file.target.startswith("/run/") and spec.login is None)
+        elif libraries := [HostFile(file.path, DRIVER_ROOT + file.target) for file in files if is_library(file.target)]:
+            directories = dict.fromkeys(os.path.dirname(file.target) for file in libraries)
             env[LIBRARY_PATH] = ":".join(filter(None, (env.get(LIBRARY_PATH), *directories)))
             files = (*files, *libraries)
-        named = {each.path for each in spec.limits.devices}
-        devices = (each for each in edits.devices if each.path not in named)
+        named = {device.path for device in spec.limits.devices}
+        devices = (device for device in edits.devices if device.path not in named)
         limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
         return replace(spec, limits=limits, env=tuple(env.items()), host_files=files)
 
@@ -91,8 +91,8 @@ class DeviceGrants:
 
     def assignable(self) -> list[Device]:
         """Return the device files of all instances, whether or not they are assigned."""
-        instances = (each for of_resource in self._pool.instances.values() for each in of_resource)
-        return [file for each in instances for file in each.edits.devices]
+        instances = (instance for of_resource in self._pool.instances.values() for instance in of_resource)
+        return [file for instance in instances for file in instance.edits.devices]
 
     def gpu_numbers(self, container: str) -> str:
         """Return the host's numbers of a container's GPUs, such as "0,3"."""
@@ -144,7 +144,7 @@ class DeviceGrants:
 
 
 def _first_missing(paths: Iterable[Path]) -> Path | None:
-    return next((each for each in paths if not each.exists()), None)
+    return next((path for path in paths if not path.exists()), None)
 
 
-_PUNCTUATION_TO_UNDERSCORE = {ord(each): "_" for each in "./-"}
+_PUNCTUATION_TO_UNDERSCORE = {ord(char): "_" for char in "./-"}

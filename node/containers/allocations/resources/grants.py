@@ -74,12 +74,16 @@ class Grants(msgspec.Struct, frozen=True):
             raise UnsupportedError(runtime, ("secrets",))
         directory = None
         if secrets:
-            contents = {each.name: self.secrets.decrypt(allocation.owner, each) for each in secrets}
-            readers = {each.name: spec.command_ids[0] if each.user_id is None else each.user_id for each in secrets}
+            contents = {secret.name: self.secrets.decrypt(allocation.owner, secret) for secret in secrets}
+            readers = {
+                secret.name: spec.command_ids[0] if secret.user_id is None else secret.user_id for secret in secrets
+            }
             owners = {name: spec.ids.host_user(user) for name, user in readers.items()}
             self.files.discard(spec.name)  # left by an agent that exited during this setup
-            groups = {each.name: spec.ids.host_group(each.group_id) for each in secrets if each.group_id is not None}
-            modes = {each.name: each.mode for each in secrets}
+            groups = {
+                secret.name: spec.ids.host_group(secret.group_id) for secret in secrets if secret.group_id is not None
+            }
+            modes = {secret.name: secret.mode for secret in secrets}
             directory = await trio.to_thread.run_sync(
                 self.files.write, spec.name, contents, owners, spec.user_base, modes, groups
             )
@@ -98,13 +102,15 @@ class Grants(msgspec.Struct, frozen=True):
         self, spec: ContainerSpec, owner: str, configs: tuple[Config, ...]
     ) -> tuple[HostFile, ...]:
         """Write the configs to their own directory, each named by its index in the list."""
-        contents = {str(index): each.content or self.secrets.decrypt(owner, each) for index, each in enumerate(configs)}
-        modes = {str(index): 0o555 if each.executable else 0o444 for index, each in enumerate(configs)}
+        contents = {
+            str(index): config.content or self.secrets.decrypt(owner, config) for index, config in enumerate(configs)
+        }
+        modes = {str(index): 0o555 if config.executable else 0o444 for index, config in enumerate(configs)}
         owners = dict.fromkeys(contents, spec.ids.host_user(0))
         name = f"{spec.name}{CONFIGS_SUFFIX}"
         self.files.discard(name)
         directory = await trio.to_thread.run_sync(self.files.write, name, contents, owners, spec.user_base, modes)
-        return tuple(HostFile(directory / str(index), each.target) for index, each in enumerate(configs))
+        return tuple(HostFile(directory / str(index), config.target) for index, config in enumerate(configs))
 
     def forget(self, name: str) -> None:
         """Delete the secrets of a container that has exited or will never start."""
@@ -113,4 +119,4 @@ class Grants(msgspec.Struct, frozen=True):
 
     def keep_only(self, names: Iterable[str]) -> None:
         """Delete the secrets of all other containers. Call this method after a restart."""
-        self.files.keep_only([each for name in names for each in (name, f"{name}{CONFIGS_SUFFIX}")])
+        self.files.keep_only([directory for name in names for directory in (name, f"{name}{CONFIGS_SUFFIX}")])

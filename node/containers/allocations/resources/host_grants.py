@@ -83,7 +83,7 @@ class HostGrants(msgspec.Struct, frozen=True):
             raise NotAllowed("this node does not allow jobs to use the host's network (host.network)")
         writable = self.settings.writable
         if devices := shared_devices(self.settings.devices, user, host_network=network):
-            self.allow_devices([each.rule for each in devices])
+            self.allow_devices([device.rule for device in devices])
         return replace(
             spec,
             env=self._environment(spec, allocation),
@@ -136,7 +136,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         These are the configured defaults, a script's start and end times, and the locations of the agent's socket and
         Fofoca's commands.
         """
-        variables = {**dict(each.split("=", 1) for each in self.settings.environment), **dict(spec.env)}
+        variables = {**dict(variable.split("=", 1) for variable in self.settings.environment), **dict(spec.env)}
         if self.has_unrouted_ipv6:
             variables = MPI_OVER_IPV4 | variables
         variables[ISOLATION_VARIABLE] = SANDBOX

@@ -68,12 +68,12 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         The operator's defaults apply only if the runtime can enforce them. Raises NotOffered for an unknown disk or
         device.
         """
-        named = {each.name for each in requested.rlimits}
+        named = {rlimit.name for rlimit in requested.rlimits}
         defaults = self.rlimits if "rlimits" in features else ()
         return AdditionalLimits(
             groups=self._groups(requested, self.rates if "limits" in features else {}),
             devices=tuple(dict.fromkeys(file for name in requested.devices for file in self._device_files(name))),
-            rlimits=(*(each for each in defaults if each.name not in named), *requested.rlimits),
+            rlimits=(*(rlimit for rlimit in defaults if rlimit.name not in named), *requested.rlimits),
         )
 
     def _groups(self, requested: Limits, rates: Mapping[str, int]) -> ExtraLimits:
@@ -89,19 +89,19 @@ class LimitPolicy(msgspec.Struct, frozen=True):
             memory_nodes=parse_cpu_list(requested.memory_nodes),
             disk_weight=requested.disk_weight,
             disks=tuple(self._rates(requested, rates)),
-            huge_pages=tuple(HugePageLimit(each.page, each.bytes) for each in requested.huge_pages),
+            huge_pages=tuple(HugePageLimit(pages.page, pages.bytes) for pages in requested.huge_pages),
             net_class=class_number(requested.net_class),
         )
 
     def _rates(self, requested: Limits, defaults: Mapping[str, int]) -> Iterator[DiskRate]:
-        if defaults and "" in self.disks and not any(not each.disk for each in requested.disks):
+        if defaults and "" in self.disks and not any(not disk.disk for disk in requested.disks):
             yield DiskRate(self.disks[""], **defaults)
-        for each in requested.disks:
-            if each.disk not in self.disks:
+        for disk in requested.disks:
+            if disk.disk not in self.disks:
                 raise NotOffered(
-                    f"this node cannot limit I/O on {'disk ' + each.disk if each.disk else 'its data disk'}"
+                    f"this node cannot limit I/O on {'disk ' + disk.disk if disk.disk else 'its data disk'}"
                 )
-            yield DiskRate(self.disks[each.disk], each.read_bytes, each.write_bytes, each.read_ops, each.write_ops)
+            yield DiskRate(self.disks[disk.disk], disk.read_bytes, disk.write_bytes, disk.read_ops, disk.write_ops)
 
     def _device_files(self, name: str) -> tuple[Device, ...]:
         if name not in self.devices:
@@ -118,7 +118,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
             supported.discard("disk")
         if scheduler(self.disks.get("", "")) != "bfq":  # with other schedulers the file has no effect
             supported.discard("disk-weight")
-        named = {LIMITS: supported & ADVERTISED | {each for each in supported if each.startswith("hugetlb-")}}
+        named = {LIMITS: supported & ADVERTISED | {feature for feature in supported if feature.startswith("hugetlb-")}}
         if "disk" in abilities:
             named[DISKS] = {name for name in self.disks if name}
         if "rlimits" in abilities:
@@ -157,7 +157,7 @@ def _maximum(settings: Settings, name: str) -> int:
     if name not in settings.rlimits_max:
         return agent_limit
     requested = parse_amount(name, settings.rlimits_max[name], f"limits.rlimits_max.{name}")
-    return min((each for each in (agent_limit, requested) if each != UNLIMITED), default=UNLIMITED)
+    return min((limit for limit in (agent_limit, requested) if limit != UNLIMITED), default=UNLIMITED)
 
 
 def _rlimit(name: str, text: str) -> Rlimit:

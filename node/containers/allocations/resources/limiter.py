@@ -175,8 +175,8 @@ class Limiter:
 
     def _limits(self, spec: ContainerSpec, requested: Limits) -> AdditionalLimits:
         limits = self._policy.limits(requested, self._features)
-        named = {each.path for each in limits.devices}
-        if shared := [each for each in spec.limits.devices if each.path not in named]:
+        named = {device.path for device in limits.devices}
+        if shared := [device for device in spec.limits.devices if device.path not in named]:
             limits = replace(limits, devices=(*limits.devices, *shared))
         if not self._swaps:
             return limits
@@ -186,7 +186,9 @@ class Limiter:
     async def _with_exclusive_cores(self, name: str, count: int, limits: AdditionalLimits) -> AdditionalLimits:
         if self._pool is None:
             raise NotOffered("this node has no cpuset controller")
-        requested_cores = {core for each in self._running.values() for core in parse_cpu_list(each.requested.cores)}
+        requested_cores = {
+            core for container in self._running.values() for core in parse_cpu_list(container.requested.cores)
+        }
         if self._dedicated is not None:
             avoided = requested_cores | self._dedicated.used()
             if len(set(self._pool.shared() or self._dedicated.cpus) - avoided) >= count:
@@ -217,7 +219,7 @@ class Limiter:
         if requested.cores or self._pool is None or not (count := visible_core_count(spec, self._cpu_milli)):
             return limits
         candidates = limits.groups.cores or tuple(os.sched_getaffinity(0))
-        used = Counter(core for each in self._running.values() for core in each.spec.limits.groups.cores)
+        used = Counter(core for container in self._running.values() for core in container.spec.limits.groups.cores)
         current = spec.limits.groups.cores
         ranked = sorted(candidates, key=lambda core: (core not in current, used[core], hash((spec.name, core))))
         return _with_cores(limits, tuple(sorted(ranked[:count])))

@@ -75,7 +75,7 @@ class SessionHolders:
 
     def tokens(self) -> list[str]:
         """Return the tokens of all holders, including dead ones."""
-        return [each.name for each in self._path.iterdir()]
+        return [path.name for path in self._path.iterdir()]
 
     async def start(self, token: str, command: Sequence[str], session: ExecSession, request: ExecRequest) -> None:
         """Start a holder for a command. Raises Busy on failure.

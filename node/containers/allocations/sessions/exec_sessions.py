@@ -148,7 +148,7 @@ class ExecSessions:
             raise Busy(
                 f"Cannot open a session: this node has reached its limit of {SESSIONS_MAX} sessions. Try again later."
             )
-        if sum(each.user == user for each in self._sessions.values()) >= PER_USER_MAX:
+        if sum(session.user == user for session in self._sessions.values()) >= PER_USER_MAX:
             raise Busy(
                 f"Cannot open a session: {user} has reached the limit of {PER_USER_MAX} sessions on this node. "
                 "Close one first."

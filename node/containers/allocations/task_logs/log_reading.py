@@ -55,7 +55,11 @@ class _Readers:
 
     def register(self, offset: int, now_s: float, wait_s: float) -> _Reader:
         """Register a read request at `offset`, and return its reader."""
-        others = [each for each in self._readers if each.until_s > now_s and offset not in (each.confirmed, each.sent)]
+        others = [
+            reader
+            for reader in self._readers
+            if reader.until_s > now_s and offset not in (reader.confirmed, reader.sent)
+        ]
         reader = _Reader(offset, offset, now_s + wait_s)
         self._readers = [*others[1 - READERS_MAX :], reader]
         return reader
@@ -63,12 +67,12 @@ class _Readers:
     @property
     def min_confirmed(self) -> int:
         """The offset up to which all readers have received the output."""
-        return min(each.confirmed for each in self._readers)
+        return min(reader.confirmed for reader in self._readers)
 
     @property
     def until_s(self) -> float:
         """The latest deadline of any reader."""
-        return max(each.until_s for each in self._readers)
+        return max(reader.until_s for reader in self._readers)
 
 
 class LogReader:

@@ -181,7 +181,7 @@ class OutputStore:
 
 
 def _size(entry: Path) -> int:
-    return sum(each.stat().st_size for each in (entry.iterdir() if entry.is_dir() else (entry,)))
+    return sum(path.stat().st_size for path in (entry.iterdir() if entry.is_dir() else (entry,)))
 
 
 def _remove(entry: Path) -> None:

@@ -121,5 +121,5 @@ def _image_roots(spec: ContainerSpec) -> tuple[Path, ...]:
 def _as_user(spec: ContainerSpec, user: AttachUser) -> ContainerSpec:
     """Return the spec with another user. Supplementary groups need the launcher, which not all containers have."""
     _image_roots(spec)
-    env = (*(each for each in spec.env if each[0] != "HOME"), ("HOME", user.home))
+    env = (*(variable for variable in spec.env if variable[0] != "HOME"), ("HOME", user.home))
     return replace(spec, user=(user.uid, user.gid), groups=user.groups if groups_prefix(spec) else (), env=env)

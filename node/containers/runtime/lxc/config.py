@@ -117,7 +117,7 @@ def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
 
 def _id_maps(spec: ContainerSpec) -> Iterator[Line]:
     for kind, maps in (("u", spec.ids.users), ("g", spec.ids.groups)):
-        yield from (("lxc.idmap", f"{kind} {each.on_disk} {each.on_host} {each.count}") for each in maps)
+        yield from (("lxc.idmap", f"{kind} {id_map.on_disk} {id_map.on_host} {id_map.count}") for id_map in maps)
 
 
 def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
@@ -127,7 +127,7 @@ def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
     `lxc.sysctl` cannot be used, because /proc/sys is read-only by then. The hook's exit code identifies the sysctl that
     failed (see exec_failure.py).
     """
-    settings = (each.partition("=") for each in spec.sysctls)
+    settings = (sysctl.partition("=") for sysctl in spec.sysctls)
     steps = [
         f"echo '{value}' >/proc/sys/{name.replace('.', '/')} || exit {code}"
         for code, (name, _, value) in enumerate(settings, FIRST_SYSCTL)

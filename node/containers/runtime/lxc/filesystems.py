@@ -80,16 +80,16 @@ class ContainerFilesystems:
 
         Raises StartError, MountError, HostError or OSError.
         """
-        for root in {each.root for each in spec.files.volumes if not each.root.path.is_relative_to(self._data)}:
+        for root in {volume.root for volume in spec.files.volumes if not volume.root.path.is_relative_to(self._data)}:
             root.require_responsive()
         cached_plan = self._plans.get(_plan_key(spec))
         lowers = self._lowers(spec, is_known=cached_plan is not None)
         paths = self._stage_host_directories(spec, self._base_paths(spec, lowers, joins))
         plan = cached_plan or self._plan(spec, paths)
         files, volume_files = (*spec.host_files, *spec.files.configs), spec.files.volume_files
-        file_mounts = tuple((each.path, target) for each, target in zip(files, plan.files, strict=True))
+        file_mounts = tuple((file.path, target) for file, target in zip(files, plan.files, strict=True))
         file_mounts += tuple(
-            (self._volume(spec, each), to) for each, to in zip(volume_files, plan.volume_files, strict=True)
+            (self._volume(spec, mount), to) for mount, to in zip(volume_files, plan.volume_files, strict=True)
         )
         make_file_points(paths.delta, lowers, file_mounts, spec.user_base)
         if spec.host_files and spec.rootfs is not None:
@@ -97,7 +97,7 @@ class ContainerFilesystems:
             library_cache.add_directories(paths.delta, lowers, spec.host_files, spec.user_base)
         if spec.session is not None or spec.script:
             host_user.write_job_files(paths.delta, spec, self._shared.launcher)
-        staged = sorted(self._stage(spec, lowers, plan, file_mounts), key=lambda each: each[1].count("/"))
+        staged = sorted(self._stage(spec, lowers, plan, file_mounts), key=lambda mount: mount[1].count("/"))
         host_files = tuple(
             HostFile(file.path, target, file.writable)
             for file, target in zip(spec.host_files, plan.files, strict=False)
@@ -178,7 +178,9 @@ class ContainerFilesystems:
         if not spec.files.root_bytes:
             return self._root.joinpath(spec.name, "fs", "delta")
         image = self._root / spec.name / "layer"
-        work = next((each.root.path / each.folder for each in spec.files.volumes if each.root.shares_root_limit), None)
+        work = next(
+            (volume.root.path / volume.folder for volume in spec.files.volumes if volume.root.shares_root_limit), None
+        )
         layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, (spec.user_base,) * 2, work) / "delta"
         self._sized_layers[spec.name] = layer
         return layer
@@ -232,13 +234,15 @@ class ContainerFilesystems:
             host.require(_known_paths(spec))
             shutil.rmtree(paths.delta / "etc")
             host_mounts = [
-                (tree / each[1:], each) for each in host_user.make_root_skeleton(paths.delta, spec.user_base)
+                (tree / path[1:], path) for path in host_user.make_root_skeleton(paths.delta, spec.user_base)
             ]
-            for each in name_service.socket_directories(host_network=spec.host_network):
-                host_mounts.append((self.staging.read_only(staged, Path(each), spec.ids), each))
+            for directory in name_service.socket_directories(host_network=spec.host_network):
+                host_mounts.append((self.staging.read_only(staged, Path(directory), spec.ids), directory))
             etc_mounts = host_user.etc_mounts(self._root / spec.name / "etc", paths.delta, spec)
         else:
-            host_mounts = [(self.staging.host_directory(staged, real), each) for each, real in host.writable.items()]
+            host_mounts = [
+                (self.staging.host_directory(staged, real), target) for target, real in host.writable.items()
+            ]
         if spec.host_network:
             host_mounts.append((self.staging.read_only(staged, Path("/sys")), "/sys"))
         host_mounts += agent_mounts
@@ -266,15 +270,15 @@ class ContainerFilesystems:
             make_file_points_in(source, target)
             yield source, target
         targets = iter(plan.staged)
-        for each in requested.volume_directories:
+        for mount in requested.volume_directories:
             target = next(targets)
-            self._initialize_volume(spec, each, target)
-            source = self._volume(spec, each)
+            self._initialize_volume(spec, mount, target)
+            source = self._volume(spec, mount)
             points = dict.fromkeys(plan.within(target), True)
             points |= {
                 to.removeprefix(target): path.is_dir() for path, to in file_mounts if to.startswith(f"{target}/")
             }
-            new_volumes.make_points(each.root, each.owner, each.folder, points)
+            new_volumes.make_points(mount.root, mount.owner, mount.folder, points)
             yield source, target
         if requested.scratch is not None:
             image, target = self._root / name / "scratch", next(targets)
@@ -290,8 +294,8 @@ class ContainerFilesystems:
             directory = stage.read_only(name, requested.configs[0].path.parent)
             config_targets = plan.files[len(spec.host_files) :]
             yield from (
-                (directory / each.path.name, source)
-                for each, source in zip(requested.configs, config_targets, strict=True)
+                (directory / file.path.name, source)
+                for file, source in zip(requested.configs, config_targets, strict=True)
             )
         yield from file_mounts[len(plan.files) :]
 
@@ -377,10 +381,13 @@ def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[
     """
     if spec.rootfs is None or not requested.remote_writable:
         return requested.writable
-    used = (each if each == spec.workdir else os.path.dirname(each) for each in _known_paths(spec) if each)
-    covered = tuple(f"{each}/" for each in requested.writable)
-    missing = (each for each in used if not merged_directories((spec.rootfs, *spec.bases), each))
-    return (*requested.writable, *remote_mounts_with(each for each in missing if not f"{each}/".startswith(covered)))
+    used = (path if path == spec.workdir else os.path.dirname(path) for path in _known_paths(spec) if path)
+    covered = tuple(f"{directory}/" for directory in requested.writable)
+    missing = (directory for directory in used if not merged_directories((spec.rootfs, *spec.bases), directory))
+    return (
+        *requested.writable,
+        *remote_mounts_with(directory for directory in missing if not f"{directory}/".startswith(covered)),
+    )
 
 
 def _host_tree(container: str) -> str:

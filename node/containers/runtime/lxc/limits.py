@@ -35,7 +35,7 @@ def _limits(
         cpu_milli=cpu_milli,
         cpu_limit_milli=cpu_limit_milli,
         pids_max=pids_max,
-        **{each.name: getattr(extra, each.name) for each in fields(extra)},
+        **{field.name: getattr(extra, field.name) for field in fields(extra)},
     )
 
 
@@ -49,14 +49,14 @@ def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
         hard, core_max = open_files_max, resource.getrlimit(resource.RLIMIT_CORE)[1]
         core = Rlimit(name="core", soft=0, hard=UNLIMITED if core_max == resource.RLIM_INFINITY else core_max)
     defaults = (core, Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
-    requested = {each.name for each in spec.limits.rlimits}
-    return (*(each for each in defaults if each.name not in requested), *spec.limits.rlimits)
+    requested = {rlimit.name for rlimit in spec.limits.rlimits}
+    return (*(rlimit for rlimit in defaults if rlimit.name not in requested), *spec.limits.rlimits)
 
 
 def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
     """Yield the keys for rlimits and devices. `nodes` is the directory that `make_nodes` created."""
-    for each in rlimits(spec, host.open_files_max):
-        yield f"lxc.prlimit.{each.name}", f"{_format_rlimit(each.soft)}:{_format_rlimit(each.ceiling)}"
+    for rlimit in rlimits(spec, host.open_files_max):
+        yield f"lxc.prlimit.{rlimit.name}", f"{_format_rlimit(rlimit.soft)}:{_format_rlimit(rlimit.ceiling)}"
     for device in spec.limits.devices if spec.login is None else ():
         yield "lxc.mount.entry", f"{nodes / device.file_name} {_target(device)} none bind,create=file 0 0"
     if host.devices_v2:

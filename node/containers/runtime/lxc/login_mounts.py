@@ -43,7 +43,7 @@ def make_directories(delta: Path, session: Session, *, host_network: bool) -> No
     host_user.make_directory(runtime := delta / SESSIONS[1:] / str(session.uid), 0o700, 0)
     os.chown(runtime, session.uid, session.gid)
     hidden = {*private, *(() if host_network else (name_service.NSCD,))}
-    for name in (each for each in os.listdir(RUN) if f"{RUN}/{each}" not in hidden):
+    for name in (name for name in os.listdir(RUN) if f"{RUN}/{name}" not in hidden):
         os.symlink(f"{HOST_RUN}/{name}", delta / RUN[1:] / name)
 
 

@@ -49,8 +49,8 @@ class MountPlan(msgspec.Struct, frozen=True):
 
         They are the working directory and the targets of nested mounts.
         """
-        others = (self.workdir, *self.staged, *(each for each, _ in (*self.in_memory, *self.over_image)))
-        return [each.removeprefix(target) for each in others if _is_below(each, target)]
+        others = (self.workdir, *self.staged, *(path for path, _ in (*self.in_memory, *self.over_image)))
+        return [path.removeprefix(target) for path in others if _is_below(path, target)]
 
 
 def plan(spec: ContainerSpec) -> MountPlan:
@@ -69,7 +69,7 @@ def plan(spec: ContainerSpec) -> MountPlan:
     memory = {
         resolve(target): size for target, size in systemd.in_memory(spec).items() if resolve(target) not in staged
     }
-    memory |= {resolve(each.target): each.size_bytes for each in spec.files.tmpfs}
+    memory |= {resolve(tmpfs.target): tmpfs.size_bytes for tmpfs in spec.files.tmpfs}
     root_only = {resolve(target) for target in systemd.ROOT_ONLY_TMPFS if spec.systemd}
     if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
         memory[TEMPORARY] = tmp_bytes(spec)
@@ -78,14 +78,14 @@ def plan(spec: ContainerSpec) -> MountPlan:
     workdir_exists = spec.session is not None or spec.host_folders is not None
     new_workdir = [] if workdir_exists or any(_is_in(workdir, target) for target in taken) else [workdir]
     job_files = [launcher.JOB_DIRECTORY] if spec.session or spec.script else []
-    file_targets = tuple(resolve(each.target) for each in (*spec.host_files, *spec.files.configs))
-    volume_file_targets = tuple(resolve(each.target) for each in spec.files.volume_files)
-    nested = {target for target in memory if any(_is_below(target, each) for each in (*staged, *memory))}
+    file_targets = tuple(resolve(file.target) for file in (*spec.host_files, *spec.files.configs))
+    volume_file_targets = tuple(resolve(mount.target) for mount in spec.files.volume_files)
+    nested = {target for target in memory if any(_is_below(target, path) for path in (*staged, *memory))}
     inner = (workdir, *staged, *memory, *file_targets, *volume_file_targets)
-    containing = {target for target in memory if any(_is_below(each, target) for each in inner)}
+    containing = {target for target in memory if any(_is_below(path, target) for path in inner)}
     overlaid = nested | containing | root_only | {target for target in memory if _has_files(roots, target)}
     return MountPlan(
-        points=(TEMPORARY, *job_files, *(each for each in taken if not each.startswith("/dev/")), *new_workdir),
+        points=(TEMPORARY, *job_files, *(path for path in taken if not path.startswith("/dev/")), *new_workdir),
         staged=staged,
         in_memory=tuple((target, size_bytes) for target, size_bytes in memory.items() if target not in overlaid),
         over_image=tuple((target, size_bytes) for target, size_bytes in memory.items() if target in overlaid),

@@ -30,7 +30,7 @@ def socket_directories(*, host_network: bool) -> list[str]:
     nscd also resolves host names, and would bypass the hosts file and the DNS server of a job with its own network.
     """
     directories = (*SOCKET_DIRECTORIES, *((NSCD,) if host_network else ()))
-    return [each for each in directories if os.path.isdir(each) and not os.path.islink(each)]
+    return [directory for directory in directories if os.path.isdir(directory) and not os.path.islink(directory)]
 
 
 def host_passwd(session: Session) -> dict[str, str]:
@@ -71,7 +71,7 @@ def _group_entry(gid: int) -> Sequence[str]:
 
 def _with_entry(text: str, entry: Sequence[str]) -> str:
     """Return a passwd or group file with `entry` as its first line, because lookups return the first match."""
-    fields = (each.replace(":", " ").replace("\n", " ") for each in entry)
+    fields = (field.replace(":", " ").replace("\n", " ") for field in entry)
     return f"{':'.join(fields)}\n{text}"
 
 

@@ -20,7 +20,7 @@ TMPFS_OPTIONS = "rw,nosuid,nodev,mode=1777"
 def staged_targets(spec: ContainerSpec) -> list[str]:
     """Return the targets of the directories that are staged on the host, in staging order."""
     files = spec.files
-    targets = [each.target for each in files.volume_directories]
+    targets = [mount.target for mount in files.volume_directories]
     targets += [files.scratch.target] if files.scratch else []
     return targets + ([SECRETS_TARGET] if files.secrets else [])
 

@@ -220,7 +220,7 @@ class LxcRuntime(Runtime):
     async def recover(self) -> list[RecoveredContainer]:
         containers = await self._warm.recover(await super().recover())
         if self._throttler is not None:
-            running = [each.spec for each in containers if each.running and each.spec is not None]
+            running = [container.spec for container in containers if container.running and container.spec is not None]
             await trio.to_thread.run_sync(self._throttler.reset_weights, running)
         return containers
 
@@ -320,7 +320,7 @@ class LxcRuntime(Runtime):
     def _recover(self) -> list[RecoveredContainer]:
         self.access.kill_orphans()
         containers = super()._recover()
-        for spec in filter(None, (each.spec for each in containers)):
+        for spec in filter(None, (container.spec for container in containers)):
             self._shared_networks.register(spec)
         leftovers = (
             self._cgroups.names() | self._filesystems.names() | {entry.name[1:] for entry in self._locks.glob(".*")}

@@ -130,7 +130,7 @@ class LxcTemplate(Template):
         return list(self._directives)
 
     def task_fields(self, spec: ContainerSpec) -> Iterator[str]:
-        variables = [each for each in spec.env if each[0] not in self._common_variables]
+        variables = [variable for variable in spec.env if variable[0] not in self._common_variables]
         yield f"n{spec.name}"
         yield f"C{config.task_text(spec, f'{self._cgroup_root}/{spec.name}', variables)}"
         etc = network.etc_files(spec)

@@ -144,12 +144,14 @@ class WarmContainers:
             if group.common == common:
                 return group
         used = {container.group for container in self._containers.values()}
-        self._groups = [each for each in self._groups if each.waiting or each.setups_in_progress or each in used]
+        self._groups = [other for other in self._groups if other.waiting or other.setups_in_progress or other in used]
         self._groups.append(group := ReuseGroup(common))
         return group
 
     def _find_free(self, group: ReuseGroup) -> WarmContainer | None:
-        free = (each for each in self._containers.values() if each.group is group and not each.used_by)
+        free = (
+            container for container in self._containers.values() if container.group is group and not container.used_by
+        )
         return next(filter(self._is_reusable, free), None)
 
     def _is_reusable(self, container: WarmContainer) -> bool:
@@ -186,7 +188,7 @@ class WarmContainers:
         """
         if not group.short:
             return True
-        existing = sum(each.group is group and not each.last for each in self._containers.values())
+        existing = sum(container.group is group and not container.last for container in self._containers.values())
         if group.setups_in_progress >= max(existing, 1):
             return False
         starved_s = min(waited_s, trio.current_time() - group.freed_s)
@@ -313,18 +315,22 @@ class WarmContainers:
 
         A warm container survives only until its current guest exits. The others are removed.
         """
-        others = [each for each in recovered if not each.name.startswith(PREFIX)]
-        guests = {each.spec.within: each.name for each in others if each.running and each.spec is not None}
-        for each in recovered:
-            if not each.name.startswith(PREFIX):
+        others = [container for container in recovered if not container.name.startswith(PREFIX)]
+        guests = {
+            container.spec.within: container.name
+            for container in others
+            if container.running and container.spec is not None
+        }
+        for container in recovered:
+            if not container.name.startswith(PREFIX):
                 continue
-            if each.name in guests and each.spec is not None:
-                guest = guests[each.name]
-                self._containers[each.name] = self._guests[guest] = WarmContainer(
-                    each.name, each.spec, keeper=1, used_by=guest, last=True
+            if container.name in guests and container.spec is not None:
+                guest = guests[container.name]
+                self._containers[container.name] = self._guests[guest] = WarmContainer(
+                    container.name, container.spec, keeper=1, used_by=guest, last=True
                 )
             else:
-                await self._runtime.remove(each.name)
+                await self._runtime.remove(container.name)
         return others
 
     def _retire_littered(self) -> None:
@@ -342,8 +348,8 @@ class WarmContainers:
             since_s = trio.current_time() - max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
             idle = [
                 name
-                for name, each in self._containers.items()
-                if not each.used_by and (each.last or each.since_s < since_s)
+                for name, container in self._containers.items()
+                if not container.used_by and (container.last or container.since_s < since_s)
             ]
             for name in idle:
                 del self._containers[name]  # before any await, so that no task can enter it
@@ -361,7 +367,7 @@ def can_share(spec: ContainerSpec) -> bool:
     A host user on the host's file system can leave only temporary files in the container.
     """
     special = (spec.network, spec.files.scratch, spec.files.secrets)
-    if any(each is not None for each in special) or spec.files.configs:
+    if any(setting is not None for setting in special) or spec.files.configs:
         return False
     plan = mounts.plan(spec)
     directories = dict(plan.in_memory)
@@ -388,8 +394,8 @@ def _user_session(session: Session | None) -> Session | None:
 
 def _wake_waiters(group: ReuseGroup) -> None:
     """Wake the waiting tasks, so that they check whether to set up another container."""
-    for each in group.waiting:
-        each.wakeup.set()
+    for waiter in group.waiting:
+        waiter.wakeup.set()
 
 
 NEUTRAL_TASK_FIELDS: dict[str, Any] = {
@@ -409,7 +415,7 @@ NEUTRAL_TASK_FIELDS: dict[str, Any] = {
 """The per-task fields of a spec, with the neutral values that a warm container uses."""
 PER_TASK_FIELDS = {"name", "argv", "within", "session", *NEUTRAL_TASK_FIELDS} - {"reuse"}
 _shared = attrgetter(
-    "reuse", *(each.name for each in fields(ContainerSpec) if each.name not in {*PER_TASK_FIELDS, "reuse"})
+    "reuse", *(field.name for field in fields(ContainerSpec) if field.name not in {*PER_TASK_FIELDS, "reuse"})
 )
 
 

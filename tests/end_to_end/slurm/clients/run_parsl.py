@@ -35,5 +35,5 @@ config = Config(executors=[HighThroughputExecutor(max_workers_per_node=1, provid
 with parsl.load(config):
     nodes = set()
     while len(nodes) < 2:
-        nodes |= {each.result() for each in [where(number) for number in range(4)]}
+        nodes |= {future.result() for future in [where(number) for number in range(4)]}
     say().result()

@@ -26,8 +26,8 @@ def job(line, limit_s=600, output="/dev/null"):
 
 executor = JobExecutor.get_instance("slurm", config=CONFIG)
 good, bad, late, long = job("cat $PSIJ_NODEFILE", output="out"), job("exit 3"), job("sleep 600", 4), job("sleep 600")
-for each in (good, bad, late, long):
-    executor.submit(each)
+for batch_job in (good, bad, late, long):
+    executor.submit(batch_job)
 assert good.wait().state is JobState.COMPLETED
 assert Path("out").read_text().startswith("n")
 failed = bad.wait()

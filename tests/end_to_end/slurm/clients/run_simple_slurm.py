@@ -16,9 +16,9 @@ before = Slurm(job_name="first", mem="100M", time=timedelta(minutes=5), parsable
 array = Slurm(array=range(3, 5), mem="100M", dependency={"afterok": before}, output="%A_%a.out", parsable=True)
 job = array.sbatch("echo", Slurm.SLURM_ARRAY_TASK_ID)
 files = [Path(f"{job}_{index}.out") for index in (3, 4)]
-while not all(each.exists() and each.read_text() for each in files):
+while not all(file.exists() and file.read_text() for file in files):
     time.sleep(0.2)
-assert [each.read_text() for each in files] == ["3\n", "4\n"]
+assert [file.read_text() for file in files] == ["3\n", "4\n"]
 array.squeue.update_squeue()
 while array.squeue.jobs:  # a task exits shortly after writing its output
     time.sleep(0.2)

@@ -17,7 +17,7 @@ def until(condition):
 client = SlurmClient(is_inside_slurm_cluster=True)
 partition = client.get_default_partition()
 assert client.get_partitions() == [partition]
-names = sorted(each.node for each in client.info_nodes())
+names = sorted(node.node for node in client.info_nodes())
 assert names == sorted(client.get_all_node_details()) == ["n1", "n2", "n3"]
 assert int(client.node_details("n1")["CPUTot"]) == client.info_nodes()[0].cpus
 assert "cgroup" in client.get_proctrack_type()

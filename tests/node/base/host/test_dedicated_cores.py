@@ -88,7 +88,7 @@ RECORDED: dict[str, list[tuple[int, int, int]]] = {
 
 def recorded_cores(root: Path, layout: list[tuple[int, int, int]]) -> DedicatedCores:
     def cpus_with(field: int, value: int) -> str:
-        return ",".join(str(cpu) for cpu, each in enumerate(layout) if each[field] == value)
+        return ",".join(str(cpu) for cpu, position in enumerate(layout) if position[field] == value)
 
     system = root / "sys/devices/system"
     for cpu, (core, socket, node) in enumerate(layout):

@@ -76,7 +76,7 @@ def test_each_individual_device_is_found_once(described: Path) -> None:
 
 def test_libraries_are_also_mounted_under_their_link_names(described: Path) -> None:
     files = read_kinds([described])["nvidia.com/gpu"].edits_of("1").files
-    assert [each.target for each in files] == ["/usr/lib/libcuda.so.535.1", "/usr/lib/libcuda.so.1"]
+    assert [file.target for file in files] == ["/usr/lib/libcuda.so.535.1", "/usr/lib/libcuda.so.1"]
 
 
 def test_outdated_spec_that_another_overrides_has_no_effect(described: Path, tmp_path: Path) -> None:
@@ -122,10 +122,10 @@ def test_gpu_with_missing_file_is_withdrawn_with_reason(
     spec = described / "nvidia.yaml"
     spec.write_text(spec.read_text().replace(listed, missing))
     gpus = read_instances({}, read_kinds([described]), find=True).get("gpu", [])
-    assert [each.source.partition("=")[2] for each in gpus] == offered
+    assert [gpu.source.partition("=")[2] for gpu in gpus] == offered
     findings = list(check_devices({}, find=True, directories=[described]))
     assert len(findings) == 2 - len(offered)
-    assert all(each.found.endswith(missing.rstrip(",")) for each in findings)
+    assert all(finding.found.endswith(missing.rstrip(",")) for finding in findings)
 
 
 def test_gpu_configured_by_path_gets_its_driver(described: Path) -> None:
@@ -157,7 +157,7 @@ def test_gpu_described_by_several_cdi_files_is_listed_once(described: Path) -> N
         text = json.dumps({"cdiVersion": "0.5.0", "kind": kind, "devices": listed})
         (described / f"{kind.replace('/', '-')}.json").write_text(text)
     gpus = read_instances({}, read_kinds([described]), find=True)["gpu"]
-    assert [each.source for each in gpus] == ["amd.com/gpu=0", "nvidia.com/gpu=0", "nvidia.com/gpu=1"]
+    assert [gpu.source for gpu in gpus] == ["amd.com/gpu=0", "nvidia.com/gpu=0", "nvidia.com/gpu=1"]
 
 
 def test_devices_can_be_configured_as_lists_or_strings() -> None:
@@ -187,7 +187,7 @@ def test_devices_are_released_even_if_state_cannot_be_written(tmp_path: Path) ->
 def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
     device_pool = make_pool(tmp_path)
     one, two = (device_pool.acquire(name, {"gpu": 2})["gpu"] for name in "ab")
-    assert {each.source for each in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
+    assert {device.source for device in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
     with pytest.raises(HostError, match="Cannot assign 1 of resource gpu"):
         device_pool.acquire("c", {"gpu": 1})
     again = make_pool(tmp_path)  # after an agent restart
@@ -199,8 +199,8 @@ def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
 
 def test_gpu_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_path: Path) -> None:
     device_pool = make_pool(tmp_path)
-    assert [each.type for each in device_pool.acquire("a", {"gpu": 1})["gpu"]] == ["a100"]
-    assert "t4" in [each.type for each in device_pool.acquire("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
+    assert [gpu.type for gpu in device_pool.acquire("a", {"gpu": 1})["gpu"]] == ["a100"]
+    assert "t4" in [gpu.type for gpu in device_pool.acquire("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
     with pytest.raises(HostError, match="gpu/t4"):
         device_pool.acquire("c", {"gpu": 1, "gpu/t4": 1})
 
@@ -228,8 +228,8 @@ def test_cdi_symlink_hook_is_emulated_and_other_hooks_are_reported(
     spec.write_text(spec.read_text().replace("hooks: [", f"hooks: [{json.dumps(hooks)[1:-1]}, "))
     files = read_kinds([described])["nvidia.com/gpu"].edits_of("1").files
     names = ["libcuda.so.535.1", "libcuda.so.1", "libchained.so", "libcuda.so", "gbm/backend.so"]
-    assert [each.target for each in files] == [f"/usr/lib/{name}" for name in names]
-    assert {each.path.name for each in files} == {"libcuda.so.535.1"}
+    assert [file.target for file in files] == [f"/usr/lib/{name}" for name in names]
+    assert {file.path.name for file in files} == {"libcuda.so.535.1"}
     logged = str([vars(record) for record in caplog.records])
     for reported in ("enable-cuda-compat is not run", "/usr/lib/loop does not lead", "nvidia.socket does not exist"):
         assert reported in logged
@@ -256,7 +256,7 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
     assert await changes.receive() == {}
     spec = late / "nvidia.yaml"
     spec.write_text(spec.read_text().replace("535.1", "550.2"))
-    assert [each.target for each in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
+    assert [file.target for file in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
     spec.unlink()
     assert await changes.receive() == {}
 

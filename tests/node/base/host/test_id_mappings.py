@@ -32,9 +32,9 @@ def test_no_id_is_mapped_twice(own: list[int]) -> None:
     """The kernel rejects overlapping maps."""
     maps = range_mapping(FIRST, WIDTH, own).users
     for side in ("on_disk", "on_host"):
-        ends = sorted((getattr(each, side), getattr(each, side) + each.count) for each in maps)
+        ends = sorted((getattr(id_map, side), getattr(id_map, side) + id_map.count) for id_map in maps)
         assert all(end <= start for (_, end), (start, _) in pairwise(ends))
-    assert all(each.count > 0 for each in maps)
+    assert all(id_map.count > 0 for id_map in maps)
 
 
 @given(own=own_ids, first=st.integers(0, 10 * WIDTH), count=st.integers(1, WIDTH), inside=st.integers(0, WIDTH - 1))
@@ -52,10 +52,10 @@ def test_user_with_very_many_groups_keeps_all_of_them(lowest: int, step: int, co
     """The kernel accepts less than one page of text and at most 340 lines."""
     groups, first = range(lowest, lowest + step * count, step), 1_900_000_000
     mapping = range_mapping(first, WIDTH, (), groups)
-    assert all(mapping.host_group(each) == each for each in groups)
-    assert len("".join(f"{each.on_disk} {each.on_host} {each.count}\n" for each in mapping.groups)) < 4096
+    assert all(mapping.host_group(gid) == gid for gid in groups)
+    assert len("".join(f"{group.on_disk} {group.on_host} {group.count}\n" for group in mapping.groups)) < 4096
     assert len(mapping.groups) <= 340
-    ends = sorted((each.on_host, each.on_host + each.count) for each in mapping.groups)
+    ends = sorted((group.on_host, group.on_host + group.count) for group in mapping.groups)
     assert all(end <= start for (_, end), (start, _) in pairwise(ends))
 
 

@@ -53,18 +53,18 @@ def host(tmp_path: Path) -> HostView:
 
 
 def findings_of(host: HostView) -> dict[str, Finding]:
-    return {each.name: each for each in (*checks.check_host(host), *sysctls.check_sysctls(host))}
+    return {finding.name: finding for finding in (*checks.check_host(host), *sysctls.check_sysctls(host))}
 
 
 def failed_checks(host: HostView) -> set[str]:
-    return {name for name, each in findings_of(host).items() if each.severity is not Severity.OK}
+    return {name for name, finding in findings_of(host).items() if finding.severity is not Severity.OK}
 
 
 def test_healthy_host_passes_all_checks(host: HostView) -> None:
     assert failed_checks(host) - {"disk space", "inodes"} == set()
     assert (
         checks.worst_severity(
-            each for each in findings_of(host).values() if not each.name.endswith(("disk space", "on disk"))
+            finding for finding in findings_of(host).values() if not finding.name.endswith(("disk space", "on disk"))
         )
         is Severity.OK
     )
@@ -74,8 +74,8 @@ def test_every_problem_has_explanation_and_fix(tmp_path: Path) -> None:
     bare = findings_of(
         HostView(tmp_path, frozenset(), privileges=REGULAR_USER, release="4.19.0", has_mount_setattr=False)
     )
-    for each in bare.values():
-        assert (each.severity is Severity.OK) == (each.fix == "" and each.meaning == ""), each
+    for finding in bare.values():
+        assert (finding.severity is Severity.OK) == (finding.fix == "" and finding.meaning == ""), finding
     assert checks.worst_severity(bare.values()) is Severity.ERROR
     for name in (
         "root",
@@ -258,7 +258,7 @@ def test_unaccounted_swap_is_reported(host: HostView) -> None:
 def test_suggested_command_fixes_wrong_sysctl(host: HostView, setting: sysctls.SysctlCheck) -> None:
     path = host.root / "proc/sys" / setting.name.replace(".", "/")
     path.write_text(next(value for value in ("0", "2", "-1", "|/handler") if not setting.is_ok(value)))
-    (finding,) = [each for each in sysctls.check_sysctls(host) if each.name == setting.name]
+    (finding,) = [sysctl for sysctl in sysctls.check_sysctls(host) if sysctl.name == setting.name]
     assert finding.severity is setting.severity
     line = re.fullmatch(
         r"echo '([a-z0-9_.-]+) = (\S+)' >> /etc/sysctl.d/\S+ && sysctl -p /etc/sysctl.d/\S+", finding.fix
@@ -274,14 +274,20 @@ def test_sysctl_missing_from_kernel_is_skipped(tmp_path: Path) -> None:
 
 def test_real_host_can_be_checked() -> None:
     findings: Iterable[Finding] = [*checks.check_host(HostView()), *sysctls.check_sysctls(HostView())]
-    assert {"Python", "Linux", "cgroup layout"} <= {each.name for each in findings}
+    assert {"Python", "Linux", "cgroup layout"} <= {finding.name for finding in findings}
 
 
 def test_prepare_host_installs_packages_that_check_requires(tmp_path: Path) -> None:
     """tools/prepare-host installs every package that containers require or that enables a container feature."""
     set_up = (Path(__file__).parents[4] / "tools" / "prepare-host").read_text()
-    bare = [each for each in checks.check_host(HostView(tmp_path, frozenset())) if each.name != "kernel crash dumps"]
-    fixes = [each.fix.removeprefix("apt-get install ") for each in bare if each.fix.startswith("apt-get install ")]
+    bare = [
+        finding
+        for finding in checks.check_host(HostView(tmp_path, frozenset()))
+        if finding.name != "kernel crash dumps"
+    ]
+    fixes = [
+        finding.fix.removeprefix("apt-get install ") for finding in bare if finding.fix.startswith("apt-get install ")
+    ]
     required = {package for fix in fixes for package in fix.split()}
     exempt = {"lxcfs", "util-linux"}  # an optional daemon; part of every Debian
     assert {"lxc", "iproute2", "nftables", "e2fsprogs"} <= required

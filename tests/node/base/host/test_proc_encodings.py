@@ -37,7 +37,10 @@ def test_process_name_may_contain_any_bytes() -> None:
 def test_mount_point_may_contain_any_bytes(tmp_path: Path) -> None:
     mount_points = [b"/media/M\xfcller", "/media/\u2028\xa0データ".encode(), b"/media/with\\040space"]
     table = b"".join(b"36 35 8:1 / %s rw - ext4 /dev/x rw\n" % mount_point for mount_point in mount_points)
-    assert [os.fsencode(each) for each in list_mount_points(table)] == [*mount_points[:2], b"/media/with space"]
+    assert [os.fsencode(mount_point) for mount_point in list_mount_points(table)] == [
+        *mount_points[:2],
+        b"/media/with space",
+    ]
     mounts = "".join(f"/dev/x {os.fsdecode(mount_point)} ext4 rw 0 0\n" for mount_point in mount_points)
     assert len(detect(mounts + "c /sys/fs/cgroup cgroup2 rw 0 0\n", "0::/\n").hierarchies) == 1
     (tmp_path / "proc/self").mkdir(parents=True)

@@ -21,7 +21,7 @@ def test_job_on_host_network_gets_infiniband_with_the_access_of_its_user(tmp_pat
         (tmp_path / name).chmod(mode)
     monkeypatch.setattr(module, "INFINIBAND", str(tmp_path))
     devices = shared_devices(None, ANA, host_network=True)
-    assert [(each.path.name, each.rule) for each in devices] == [("grouped", "c 1:3 r"), ("uverbs0", "c 1:3 rw")]
+    assert [(device.path.name, device.rule) for device in devices] == [("grouped", "c 1:3 r"), ("uverbs0", "c 1:3 rw")]
     assert shared_devices(None, ANA, host_network=False) == shared_devices((), ANA, host_network=True) == ()
 
 

@@ -30,8 +30,8 @@ async def test_concurrent_owners_get_distinct_ranges(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         for index in range(40):
             nursery.start_soon(request_range, f"owner{index % 20}")
-    assert all(len(each) == 1 for each in bases.values())
-    assert len({base for each in bases.values() for base in each}) == 20
+    assert all(len(owner_bases) == 1 for owner_bases in bases.values())
+    assert len({base for owner_bases in bases.values() for base in owner_bases}) == 20
 
 
 async def test_range_exhaustion_rejects_only_new_owners(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ async def test_host_account_uids_are_excluded_from_container_ranges(tmp_path: Pa
     bases = [await ranges.base(owner) for owner in ("ann", "bob", "cyd")]
     assert bases == [100_000 + slot * RANGE_WIDTH for slot in (1, 3, 4)]
     again = UserRanges(tmp_path / "ranges.json", 100_000, 10)
-    assert [again.is_container(each) for each in (1000, 100_005, bases[0] + 7, bases[2] + RANGE_WIDTH)] == [
+    assert [again.is_container(uid) for uid in (1000, 100_005, bases[0] + 7, bases[2] + RANGE_WIDTH)] == [
         False, False, True, False,
     ]  # fmt: skip
     with pytest.raises(RangeTaken, match="first_user_id"):

@@ -229,5 +229,5 @@ def test_exit_is_converted_to_matching_result(ending: Exit, expected: Result) ->
 def test_record_that_a_power_failure_has_torn_is_ignored(removed: int) -> None:
     allocation = Allocation(AllocationId(12001, 3, 2), "n1", "ann", JobSpec("torn", ("true",), Resources(100, 1 << 20)))
     ((name, text),) = labels_of(allocation)
-    whole, torn = (ContainerSpec(name="c", argv=("sh",), labels=((name, each),)) for each in (text, text[removed:]))
+    whole, torn = (ContainerSpec(name="c", argv=("sh",), labels=((name, value),)) for value in (text, text[removed:]))
     assert (allocation_of(whole), allocation_of(torn)) == (allocation, None)

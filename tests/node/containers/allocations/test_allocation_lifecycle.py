@@ -168,7 +168,9 @@ async def test_image_fetch_progress_is_reported_at_most_once_per_second(
     allocation = disk.allocation("sleep", "100")
     runner.start(msgspec.structs.replace(allocation, spec=msgspec.structs.replace(allocation.spec, image="debian:12")))
     await trio.sleep(5.5)
-    assert [each.activity for each in disk.conditions] == [f"fetching image debian:12: {n}0 %" for n in range(1, 6)]
+    assert [condition.activity for condition in disk.conditions] == [
+        f"fetching image debian:12: {n}0 %" for n in range(1, 6)
+    ]
     await trio.sleep(20)
     assert disk.conditions[-1] == NO_CONDITION
     assert disk.started == [ALLOCATION_ID]
@@ -490,7 +492,7 @@ async def test_task_has_exclusive_devices_until_it_exits(
         runner.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
         await trio.sleep(2)
     specs = [disk.containers.containers[str(id)].spec for id in ids[:2]]
-    assert [[(str(each.path), each.open) for each in spec.limits.devices] for spec in specs] == [
+    assert [[(str(device.path), device.open) for device in spec.limits.devices] for spec in specs] == [
         [("/dev/zero", True)],
         [("/dev/full", True)],
     ]

@@ -89,10 +89,10 @@ async def test_slow_measurement_is_repeated_early_only_if_disk_keeps_filling(
     await trio.sleep(2)
     disk.free_bytes = 700 * MIB
     await trio.sleep(2)
-    assert [each.free for each in measurements] == [800 * MIB]
+    assert [measurement.free for measurement in measurements] == [800 * MIB]
     disk.free_bytes = 500 * MIB
     await trio.sleep(2)
-    assert [each.free for each in measurements] == [800 * MIB, 500 * MIB]
+    assert [measurement.free for measurement in measurements] == [800 * MIB, 500 * MIB]
 
 
 async def test_only_a_volume_that_grows_on_a_low_disk_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
@@ -103,8 +103,8 @@ async def test_only_a_volume_that_grows_on_a_low_disk_is_reported(tmp_path: Path
     disk.free_bytes, measurements = 900 * MIB, []
     nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk, volumes=volumes).run, measurements.append)
     with trio.fail_after(60):
-        while not (growing := [each.volumes for each in measurements if each.volumes]):
+        while not (growing := [measurement.volumes for measurement in measurements if measurement.volumes]):
             (volumes / f"ana/.instance-7-0a/{disk.free_bytes}").write_bytes(b"x" * 4096)
             disk.free_bytes = disk.free_bytes * 9 // 10
             await trio.sleep(0.1)
-    assert [(each.owner, each.job, each.amount < MIB) for each in growing[0]] == [("ana", 7, True)]
+    assert [(volume.owner, volume.job, volume.amount < MIB) for volume in growing[0]] == [("ana", 7, True)]

@@ -77,8 +77,8 @@ async def test_each_health_change_is_reported_once(autojump_clock: trio.testing.
         harness.failure = ""
         await trio.sleep(60)
     states = [HealthState.STARTING, HealthState.HEALTHY, HealthState.UNHEALTHY, HealthState.HEALTHY]
-    assert [each.health for each in harness.entry_message] == states
-    assert [each.why for each in harness.entry_message] == ["", "", "refused", ""]
+    assert [event.health for event in harness.entry_message] == states
+    assert [event.why for event in harness.entry_message] == ["", "", "refused", ""]
 
 
 async def test_concurrent_checks_are_bounded_and_queueing_does_not_count_as_timeout(
@@ -118,7 +118,7 @@ async def test_check_interrupted_by_freeze_is_ignored(autojump_clock: trio.testi
         harness.runtime.frozen_names.clear()
         harness.failure = ""
         await trio.sleep(30)
-    assert [each.health for each in harness.entry_message] == [HealthState.STARTING, HealthState.HEALTHY]
+    assert [event.health for event in harness.entry_message] == [HealthState.STARTING, HealthState.HEALTHY]
 
 
 def test_health_and_frozen_flags_update_independently_and_only_for_live_containers() -> None:

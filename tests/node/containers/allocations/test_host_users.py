@@ -251,9 +251,9 @@ def test_previous_module_copy_is_retained_after_update(tmp_path: Path, monkeypat
 
     def copies() -> list[str]:
         write(tmp_path / "bin", tmp_path / "modules")
-        directories = sorted((tmp_path / "modules").iterdir(), key=lambda each: each.stat().st_mtime_ns)
+        directories = sorted((tmp_path / "modules").iterdir(), key=lambda path: path.stat().st_mtime_ns)
         assert str(directories[-1]) in (tmp_path / "bin" / "sbatch").read_text()
-        return [(each / "node" / "tool.py").read_text() for each in directories]
+        return [(directory / "node" / "tool.py").read_text() for directory in directories]
 
     def update(text: str) -> None:
         (package_dir / "tool.py").unlink()  # pip, dpkg and git replace files
@@ -276,7 +276,7 @@ def test_bytecode_compiled_by_agent_is_world_readable(tmp_path: Path, monkeypatc
     finally:
         os.umask(umask)
     (compiled,) = (tmp_path / "often" / "__pycache__").iterdir()
-    assert [each.stat().st_mode & 0o777 for each in (compiled.parent, compiled)] == [0o755, 0o644]
+    assert [path.stat().st_mode & 0o777 for path in (compiled.parent, compiled)] == [0o755, 0o644]
 
 
 def test_installed_programs_are_executable_by_all_accounts(tmp_path: Path) -> None:

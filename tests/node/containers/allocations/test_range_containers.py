@@ -82,10 +82,10 @@ class Node(Disk):
         def reports() -> list[RangeProgress]:
             return [e.progress for e in self.events if isinstance(e, RangeProgressed) and e.progress.id == work.id]
 
-        await until(lambda: any(not each.slots for each in reports()))
+        await until(lambda: any(not report.slots for report in reports()))
         self.runner.ranges.remove(work.id)
         lists = ("ended", "long_running", "untouched", "unknown")
-        total = RangeProgress(work.id, 0, *(sum((getattr(each, name) for each in reports()), ()) for name in lists))
+        total = RangeProgress(work.id, 0, *(sum((getattr(report, name) for report in reports()), ()) for name in lists))
         assert sorted(total.indices()) == work.indices()
         return msgspec.structs.replace(total, cause=reports()[-1].cause)
 
@@ -104,7 +104,7 @@ class Node(Disk):
         return await self.finish_single(id_)
 
     async def finish_single(self, id_: AllocationId) -> Result:
-        await until(lambda: any(isinstance(each, ContainerEnded) and each.id == id_ for each in self.events))
+        await until(lambda: any(isinstance(event, ContainerEnded) and event.id == id_ for event in self.events))
         self.runner.remove(id_)
         await until(lambda: not self.runner._removing)
         return self.ended(id_).result
@@ -114,7 +114,7 @@ class Node(Disk):
 
     def leftovers(self) -> list[object]:
         runtime = self.runtime
-        directories = [each for each in os.listdir(runtime.workers.containers) if not each.startswith(".spare.")]
+        directories = [name for name in os.listdir(runtime.workers.containers) if not name.startswith(".spare.")]
         host = [*runtime._cgroups.names(), *runtime._filesystems.names(), *runtime._locks.glob(".*")]
         return [
             *directories,
@@ -188,7 +188,7 @@ async def test_no_file_process_ipc_object_network_state_or_usage_reaches_next_ta
         grep -v job /etc/hosts; cat /proc/net/tcp /proc/sysvipc/*; grep lo: /proc/net/dev"""
     cases = " ".join(f"{index}) {change}\n;;" for index, change in enumerate(changes))
     results = await node.run_array(node.job(f"{state}; case $I in {cases} esac"), len(changes))
-    assert [each.exit_code for each in results] == [0] * len(changes)
+    assert [result.exit_code for result in results] == [0] * len(changes)
     assert {await node.output(index) for index in range(len(changes))} == {await node.output(0)}
     assert (await node.output(0)).startswith("1 /proc/1\n")
     assert results[-1].memory_peak_bytes < 10 * MIB < results[-2].memory_peak_bytes
@@ -199,7 +199,7 @@ async def test_no_file_process_ipc_object_network_state_or_usage_reaches_next_ta
 async def test_exit_code_oom_kill_and_output_belong_to_one_task(node: Node) -> None:
     line = "case $I in 0) exec dd if=/dev/zero of=/dev/null bs=100M;; 2) echo out; echo err >&2; exit 7;; esac"
     results = await node.run_array(node.job(line), 4)
-    outcomes = [(each.exit_code, each.oom_killed) for each in results]
+    outcomes = [(result.exit_code, result.oom_killed) for result in results]
     assert outcomes == [(137, True), (0, False), (7, False), (0, False)]
     assert [await node.output(index) for index in (2, 3)] == ["out\n", ""]
     assert await node.output(2, stream="stderr") == "err\n"
@@ -226,8 +226,8 @@ async def test_time_limit_and_missing_command_are_reported_as_for_individual_tas
 async def test_each_task_has_own_address_and_mac_address(node: Node) -> None:
     await node.run_array(node.job("ip addr show eth0; cat /etc/hosts", network=SPEC.network), 4)
     outputs = [await node.output(index) for index in range(4)]
-    addresses = [re.findall(r"inet ([\d.]+)", each)[0] for each in outputs]
-    assert len(set(addresses)) == len({re.findall(r"link/ether (\S+)", each)[0] for each in outputs}) == 4
+    addresses = [re.findall(r"inet ([\d.]+)", output)[0] for output in outputs]
+    assert len(set(addresses)) == len({re.findall(r"link/ether (\S+)", output)[0] for output in outputs}) == 4
     assert all(f"{address} job{JOB}-{index}\n" in outputs[index] for index, address in enumerate(addresses))
 
 
@@ -237,7 +237,7 @@ async def test_address_of_failed_task_is_released_before_its_range_finishes(node
     line = f"[ $I = 1 ] || exit {exit_code}; until [ -e /data/go ]; do sleep 0.05; done"
     job = node.job(line, network=SPEC.network, files=Files(volumes=(Volume("data", "/data"),)))
     work = node.start_range(job, [0, 1])
-    await until(lambda: any(isinstance(each, RangeProgressed) and each.progress.ended for each in node.events))
+    await until(lambda: any(isinstance(event, RangeProgressed) and event.progress.ended for event in node.events))
     assert len(list(node.directory.glob("network/*.json"))) == attached
     (node.directory / "data/go").touch()
     await node.finish_range(work)
@@ -286,7 +286,7 @@ async def test_container_of_killed_worker_is_removed_and_its_task_is_unknown(nod
     await until((node.directory / "data/ready").exists)
     directory = str(node.runtime.workers.directory(str(work.id)).path)
     (worker,) = [
-        each for each in psutil.Process().children() if each.status() != "zombie" and directory in each.cmdline()
+        child for child in psutil.Process().children() if child.status() != "zombie" and directory in child.cmdline()
     ]
     worker.send_signal(signal.SIGKILL)
     progress = await node.finish_range(work)

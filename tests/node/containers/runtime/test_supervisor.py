@@ -303,17 +303,17 @@ async def test_supervisor_uses_less_than_a_megabyte(program: tuple[str, ...], tm
 )
 async def test_host_shutdown_stops_command_gracefully_and_records_no_exit_code(start: Start, line: str) -> None:
     directories = [start(line), start(line)]
-    for each in directories:
-        await output(each)
+    for directory in directories:
+        await output(directory)
     running = shutdown.running_containers(directories[0].path.parent)
-    assert [each.name for each in running] == ["c0", "c1"]
+    assert [container.name for container in running] == ["c0", "c1"]
     await shutdown.stop_all(running)
     assert shutdown.running_containers(directories[0].path.parent) == []
-    for each in directories:
-        ending = await exit_of(each)
+    for directory in directories:
+        ending = await exit_of(directory)
         assert (ending.exit_code, ending.signal, ending.error) == (None, None, "its host was shut down")
         assert ending.started_unix_s is not None, "so it was lost, and did not fail to start"
-        assert (b"saved" in await output(each)) == ("saved" in line)
+        assert (b"saved" in await output(directory)) == ("saved" in line)
 
 
 async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: Start, tmp_path: Path) -> None:

@@ -139,8 +139,8 @@ async def test_cancelled_waiter_passes_warm_container_to_next_waiter(
     await enter(0, trio.CancelScope())
     patience = [trio.CancelScope(), trio.CancelScope()]
     async with trio.open_nursery() as nursery:
-        for index, each in enumerate(patience, 1):
-            nursery.start_soon(enter, index, each)
+        for index, scope in enumerate(patience, 1):
+            nursery.start_soon(enter, index, scope)
             await wait_all_tasks_blocked()
         patience[0].cancel()
         containers.leave(task(0).name)  # Offered to the waiter that was just cancelled.
@@ -177,6 +177,6 @@ async def test_tasks_that_cannot_share_container_do_not_wait_for_one(
 
     with trio.fail_after(1):
         async with trio.open_nursery() as nursery:
-            for each in alone:
-                nursery.start_soon(enter, each)
+            for task_spec in alone:
+                nursery.start_soon(enter, task_spec)
     assert entered == [False] * 3

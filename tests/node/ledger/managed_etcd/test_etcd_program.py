@@ -13,7 +13,7 @@ from node.ledger.managed_etcd import etcd_program
 @pytest.mark.parametrize(("minor", "is_experimental"), [(4, True), (5, True), (6, False), (7, False)])
 def test_experimental_option_is_used_only_before_its_successor_exists(minor: int, is_experimental: bool) -> None:
     options = etcd_program.options((3, minor, 0))
-    assert any(each.startswith("--experimental-") for each in options) == is_experimental
+    assert any(option.startswith("--experimental-") for option in options) == is_experimental
     assert ("--peer-skip-client-san-verification" in options) != is_experimental
 
 
