@@ -7,11 +7,16 @@ from collections.abc import Sequence
 from html import escape
 from typing import NamedTuple
 
-WIDTH, TOP, ROW_HEIGHT, BAR_HEIGHT = 760, 44, 44, 18
-EQUAL_X, PIXELS_PER_DOUBLING = 470, 55
+WIDTH = 760
+TOP = 44
+ROW_HEIGHT = 44
+BAR_HEIGHT = 18
+EQUAL_X = 470
+PIXELS_PER_DOUBLING = 55
 RATIO_MIN, RATIO_MAX = 0.25, 16
 """Bars end at these ratios. Their labels show the true ratio."""
-FASTER, SLOWER = "#2b7a4b", "#b5562c"
+FASTER = "#2b7a4b"
+SLOWER = "#b5562c"
 
 
 class Comparison(NamedTuple):
@@ -44,7 +49,8 @@ def _text(x: float, y: float, text: str, attributes: str = "") -> str:
 
 def draw(comparisons: Sequence[Comparison], hardware: str) -> str:
     """Return the chart as an SVG document."""
-    bottom, small = TOP + ROW_HEIGHT * len(comparisons), ' font-size="12" fill="#555"'
+    bottom = TOP + ROW_HEIGHT * len(comparisons)
+    small = ' font-size="12" fill="#555"'
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 30}" width="{WIDTH}" '
         'font-family="sans-serif" font-size="14" fill="#111">',

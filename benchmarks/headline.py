@@ -84,7 +84,8 @@ def main() -> None:
     memory_gib = psutil.virtual_memory().total / 2**30
     hardware = f"{os.cpu_count()} {platform.machine()} cores, {memory_gib:.0f} GiB of memory"
     print(f"{hardware}, load average {os.getloadavg()[0]:.1f}", flush=True)
-    began_s, measured = time.monotonic(), []
+    began_s = time.monotonic()
+    measured = []
     for comparison in comparisons(options.hyperqueue):
         print(f"{comparison.title:48}{comparison.ratio:6.2f} x   {comparison.figures}", flush=True)
         measured.append(comparison)

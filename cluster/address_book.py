@@ -326,7 +326,8 @@ class AddressBook:
     def take_changes(self) -> tuple[set[Entry], set[Entry]]:
         """Return the entries that were removed and added since the last call."""
         changes = self._removed, self._added
-        self._removed, self._added = set(), set()
+        self._removed = set()
+        self._added = set()
         return changes
 
     def _is_misattributed(self, peer: Peer, address: str) -> bool:

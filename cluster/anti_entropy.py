@@ -265,7 +265,8 @@ class AntiEntropy:
 
     def _merge_member(self, record: wire.Record, source: str) -> None:
         core = self._core
-        alive, status = record.alive, record.status
+        alive = record.alive
+        status = record.status
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         if alive.name != core.identity.name:
             ended = status > Status.SUSPECT

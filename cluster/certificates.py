@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
-HOUR_S, DAY_S = 3_600.0, 86_400.0
+HOUR_S = 3_600.0
+DAY_S = 86_400.0
 FIRST_RETRIES_S = (60.0, 540.0, 1_200.0, 2_100.0)
 HOURLY_ATTEMPTS_MAX = 168
 RETRY_SPACING_S = 120.0

@@ -114,7 +114,8 @@ class KeyRing:
         fresh = KeyRing(cluster_key, *others, label=self.label)
         same = {key_id for key_id, key in fresh._keys.items() if self._keys.get(key_id) == key}
         self.removed = tuple(key for key in (*self.keys, *self.removed) if key not in fresh.keys)[:KEYS_MAX]
-        self._keys, self.primary = fresh._keys, fresh.primary
+        self._keys = fresh._keys
+        self.primary = fresh.primary
         self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] in same)
 
     @property

@@ -77,7 +77,8 @@ class Member(msgspec.Struct, frozen=True):
 
 
 def member_of(alive: wire.Alive, status: Status, since_s: float = 0.0) -> Member:
-    address, protocols = (alive.host, alive.port), (alive.protocol_min, alive.protocol_max)
+    address = (alive.host, alive.port)
+    protocols = (alive.protocol_min, alive.protocol_max)
     return Member(alive.name, address, status, alive.incarnation, alive.boot_epoch, since_s, *protocols)
 
 

@@ -135,7 +135,8 @@ class Prober:
     def _ping(self, entry: MemberEntry, sequence: int) -> None:
         core = self._core
         parts = [wire.encode(wire.Ping(sequence, entry.short_id, core.buckets.root & 0xFFFFFFFF))]
-        alive, suspicion = entry.alive, entry.suspicion
+        alive = entry.alive
+        suspicion = entry.suspicion
         if suspicion is not None:
             # Include the accusation, so that the member can refute it as early as possible.
             by = suspicion.accusers[0]

@@ -8,16 +8,19 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-INTERVAL_S_MIN, INTERVAL_S_MAX = 10.0, 366 * 86_400.0
+INTERVAL_S_MIN = 10.0
+INTERVAL_S_MAX = 366 * 86_400.0
 RETRY_S = 60.0
 MOVE_FAILED = "cannot move the repository"
 LATE_S_MIN = 300.0
 AUTO_RESTORE_S_MIN = 30.0
-VERIFY_S, VERIFY_RETRY_S = 86_400.0, 600.0
+VERIFY_S = 86_400.0
+VERIFY_RETRY_S = 600.0
 LONG_PAUSE_CODE = "pause-too-long"
 LONG_PAUSE_RETRY_S = 3_600.0
 COPIES = 2
-RETIRED_MAX, AVOIDED_MAX = 32, 8
+RETIRED_MAX = 32
+AVOIDED_MAX = 8
 RETIRED_S_MIN = 7 * 86_400.0
 PERIOD_S = {"h": 3_600, "d": 86_400, "w": 7 * 86_400, "m": 30 * 86_400}
 KEEP = re.compile(r"[1-9][0-9]{0,2}[hdwm](,[1-9][0-9]{0,2}[hdwm]){0,3}")

@@ -11,7 +11,8 @@ from fofoca.client import Client
 from fofoca.errors import ClientError
 from fofoca.login import log_in, log_out
 
-FAILURE, INTERRUPTED = 2, 130
+FAILURE = 2
+INTERRUPTED = 130
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -57,7 +57,8 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
 
     Raises OSError if a file cannot be read, and ArchiveError for a special file such as a device.
     """
-    given, source = PurePath(os.path.normpath(path)), Path(base, path)
+    given = PurePath(os.path.normpath(path))
+    source = Path(base, path)
     is_below = not given.anchor and ".." not in given.parts
     name = "/".join(given.parts) if is_below else os.path.basename(os.path.abspath(source))
     source.stat()  # reports a missing file under the name that the user gave
@@ -103,7 +104,9 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
     `seen_as` is the path of `directory` in the task, which absolute links start with. Unlike `Path.resolve`, this
     function never accesses a path outside `directory`.
     """
-    path, pending, links = directory, list(PurePath(name).parts), 0
+    path = directory
+    pending = list(PurePath(name).parts)
+    links = 0
     while pending:
         part = pending.pop(0)
         if part == "..":
@@ -115,11 +118,13 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
         elif not (path / part).is_symlink():
             path /= part
         else:
-            target, links = (path / part).readlink(), links + 1
+            target = (path / part).readlink()
+            links = links + 1
             if links > _LINKS_MAX or (target.anchor and not target.is_relative_to(seen_as)):
                 return None
             if target.anchor:
-                path, target = directory, target.relative_to(seen_as)
+                path = directory
+                target = target.relative_to(seen_as)
             pending[:0] = target.parts
     return path
 
@@ -135,7 +140,8 @@ def pack_matches(directory: Path, names: Iterable[str], seen_as: str) -> Iterato
 
 
 def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
-    checksum, size_bytes = hashlib.sha256(), 0
+    checksum = hashlib.sha256()
+    size_bytes = 0
     for chunk in chunks():
         checksum.update(chunk)
         size_bytes += len(chunk)
@@ -156,7 +162,8 @@ def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool) -> Iterator[
 def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[bytes]:
     import tarfile
 
-    pending, seen = list(reversed(roots)), set[str]()
+    pending = list(reversed(roots))
+    seen = set[str]()
     sources = {name: path for path, name in roots}
     while pending:
         path, name = pending.pop()
@@ -199,7 +206,10 @@ def _header(name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = 
     import tarfile
 
     entry = tarfile.TarInfo(name)
-    entry.type, entry.mode, entry.size, entry.linkname = kind, mode, size_bytes, link
+    entry.type = kind
+    entry.mode = mode
+    entry.size = size_bytes
+    entry.linkname = link
     return entry.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
 
 
@@ -307,7 +317,8 @@ def extract(
     """
     from fofoca.tar.members import EntryKind
 
-    root, names = Path(directory), []
+    root = Path(directory)
+    names = []
     root.mkdir(parents=True, exist_ok=True)
     with _members(chunks, digest) as members:
         for name, member in members:

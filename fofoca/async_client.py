@@ -264,7 +264,8 @@ class AsyncJob:
 
     async def follow(self, task: int | None = None, *, stream: Stream = "both") -> AsyncIterator[str]:
         """See `Job.follow`."""
-        position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
+        position = LogPosition(task, stream)
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = await self._run(self._operations.next_output(self.id, position, True))
             if text := decoder.decode(data, position.is_complete):

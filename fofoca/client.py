@@ -44,7 +44,8 @@ def connect(
 ) -> Operations:
     """Select a cluster and return its operations. Nothing is sent yet."""
     urls = tuple(filter(None, [url] if isinstance(url, str) else url))
-    selection, lab = Selection(urls, token, os.fspath(ca_file), cluster), read_lab()
+    selection = Selection(urls, token, os.fspath(ca_file), cluster)
+    lab = read_lab()
     is_container_lab = lab is not None and lab.runtime == "lxc" and uses_lab(selection)
     default_image = "busybox" if is_container_lab else ""
     return Operations(Failover(select_agents(selection, lab), retry_timeout), default_image, progress)
@@ -299,7 +300,8 @@ class Job:
 
     def follow(self, task: int | None = None, *, stream: Stream = "both") -> Iterator[str]:
         """Yield pieces of a task's output as they are written, until the task has finished."""
-        position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
+        position = LogPosition(task, stream)
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = self._run(self._operations.next_output(self.id, position, True))
             if text := decoder.decode(data, position.is_complete):

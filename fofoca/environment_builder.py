@@ -13,8 +13,11 @@ import subprocess
 import sys
 from urllib.parse import unquote, urlsplit
 
-SOURCE, PACKAGES = ".fofoca/build", ".fofoca/packages"
-REQUIREMENTS, CONSTRAINTS, VERSIONS = "requirements.in", "constraints.in", "versions.txt"
+SOURCE = ".fofoca/build"
+PACKAGES = ".fofoca/packages"
+REQUIREMENTS = "requirements.in"
+CONSTRAINTS = "constraints.in"
+VERSIONS = "versions.txt"
 OPERATORS_INDEX = "FOFOCA_PYTHON_INDEX"
 INDEX_VARIABLES = ("UV_DEFAULT_INDEX", "UV_INDEX_URL", "PIP_INDEX_URL")
 _SITE_CUSTOMIZE = """\

@@ -163,7 +163,9 @@ def _build_job(body: Mapping[str, Any], interpreters: Sequence[str], index: str)
 def _follow(operations: Operations, job_id: int) -> Operation[str]:
     """Show the output of a build on stderr, and return the digest of its environment."""
     print(f"Installing the packages in job {job_id}.", file=sys.stderr, flush=True)
-    position, decoder, output = LogPosition(0, "both"), codecs.getincrementaldecoder("utf-8")("replace"), ""
+    position = LogPosition(0, "both")
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    output = ""
     while not position.is_complete:
         text = decoder.decode((yield from operations.next_output(job_id, position, True)))
         print(text, end="", file=sys.stderr, flush=True)

@@ -31,7 +31,8 @@ from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_add
 
 RETRY_S = 120.0
 """The default time to retry a request. It exceeds the time that a home node's failover takes."""
-PAUSE_S, PAUSE_S_MAX = 0.1, 2.0
+PAUSE_S = 0.1
+PAUSE_S_MAX = 2.0
 GREETING_TIMEOUT_S = 10.0
 SUBMIT_TIMEOUT_S = 30.0
 LEARNED_MAX = 16
@@ -92,7 +93,8 @@ class Failover:
     def submit(self, submission: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
         key = os.urandom(16).hex()
-        home, is_in_doubt = "", False
+        home = ""
+        is_in_doubt = False
 
         def attempt(address: AgentAddress) -> Operation[ApiResponse[Decoded]]:
             nonlocal home, is_in_doubt
@@ -117,9 +119,11 @@ class Failover:
         self, attempt: Callable[[AgentAddress], Operation[Result]], repeatable: bool, until: float | None
     ) -> Operation[Result]:
         deadline: float | None = None
-        pause_s, failures = PAUSE_S, 0
+        pause_s = PAUSE_S
+        failures = 0
         while True:
-            address, is_sent = self.addresses[0], False
+            address = self.addresses[0]
+            is_sent = False
             try:
                 yield from self._greet(address)
                 is_sent = True

@@ -50,7 +50,8 @@ def _pack(path: str | os.PathLike[str], base: str | os.PathLike[str], progress: 
 
 def upload_archive(agents: Agents, archive: Archive, progress: Progress | None = None, name: str = "") -> str:
     """Upload an archive unless the cluster has it, and return its digest. A broken transfer is repeated."""
-    timeout_s, attempt = STALL_TIMEOUT_S + archive.size_bytes / COPY_BYTES_PER_S_MIN, 1
+    timeout_s = STALL_TIMEOUT_S + archive.size_bytes / COPY_BYTES_PER_S_MIN
+    attempt = 1
     while True:
         try:
             if agents.find_missing_files({"digests": [archive.digest]}).json()["digests"]:
@@ -92,7 +93,8 @@ def download(
     job, digests = _artifacts(agents, job_id)
     if not digests:
         raise ClientError(_describe_no_artifacts(job))
-    has_many, paths = bool(job["asked"].get("array") or job["asked"].get("nodes")), list[Path]()
+    has_many = bool(job["asked"].get("array") or job["asked"].get("nodes"))
+    paths = list[Path]()
     for index, digest in digests.items():
         name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
         chunks = fetch(agents, digest, job["owner"], progress, name)
@@ -120,10 +122,12 @@ def fetch(
     agents: Agents, digest: str, owner: str | None = None, progress: Progress | None = None, name: str = ""
 ) -> Iterator[bytes]:
     """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
-    offset, attempt = 0, 1
+    offset = 0
+    attempt = 1
     while True:
         try:
-            start, lengths = offset, [0]
+            start = offset
+            lengths = [0]
             request = API.get_file(digest, owner=owner, offset=offset)
             for chunk in agents.get_sized_stream(request, STALL_TIMEOUT_S, lengths.append):
                 offset += len(chunk)
@@ -140,7 +144,8 @@ def fetch(
 
 def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str]]:
     """Return a job's document, and the digest of the artifacts of each task that has any."""
-    digests, first = dict[int, str](), 0
+    digests = dict[int, str]()
+    first = 0
     while True:
         job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE).json()
         for task in job["tasks"]:

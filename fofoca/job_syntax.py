@@ -41,7 +41,8 @@ def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> 
     for pair in pairs:
         name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
         if typed and colon and not count.isdigit():
-            name, count = pair, "1"
+            name = pair
+            count = "1"
         if not name or name.endswith(":") or not count.isdigit() or name.count(":") > typed or name in by_name:
             raise InvalidArgument(field, pair, "Use NAME or NAME:COUNT, and give each name only once.")
         by_name[name] = int(count)

@@ -36,7 +36,9 @@ class _BatchExecutor(Executor):
 class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs each of joblib's batches as a call. The keyword arguments are those of `Executor`."""
 
-    MIN_IDEAL_BATCH_DURATION, MAX_IDEAL_BATCH_DURATION = 5.0, 30.0  # seconds, well above the cost of a job
+    # seconds, well above the cost of a job
+    MIN_IDEAL_BATCH_DURATION = 5.0
+    MAX_IDEAL_BATCH_DURATION = 30.0
     default_n_jobs = -1
     supports_retrieve_callback = True
 
@@ -62,7 +64,8 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
             self._executor = _BatchExecutor(**wanted)
             self._configured = wanted
         if self._executor._warm is not None:  # The cost of a call is then close to that of a local one.
-            self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = 0.2, 2.0
+            self.MIN_IDEAL_BATCH_DURATION = 0.2
+            self.MAX_IDEAL_BATCH_DURATION = 2.0
         # A reference cycle would keep the executor and its workers alive until the next full garbage collection.
         # joblib uses this attribute only to log changes of the batch size.
         self.parallel = SimpleNamespace(verbose=0)

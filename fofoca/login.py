@@ -21,7 +21,8 @@ def log_in(url: str, name: str | None, ca_file: str | None, default_ca_file: str
         return f"Switched to {url}."
     ca_file = ca_file or default_ca_file
     ca_file = os.path.abspath(ca_file) if ca_file else ""
-    address, token = parse_address(url_of(url)), _read_token()
+    address = parse_address(url_of(url))
+    token = _read_token()
     cluster = Failover(Agents([address], token, ca_file or None), retry_s=0)
     identity = run_blocking(cluster, Operations(cluster).whoami())
     urls = tuple(agent.label for agent in cluster.addresses)

@@ -144,9 +144,11 @@ class Operations:
 
     def submit_workflow(self, workflow: LocalPath | Mapping[str, Any]) -> Operation[dict[str, int]]:
         if isinstance(workflow, Mapping):
-            steps, base = parse_workflow(workflow), Path()
+            steps = parse_workflow(workflow)
+            base = Path()
         else:
-            steps, base = (yield Blocking(partial(read_workflow, workflow))), Path(workflow).parent
+            steps = yield Blocking(partial(read_workflow, workflow))
+            base = Path(workflow).parent
         bodies = {}
         for name, step in steps.items():
             try:
@@ -261,7 +263,8 @@ class Operations:
         return response.body
 
     def logs(self, job_id: int, task: int | None, stream: Stream) -> Operation[str]:
-        position, pieces = LogPosition(task, stream), []
+        position = LogPosition(task, stream)
+        pieces = []
         while not position.is_complete:
             pieces.append((yield from self.next_output(job_id, position, False)))
         return b"".join(pieces).decode("utf-8", "replace")
@@ -301,7 +304,8 @@ class Operations:
         while service.state not in ("healthy", "failed"):
             if self._is_past(until):
                 raise WaitTimeout(f"Service {name} is still {service.state} after {timeout:g} s.")
-            revision, wait_s = service.raw["revision"], self._wait_s(until)
+            revision = service.raw["revision"]
+            wait_s = self._wait_s(until)
             response = yield from self._get(API.get_service(name, revision=revision, wait_s=wait_s), until)
             service = Service.from_json(response.json())
         return service
@@ -367,5 +371,6 @@ def warnings_from(origin: Origin | None) -> Iterator[None]:
 def warn_caller(text: str) -> None:
     """Issue a warning at the first caller outside this package, so that filters and the location apply to it."""
     file, line, namespace = _origin.get() or find_caller()
-    module, registry = namespace.get("__name__", "<string>"), namespace.setdefault("__warningregistry__", {})
+    module = namespace.get("__name__", "<string>")
+    registry = namespace.setdefault("__warningregistry__", {})
     warnings.warn_explicit(text, ClusterWarning, file, line, module, registry)

@@ -17,7 +17,8 @@ from fofoca.operations import warn_caller
 Pip = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 """A requirement, a requirements file, a pyproject.toml or a wheel, or a list of them."""
 
-FILE_BYTES_MAX, WHEEL_BYTES_MAX = 4 << 20, 256 << 20
+FILE_BYTES_MAX = 4 << 20
+WHEEL_BYTES_MAX = 256 << 20
 FILES_MAX = 100
 _DISTRIBUTIONS = (".whl", ".tar.gz", ".zip")
 _FILES = (".txt", ".in", ".toml", ".lock")

@@ -70,7 +70,9 @@ def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
 
 def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
     """Parse a date, a time of day, or both. Raises ValueError or KeyError if the text is malformed."""
-    day, clock, has_year = None, None, True
+    day = None
+    clock = None
+    has_year = True
     rest = text.strip()
     while rest:
         part = _PART.match(rest)

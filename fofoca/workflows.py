@@ -80,7 +80,8 @@ def _options(location: str, table: object) -> dict[str, Any]:
 def _step(location: str, options: dict[str, Any]) -> Step:
     if "name" in options:
         raise WorkflowError(f"{location}.name: A job is named after its step. Remove this key.")
-    command, needs = options.pop("command", []), options.pop("needs", [])
+    command = options.pop("command", [])
+    needs = options.pop("needs", [])
     words = ("sh", "-c", command) if isinstance(command, str) else _strings(f"{location}.command", command)
     return Step(words, (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs), options)
 

@@ -55,7 +55,9 @@ class Components:
         self.on_unexplained: Callable[[int, Exception], None] = _raise
         """Receives a bug in the explanation of a job. An agent logs it and continues, and a simulation fails."""
         self.version = ActiveVersion(version)
-        self.node, self.config, self.timers = node, config, Timers()
+        self.node = node
+        self.config = config
+        self.timers = Timers()
         self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
         self.diagnoses, self.releases = DiagnosisCache(self.view), ReleaseEstimates(self.view)
         self.job_policy = JobPolicy(config, ClusterSettings(), WallClock(), self.version)
@@ -82,11 +84,14 @@ class Components:
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""
-        job, leader, policy = self.home.job(job_id), self.leader, self.job_policy
+        job = self.home.job(job_id)
+        leader = self.leader
+        policy = self.job_policy
         position = job.queue_status.position
         waiting = max(self.home.queue_client.waiting, position + 1)  # A status arrives only when the position changes.
         if leader.leading:
-            position, waiting = leader.position(job_id), leader.waitlist.waiting
+            position = leader.position(job_id)
+            waiting = leader.waitlist.waiting
         reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES
         try:
             explanation = explain(

@@ -71,7 +71,8 @@ def places_now(
     job: Job, constraints: tuple[Constraint, ...], view: ClusterView, units: int, seed: int
 ) -> dict[str, int]:
     """Return the number of tasks that would start on each node now, if the quotas allow `units` tasks or gangs."""
-    request, gang = job.spec.request, job.spec.gang
+    request = job.spec.request
+    gang = job.spec.gang
     images = image_prefixes(job.spec.image_digest)
     if gang is None:
         count = min(job.placeable, units)
@@ -115,7 +116,8 @@ def _earliest_capacity(
         return start_s, tuple(node.name for node in chosen)
     times = {node.name: free_s(amount, node) for node in nodes}
     nodes.sort(key=lambda node: times[node.name])
-    count, rule = spec.gang.nodes if spec.gang else 1, rule_in(constraints)
+    count = spec.gang.nodes if spec.gang else 1
+    rule = rule_in(constraints)
     if not (enough := shortest_prefix(nodes, count, rule)):
         return inf, ()
     return times[enough[-1].name], tuple(node.name for node in choose_nodes(enough, count, rule))
@@ -128,7 +130,8 @@ def find_stranded(
     stranded: list[Allocation] = []
     claims: list[tuple[str, AllocationId]] = []
     for allocation in services:
-        spec, job_id = allocation.spec, allocation.id.job
+        spec = allocation.spec
+        job_id = allocation.id.job
         constraints = job_policy.constraints(spec, now)
         if nodes := view.best(spec.request, constraints, job_id, count=1, avoid=frozenset({view.me})):
             claims.append(("leaves", allocation.id))

@@ -39,7 +39,8 @@ def _matches(allocation: Allocation, job_filter: JobFilter) -> bool:
 
 def _ids(allocation: Allocation) -> tuple[int, ...]:
     """Return the IDs that refer to a task: the job ID and, for an array element, the element's ID."""
-    id_, array = allocation.id, allocation.spec.array
+    id_ = allocation.id
+    array = allocation.spec.array
     if array is None or not array.elements_have_ids:
         return (id_.job,)
     return id_.job, element_id(id_.job, array.indices().index(id_.index), len(array))
@@ -67,7 +68,8 @@ def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownT
 
 def _task_view(held: Occupant, node: str) -> TaskView:
     """Return the view of a local task. An exited task counts as running until its home has processed the result."""
-    id_, result = held.allocation.id, held.result
+    id_ = held.allocation.id
+    result = held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING
     started_unix_s = held.started_unix_s if result is None else result.started_unix_s
     reason = (

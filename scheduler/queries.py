@@ -325,9 +325,11 @@ class Queries(LedgerQueries, WorkloadQueries):
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         job.exclusive_demand = self._parts.job_policy.exclusive_demand(owner, spec)
         job.pending_reasons = tuple(self._parts.home.eligibility.preview_reasons(owner, spec, now))
-        job.queue_status.quota, job.queue_status.quota_dimension = headroom.exhausted, headroom.dimension
+        job.queue_status.quota = headroom.exhausted
+        job.queue_status.quota_dimension = headroom.dimension
         constraints = next_task_constraints(job, self._parts.job_policy.constraints(spec, now), self._parts.view)
-        leader, client = self._parts.leader, self._parts.home.queue_client
+        leader = self._parts.leader
+        client = self._parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
         never = any(describe_exceeded_quotas(self._parts.settings.settings, owner, spec, job.exclusive_demand.total))
@@ -336,7 +338,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         )
         if not blocked and not job.pending_reasons and not waiting:
             placements = places_now(job, constraints, self._parts.view, headroom.units, self._seed)
-        policy, view, releases = self._parts.job_policy, self._parts.view, self._parts.releases
+        policy = self._parts.job_policy
+        view = self._parts.view
+        releases = self._parts.releases
         in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
         unaided_s = in_s
         if self._parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
@@ -362,7 +366,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
         """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""
-        spec, view = self.validate_for(owner, spec, self._parts.clock.unix_s(now)), self._parts.view
+        spec = self.validate_for(owner, spec, self._parts.clock.unix_s(now))
+        view = self._parts.view
         constraints = requirements(spec)
         return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
 
@@ -371,7 +376,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         The owner's current limits and permissions do not apply, because they must not block maintenance.
         """
-        view, constraints = self._parts.view, (*requirements(spec), *self._parts.job_policy.partition_constraints(spec))
+        view = self._parts.view
+        constraints = (*requirements(spec), *self._parts.job_policy.partition_constraints(spec))
         feasible = (node for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints))
         return {node.name: fits(spec.request, node.free) for node in feasible}
 

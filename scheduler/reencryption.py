@@ -31,7 +31,8 @@ class ReencryptSecrets(Event, frozen=True, gc=False):
         files = spec.files
         if not any(file.sealed in self.replacements for file in encrypted_files(spec)):
             return spec
-        secrets, configs = self._replace(files.secrets), self._replace(files.configs)
+        secrets = self._replace(files.secrets)
+        configs = self._replace(files.configs)
         return replace(spec, files=replace(files, secrets=secrets, configs=configs))
 
     def _replace(self, files: tuple[_File, ...]) -> tuple[_File, ...]:

@@ -86,7 +86,8 @@ class Scheduler(Queries):
 
         Call this once, before `handle`.
         """
-        fx, parts = Effects(now), self._parts
+        fx = Effects(now)
+        parts = self._parts
         parts.leader.epoch_seen = parts.executor.reporter.epoch = get_meta_number(rows, "epoch")
         parts.clock.sync(now, unix_s)
         parts.settings.restore(fx, rows)
@@ -109,7 +110,8 @@ class Scheduler(Queries):
         Raises SchedulerError without changing any state if the event is rejected. A change of a cluster object is
         applied at once. To commit it to the store first, use `propose`.
         """
-        fx, timers = Effects(now), self._parts.timers
+        fx = Effects(now)
+        timers = self._parts.timers
         self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         answer = self._events[type(event)](fx, event)
         fx.answer = self._apply(fx, answer) if isinstance(answer, Proposal) else answer
@@ -317,7 +319,8 @@ class Scheduler(Queries):
                 parts.services.on_timer(fx, service.key)
 
     def _on_hosts_changed(self, fx: Effects, event: events.HostsChanged) -> None:
-        view, home = self._parts.view, self._parts.home
+        view = self._parts.view
+        home = self._parts.home
         view.removed -= {*event.active, *event.expired}
         view.removed |= event.removed.keys()
         view.handing_over = (view.handing_over & view.removed) - event.removed.keys() | event.with_work
@@ -451,8 +454,12 @@ class Scheduler(Queries):
             self._messages[type(item)](fx, event.sender, item)
 
     def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
-        home, leader, node = self._parts.home, self._parts.leader, self._parts.executor
-        responses, services, schedules = home.node_responses, self._parts.services, self._parts.schedules
+        home = self._parts.home
+        leader = self._parts.leader
+        node = self._parts.executor
+        responses = home.node_responses
+        services = self._parts.services
+        schedules = self._parts.schedules
         return {
             messages.Admit: self._on_admit,
             messages.Stop: node.on_stop,
@@ -580,7 +587,8 @@ def _with_newest_report(items: list[messages.Item]) -> list[messages.Item]:
     reports = [item for item in items if isinstance(item, messages.ReportUpdate)]
     if len(reports) < 2:
         return items
-    first, newest = reports[0], replace(reports[-1], push=any(report.push for report in reports))
+    first = reports[0]
+    newest = replace(reports[-1], push=any(report.push for report in reports))
     return [
         newest if item is first else item
         for item in items

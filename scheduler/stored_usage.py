@@ -133,12 +133,16 @@ class StoredUsage:
 
     def flush(self, fx: Effects) -> None:
         """Give the queue leader the usage of the ledgers whose homes do not report to it."""
-        parts, leader = self._parts, self._parts.leader
+        parts = self._parts
+        leader = self._parts.leader
         if not leader.leading or not (self._must_check or self._must_recount or self._epoch != leader.epoch):
             return
         absent = self._ledgers_without({*parts.view.alive_nodes(), *leader.reported_homes}) if self._days else set()
         is_outdated = absent != self._counted or (absent and (self._must_recount or self._epoch != leader.epoch))
-        self._counted, self._epoch, self._must_check, self._must_recount = absent, leader.epoch, False, False
+        self._counted = absent
+        self._epoch = leader.epoch
+        self._must_check = False
+        self._must_recount = False
         if is_outdated:
             totals = list(self._totals(absent))
             charges = charges_s(parts.job_policy.settings, totals, parts.clock.unix_s(fx.now))

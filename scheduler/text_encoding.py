@@ -77,7 +77,8 @@ def detect_encoding(head: bytes) -> str:
     marked = next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None)
     if marked:
         return marked
-    even, odd = head[::2].count(0), head[1::2].count(0)
+    even = head[::2].count(0)
+    odd = head[1::2].count(0)
     if max(even, odd) * 4 > len(head) and not min(even, odd):
         return "utf-16-le" if odd else "utf-16-be"
     return "utf-8"
@@ -117,7 +118,8 @@ def _check_toml_limits(text: str) -> None:
     a dotted key."""
     brackets = dots = 0
     for match in re.finditer(_TOML_LEXEME, text):
-        lexeme, problem = match[0], ""
+        lexeme = match[0]
+        problem = ""
         brackets += (lexeme in "[{") - (lexeme in "]}")
         dots = 0 if lexeme in "[]{},=\n" else dots + (lexeme == ".")
         if max(brackets, dots) > DEPTH_MAX:
@@ -130,7 +132,8 @@ def _check_toml_limits(text: str) -> None:
 
 
 def _depth(document: object) -> int:
-    depth, level = 0, [document]
+    depth = 0
+    level = [document]
     while containers := [child for child in level if isinstance(child, dict | list)]:
         depth += 1
         level = [

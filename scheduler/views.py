@@ -296,7 +296,8 @@ def _unattempted_by_state(job: Job, free: Ranges, held: Ranges) -> dict[str, str
 def _format_indices(job: Job, positions: Ranges) -> str:
     """Format task indices as `0-24,30`, or as `0-20:5` for an array with a step."""
     array = job.spec.array or ArrayRange()
-    step, shown = array.step, positions[:RANGES_LISTED_MAX]
+    step = array.step
+    shown = positions[:RANGES_LISTED_MAX]
     ranges: Ranges = tuple((job.indices[first], job.indices[last]) for first, last in shown)
     if array.listed:
         ranges = intersect_ranges(array.listed, ranges)
@@ -367,10 +368,12 @@ def job_view(
 
 
 def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
-    state, reason = record.state, record.reason
+    state = record.state
+    reason = record.reason
     if phase_of(record) is Phase.WAITING:
         if job.is_cancelled(index):
-            state, reason = State.CANCELLED, job.record.why_cancelled or "cancelled"
+            state = State.CANCELLED
+            reason = job.record.why_cancelled or "cancelled"
         elif job.record.holds and job.is_among(index, job.record.holds):
             reason = "held"
         else:
@@ -407,7 +410,8 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
 
 def held_task(held: Occupant, home_status: str) -> HeldTask:
     """Return the view of a local task that is running, or whose result the home has not acknowledged."""
-    allocation, result = held.allocation, held.result
+    allocation = held.allocation
+    result = held.result
     return HeldTask(
         job=allocation.id.job,
         index=allocation.id.index,

@@ -97,7 +97,8 @@ class WorkloadQueries:
         requests = self._parts.service_requests
         if allocation is None:
             return name
-        owner, project = allocation.owner, allocation.spec.project
+        owner = allocation.owner
+        project = allocation.spec.project
         if project:
             name = requests.resolve_in_project(owner, name, project)
         elif len(candidates := requests.matching_names(owner, name)) == 1:

@@ -221,7 +221,9 @@ def _number(value: object) -> object:
 
 
 def _pod_row(pod: Mapping[str, Any]) -> Row:
-    spec, status, meta = pod["spec"], pod.get("status") or {}, pod.get("metadata") or {}
+    spec = pod["spec"]
+    status = pod.get("status") or {}
+    meta = pod.get("metadata") or {}
     totals = {
         name: sum(_container_request(container, name) for container in spec["containers"])
         for name in ("cpu", "memory", "gpu")
@@ -257,7 +259,8 @@ def _end_time(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:
 
 
 def _node_row(node: Mapping[str, Any]) -> Row:
-    allocatable, meta = node["status"]["allocatable"], node.get("metadata") or {}
+    allocatable = node["status"]["allocatable"]
+    meta = node.get("metadata") or {}
     amounts = (
         int(_amount(allocatable, "cpu") * 1000),
         int(_amount(allocatable, "memory") / MIB),

@@ -158,7 +158,8 @@ class Network:
         if self._cuts and (source, target) in self._cuts:
             return False
         if self._groups:
-            source_group, target_group = self._groups.get(source), self._groups.get(target)
+            source_group = self._groups.get(source)
+            target_group = self._groups.get(target)
             return source_group is None or target_group is None or source_group == target_group
         return True
 

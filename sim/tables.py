@@ -284,7 +284,8 @@ class _UnquotedRows:
         return self
 
     def __next__(self) -> list[str]:
-        row, self._next = self._next or next(self._rows), None
+        row = self._next or next(self._rows)
+        self._next = None
         self.line_num = self._rows.line_num
         for _ in range(CELL_LINES_MAX):
             if not 1 < len(row) < self._width or (rest := next(self._rows, None)) is None:

@@ -78,7 +78,8 @@ class Findings:
 
     def begin_again(self, decimal: str, day_first: bool | None = None) -> None:
         """Clear all diagnostics, so that the file can be read again with this decimal separator and date order."""
-        self.decimal, self.day_first = decimal, day_first
+        self.decimal = decimal
+        self.day_first = day_first
         self.good = 0
         self.points_in_dates = False
         self.unsettled: tuple[int, str] | None = None

@@ -118,7 +118,8 @@ def parse_integer(text: str, decimal: str = "") -> int:
 
 def _readings(text: str, decimal: str) -> dict[str, float]:
     """Return the possible values of `text`, keyed by decimal separator."""
-    plain, numbers = _GROUP.sub("", text.translate(_FULL_WIDTH).strip()), {}
+    plain = _GROUP.sub("", text.translate(_FULL_WIDTH).strip())
+    numbers = {}
     for sign in decimal or ".,":
         match = _NUMBER_PATTERNS[sign].fullmatch(plain)
         digits = re.sub("[.,]", "", match[1]) if match else ""
@@ -194,7 +195,8 @@ def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool 
 def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None) -> datetime:
     """Parse a date such as 31.1.2026 or 1/31/2026 8:00 PM. In dates with periods, the day always comes first."""
     one, sign, other, year, hour, rest, am_pm = match.groups("")
-    first, second = int(one), int(other)
+    first = int(one)
+    second = int(other)
     if sign == ".":
         day_first = True
     elif day_first is None and first != second:

@@ -81,7 +81,8 @@ def _changes(before: Snapshot, after: Snapshot) -> Iterator[str]:
             changed = (name for name in old if new.get(name, old[name]) != old[name])
             yield from (f"{kind}: {name} = {new[name]} (was {old[name]})" for name in changed)
         else:
-            old, new = Counter(before[kind]), Counter(after[kind])
+            old = Counter(before[kind])
+            new = Counter(after[kind])
             yield from (f"{kind}: {line} (removed)" for line in (old - new).elements())
             yield from (f"{kind}: {line} (added)" for line in (new - old).elements())
 
@@ -126,7 +127,8 @@ def _cgroup_roots() -> list[str]:
 
 
 def _interfaces() -> Snapshot:
-    links, addresses = [], []
+    links = []
+    addresses = []
     for link in json.loads(_output("ip", "-json", "address") or "[]"):
         if name := link.get("ifname"):
             links.append(

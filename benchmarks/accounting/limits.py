@@ -29,7 +29,8 @@ class Queue(Machines):
     """A node whose first jobs finish one after another, starting long after all jobs have been submitted."""
 
     def __init__(self, users: int, *, limited: bool) -> None:
-        self.started, self.users = 0, users
+        self.started = 0
+        self.users = users
         self.host = Host("n1", 1, REQUEST * (users + 10 * limited), config=SchedulerConfig(history_jobs=100))
         super().__init__([self.host], ["n1"], Links())
         self.start_all()
@@ -61,7 +62,8 @@ def measure(jobs: int, users: int, rounds: int, *, limited: bool) -> tuple[float
     queue.submit(jobs)
     submit_s = time.process_time() - began
     queue.kernel.run_until(BUSY_FROM_S + 10)
-    began, before = time.process_time(), queue.started
+    began = time.process_time()
+    before = queue.started
     queue.kernel.run_until(queue.kernel.now + rounds * RUN_S)
     return 1e6 * submit_s / jobs, 1e6 * (time.process_time() - began) / (queue.started - before)
 

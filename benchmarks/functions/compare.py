@@ -54,7 +54,8 @@ def measure_fofoca():
     with fofoca.Executor(cpu=1) as pool:  # A new executor has not measured the function yet.
         futures = [pool.submit(increment, number) for number in range(SUBMIT_CALLS)]
     assert [future.result() for future in futures] == list(range(1, SUBMIT_CALLS + 1))
-    total, jobs = time.perf_counter() - start, len({future.job.id for future in futures})
+    total = time.perf_counter() - start
+    jobs = len({future.job.id for future in futures})
     print(f"Fofoca, {SUBMIT_CALLS} separate calls of submit: {total:.1f} s in {jobs} jobs (target: 5 s)", flush=True)
     return rate
 
@@ -87,7 +88,8 @@ PEERS = (("Dask", "distributed", dask_rate), ("Parsl", "parsl", parsl_rate))
 def main():
     calls = int(sys.argv[1]) if len(sys.argv) > 1 else 5_000
     measure_upload()
-    ours, peers = measure_fofoca(), []
+    ours = measure_fofoca()
+    peers = []
     for name, package, measure in PEERS:
         if find_spec(package) is None:
             print(f"skipping {name}: the package {package} is not installed", file=sys.stderr)

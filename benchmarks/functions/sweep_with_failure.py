@@ -65,7 +65,8 @@ for job in submitted:
 
 def build_python_image(root: Path) -> None:
     """Copy busybox, this interpreter, its standard library and their shared libraries into a root file system."""
-    python, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
+    python = Path(sys.executable).resolve()
+    library = Path(sysconfig.get_path("stdlib"))
     unneeded = shutil.ignore_patterns("test", "*-packages", "config-*", "idlelib", "*.opt-?.pyc")
     shutil.copytree(library, f"{root}{library}", ignore=unneeded, ignore_dangling_symlinks=True)
     programs = [python, shutil.which("busybox")]

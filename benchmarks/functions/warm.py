@@ -25,7 +25,8 @@ import fofoca
 import fofoca.joblib
 
 OPTIONS = {"pip": ["scikit-learn", "pandas"], "memory": "512M", "parallelism": 2}
-ROUNDS, CALLS = 5, 100
+ROUNDS = 5
+CALLS = 100
 
 
 def increment(number):

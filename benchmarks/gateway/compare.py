@@ -51,7 +51,9 @@ from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 
 Times = dict[str, list[float]]
-BRIDGE, GATEWAY, PORT = "ffdoor0", "10.213.9.1/24", 8080
+BRIDGE = "ffdoor0"
+GATEWAY = "10.213.9.1/24"
+PORT = 8080
 ADDRESSES = [f"10.213.9.{last}" for last in range(2, 255)]
 """Each start uses a new address, because the host caches the MAC address of an address's previous user."""
 COMMAND = tuple(word.replace("{port}", str(PORT)) for word in DEMO.command)
@@ -60,8 +62,11 @@ PAUSE_S = 0.6  # The same pause as in `inside.py`.
 POLL_S = 0.001
 RAW_TIMEOUT_S = 20.0
 REST_S = 10.0
-WARM_MS_MAX, THAW_MS_MAX, COLD_RATIO_MAX = 2.0, 100.0, 1.3
-ASLEEP_CPU_MAX, ASLEEP_KIB_MAX = 0.5, 16.0
+WARM_MS_MAX = 2.0
+THAW_MS_MAX = 100.0
+COLD_RATIO_MAX = 1.3
+ASLEEP_CPU_MAX = 0.5
+ASLEEP_KIB_MAX = 16.0
 
 
 def main() -> None:

@@ -59,7 +59,8 @@ frozen = "1h"
 """
 NETWORK = "10.64.0.0/21"
 """A larger container network, because a lab's default network has only 253 addresses."""
-FIRST_AT_ONCE, VISITORS_MAX = 3, 500
+FIRST_AT_ONCE = 3
+VISITORS_MAX = 500
 PERCENTILES = (50, 95, 99, 100)
 KERNEL_MEMORY_FIELDS = ("Slab", "KernelStack", "PageTables", "Percpu")
 Visits = list[tuple[float, int]]
@@ -121,9 +122,11 @@ def visit(sites: int, plan: Visits, send_request: Callable[[int], Response]) -> 
     instances: dict[int, str] = {}
 
     def visit_site(site: int) -> None:
-        before, response = instances.get(site), send_request(site)
+        before = instances.get(site)
+        response = send_request(site)
         if response.status == 200:
-            instances[site], same = response.instance, "frozen" if response.cold else "awake"
+            instances[site] = response.instance
+            same = "frozen" if response.cold else "awake"
             kind = "never asked for" if before is None else same if before == response.instance else "stopped"
         else:
             kind = f"refused: {response.status}"
@@ -133,7 +136,8 @@ def visit(sites: int, plan: Visits, send_request: Callable[[int], Response]) -> 
         list(visitors.map(visit_site, random.Random(2).sample(range(sites), sites)))
     time.sleep(IDLE_S)
     with ThreadPoolExecutor(VISITORS_MAX) as visitors:
-        began, futures = time.monotonic(), []
+        began = time.monotonic()
+        futures = []
         for due_s, site in plan:
             time.sleep(max(0.0, began + due_s - time.monotonic()))
             futures.append(visitors.submit(visit_site, site))
@@ -158,7 +162,8 @@ def get(where: str, path: str, headers: dict[str, str]) -> Response:
 
 def request_via_gateway(site: int) -> Response:
     """Request a site through the gateway, with the headers that a reverse proxy would add."""
-    user, gateway = f"u{site}", os.environ["FOFOCA_DOOR"].split("//")[1]
+    user = f"u{site}"
+    gateway = os.environ["FOFOCA_DOOR"].split("//")[1]
     named = {"Host": f"{user}.example", "X-User": user, "X-Backend": f"b:u:{user}:1", "X-Application": "php"}
     return get(gateway, "/", named)
 
@@ -198,10 +203,8 @@ def fofoca(*words: str, stdin: str = "") -> str:
 def php_lab(memory: str) -> Iterator[None]:
     """Run a lab whose first node has a large container network, a PHP image and all sites."""
     with tempfile.TemporaryDirectory() as directory:
-        catalogue, root = (
-            Path(directory) / "applications.toml",
-            Path(os.environ.get("DENSITY_ROOTFS", f"{directory}/php.tar")),
-        )
+        catalogue = Path(directory) / "applications.toml"
+        root = Path(os.environ.get("DENSITY_ROOTFS", f"{directory}/php.tar"))
         if not root.exists():  # A file at DENSITY_ROOTFS is built once and reused.
             subprocess.run(
                 ["mmdebstrap", "--quiet", "--variant=minbase", "--include=php-cli", "bookworm", root], check=True
@@ -235,7 +238,8 @@ def measure_fofoca(sites: int, plan: Visits, memory: str) -> Measurement:
 
 def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
     """Run the same visits against PHP-FPM behind nginx."""
-    kernel, directory = settled_kernel_mib(), Path(tempfile.mkdtemp(prefix="density."))
+    kernel = settled_kernel_mib()
+    directory = Path(tempfile.mkdtemp(prefix="density."))
     directory.chmod(0o755)
     (directory / "index.php").write_text(PAGE)
     pool = (
@@ -309,7 +313,8 @@ def main() -> None:
     parser.add_argument("--for", dest="for_s", type=float, default=60.0)
     parser.add_argument("--only", choices=("fofoca", "php-fpm"))
     parser.add_argument("--json", action="store_true")
-    options, rng = parser.parse_args(), random.Random(1)
+    options = parser.parse_args()
+    rng = random.Random(1)
     offered = read_visits(options.trace, options.sites, rng) if options.trace else zipf(options.sites, rng)
     plan = sample_visits(offered, options.awake, options.for_s, rng)
     systems = {

@@ -185,7 +185,8 @@ def main() -> None:
     parser.add_argument("port", type=int, help="Port to listen on.")
     parser.add_argument("backend", type=int, help="Port of the backend.")
     options = parser.parse_args()
-    port, backend = options.port, options.backend
+    port = options.port
+    backend = options.backend
     if options.role == "backend":
         trio.run(trio.serve_tcp, _backend, port)
     else:

@@ -37,8 +37,10 @@ class Agent:
     """An agent process with methods to measure its resource usage."""
 
     def __init__(self, directory: Path) -> None:
-        self.api, gossip = free_port(), free_port()
-        self.config, catalogue = directory / "agent.toml", directory / "apps.toml"
+        self.api = free_port()
+        gossip = free_port()
+        self.config = directory / "agent.toml"
+        catalogue = directory / "apps.toml"
         catalogue.write_text(
             '[app.rest]\nimage = ""\nport = 9\ncommand = ["/bin/sleep", "1000"]\nmemory = "1M"\ncpu = "1m"\n'
         )
@@ -97,7 +99,8 @@ class IdleUsage(NamedTuple):
 
 def measure_idle(agent: Agent, rest_s: float) -> IdleUsage:
     time.sleep(SETTLE_S)
-    before, began = agent.cpu_s(), time.monotonic()
+    before = agent.cpu_s()
+    began = time.monotonic()
     time.sleep(rest_s)
     return IdleUsage(agent.memory_mib(), 100 * (agent.cpu_s() - before) / (time.monotonic() - began))
 

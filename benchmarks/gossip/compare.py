@@ -32,7 +32,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 AGENT = Path(__file__).resolve().with_name("agent.py")
-PORT, RPC_PORT = 7946, 7373
+PORT = 7946
+RPC_PORT = 7373
 TIMEOUT_S = 120.0
 SETTLE_S = 2.0
 SERF_EVENT = re.compile(rb"serf: EventMember(Join|Update|Failed): (\S+)")
@@ -48,7 +49,8 @@ class Cluster:
     """The agents of one system, and the time at which each first reported an event about another."""
 
     def __init__(self, system: str, stack: ExitStack) -> None:
-        self._system, self._stack = system, stack
+        self._system = system
+        self._stack = stack
         self._key = base64.b64encode(os.urandom(32)).decode()
         self._selector = stack.enter_context(selectors.DefaultSelector())
         self._unread: dict[str, bytes] = {}
@@ -56,7 +58,8 @@ class Cluster:
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
-        bind, seed = f"{address(name)}:{PORT}", f"{address('n1')}:{PORT}"
+        bind = f"{address(name)}:{PORT}"
+        seed = f"{address('n1')}:{PORT}"
         command = [sys.executable, str(AGENT), name, bind, seed, self._key]
         if self._system == "serf":
             command = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-rpc-addr={address(name)}:{RPC_PORT}"]
@@ -69,7 +72,8 @@ class Cluster:
 
     def wait(self, event: str, about: str) -> float:
         """Wait until all other agents have reported an event, and return the time of the last report."""
-        reports, others = self._seen.setdefault((event, about), {}), self.agents.keys() - {about}
+        reports = self._seen.setdefault((event, about), {})
+        others = self.agents.keys() - {about}
         deadline_s = time.monotonic() + TIMEOUT_S
         while missing := others - reports.keys():
             if time.monotonic() > deadline_s:
@@ -86,7 +90,8 @@ class Cluster:
 
     def _read(self) -> None:
         for key, _ in self._selector.select(0.1):
-            data, now_s = os.read(key.fd, 1 << 16), time.monotonic()
+            data = os.read(key.fd, 1 << 16)
+            now_s = time.monotonic()
             if not data:
                 self._selector.unregister(key.fileobj)
             *lines, self._unread[key.data] = (self._unread.get(key.data, b"") + data).split(b"\n")
@@ -102,7 +107,8 @@ class Cluster:
 
     def change_tag(self, name: str, value: str) -> float:
         """Return the seconds until all agents have a changed tag."""
-        began_s, stdin = time.monotonic(), self.agents[name].stdin
+        began_s = time.monotonic()
+        stdin = self.agents[name].stdin
         if self._system == "fofoca":
             assert stdin is not None
             stdin.write(json.dumps({"op": "tag", "k": "round", "v": value}).encode() + b"\n")
@@ -130,7 +136,8 @@ def measure(system: str, count: int, rounds: int) -> dict[str, float]:
     nft(["flush table ip bench"])
     times: dict[str, list[float]] = {"tag": [], "agent crash": [], "host failure": []}
     with ExitStack() as stack:
-        cluster, names = Cluster(system, stack), [f"n{number}" for number in range(1, count + 1)]
+        cluster = Cluster(system, stack)
+        names = [f"n{number}" for number in range(1, count + 1)]
         for name in names:
             cluster.start(name)
         for name in names:

@@ -12,7 +12,8 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
 from goals import Goal
 
-TARGET_NODES, TYPICAL_NODES = 10_000, 1_000
+TARGET_NODES = 10_000
+TYPICAL_NODES = 1_000
 FIT_ERROR_MAX = 0.5
 """The largest relative error at which a fitted curve is still used for extrapolation."""
 CURVES = {"a + b log n": math.log, "a + b n": float}
@@ -27,7 +28,8 @@ def extrapolate(rows: Sequence[Row], figure: str) -> list[tuple[float, float, st
     """
     curves = []
     for name, scale in CURVES.items():
-        sizes, figures = [scale(row["nodes"]) for row in rows], [row[figure] for row in rows]
+        sizes = [scale(row["nodes"]) for row in rows]
+        figures = [row[figure] for row in rows]
         slope, base = statistics.linear_regression(sizes, figures)
         fit_error = max(
             abs(base + slope * size - value) / max(value, 1e-9) for size, value in zip(sizes, figures, strict=True)

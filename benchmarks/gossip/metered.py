@@ -61,7 +61,9 @@ async def datagram_cost_s(count: int = 10_000) -> float:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
         udp.setblocking(False)
-        address, data, began_s = udp.getsockname(), bytes(500), time.process_time()
+        address = udp.getsockname()
+        data = bytes(500)
+        began_s = time.process_time()
         for _ in range(count):
             udp.sendto(data, address)
             await trio.lowlevel.wait_readable(udp)

@@ -23,7 +23,11 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
 from sim.agents.machines import Host, Links, Machines
 
-HOMES, LOAD, START_S, FILL_S, BATCH = 10, 0.85, 2.0, 10.0, 100
+HOMES = 10
+LOAD = 0.85
+START_S = 2.0
+FILL_S = 10.0
+BATCH = 100
 STALE_S_MAX = 40.0
 """The maximum warm-up in which reports become stale. It equals the report interval of a busy node among 1,280."""
 PLACEMENTS = 2_000
@@ -37,7 +41,8 @@ class Placing(Machines):
 
     def __init__(self, nodes: int, busy: float, node: Resources, task: Resources) -> None:
         self.rng = random.Random(f"placing {nodes}")
-        self.per_second, self.task = nodes * busy / 2, task
+        self.per_second = nodes * busy / 2
+        self.task = task
         self.tasks = round(LOAD * nodes * node.cpu_milli / task.cpu_milli)
         self.begun = self.refusals = 0
         self.leader_s = 0.0
@@ -63,7 +68,9 @@ class Placing(Machines):
             self.kernel.at(START_S + FILL_S * first / self.tasks, self._submit, tasks)
         self.kernel.at(START_S + FILL_S, self._arrive)
         self.kernel.run_until(START_S + FILL_S + self.stale_s)
-        self.begun, self.refusals, self.leader_s = 0, 0, 0.0
+        self.begun = 0
+        self.refusals = 0
+        self.leader_s = 0.0
         seconds = PLACEMENTS / self.per_second
         self.kernel.run_until(self.kernel.now + seconds)
         return self.refusals / self.begun, self.leader_s / seconds

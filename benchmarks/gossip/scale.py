@@ -76,7 +76,12 @@ from goals import as_json, show
 HOST = Resources(64_000, 256 << 30)
 TASK = Claim(Resources(8_000, 32 << 30))
 LABELS = (("arch", "x86_64"), ("kernel", "6.1.0"), ("runtime", "lxc"), ("zone", "a"))
-LISTENERS, LOST, ELECTED_S, WARM_S, CRASH_S, DETECTION_MAX_S = 3, 10, 1.0, 2.0, 0.1, 30.0
+LISTENERS = 3
+LOST = 10
+ELECTED_S = 1.0
+WARM_S = 2.0
+CRASH_S = 0.1
+DETECTION_MAX_S = 30.0
 UNIX_S = 1_800_000_000
 MEASURED_GOALS = {"cpu_percent": 1.0, "sent_bytes_s": 10_000, "heard_bytes_s": 10_000}
 """The targets at 1,000 nodes."""
@@ -101,7 +106,9 @@ class Reporting:
     def __init__(self, cluster: Cluster, node: SimNode, number: int) -> None:
         view = copy.copy(cluster.view)
         view.me = node.name
-        self.cluster, self.node, self.number = cluster, node, number
+        self.cluster = cluster
+        self.node = node
+        self.number = number
         self.timers = Timers()
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(cluster.config)))
         rules = JobPolicy(cluster.config, ClusterSettings(), WallClock())
@@ -148,7 +155,8 @@ class Cluster:
     """A simulated, converged cluster."""
 
     def __init__(self, nodes: int, busy: float, config: SchedulerConfig, gossip: GossipConfig) -> None:
-        self.config, self.busy = config, busy
+        self.config = config
+        self.busy = busy
         self.rng = random.Random(f"scale {nodes}")
         self.kernel = Kernel(nodes)
         self.network = Network(self.kernel, Link())
@@ -159,7 +167,8 @@ class Cluster:
             self.gossip.add(name)
         self.reporting = [Reporting(self, node, at + 1) for at, node in enumerate(self.gossip.nodes.values())]
         self.listening = {name: self._listener(name) for name in self.names[:LISTENERS]}
-        self.gossip_meter, self.pushed = Meter(), Meter()
+        self.gossip_meter = Meter()
+        self.pushed = Meter()
         self.sent_to_leader = [0, 0]
         self.reports = 0
         self.crashed: dict[str, float] = {}
@@ -214,7 +223,8 @@ class Cluster:
 
     def _simulate_history(self, reporter: Reporting, began_s: float) -> None:
         """Simulate a node's recent past, so that it may have a change that its rate limit has not yet let it report."""
-        actions, changes_s = reporter.measure(began_s), began_s + self.rng.expovariate(self.busy)
+        actions = reporter.measure(began_s)
+        changes_s = began_s + self.rng.expovariate(self.busy)
         while True:
             for action in actions:
                 if isinstance(action, Publish):
@@ -297,12 +307,14 @@ def measure_gossip(nodes: int, busy: float, datagram_s: float, lose: bool, paced
     kernel = cluster.kernel
     kernel.run_until(WARM_S)
     before = cluster.counts()
-    pushed, pushed_s = cluster.sent_to_leader[0], cluster.pushed.spent_s
+    pushed = cluster.sent_to_leader[0]
+    pushed_s = cluster.pushed.spent_s
     kernel.run_until(WARM_S + seconds)
     gossip_s, sent, received, packets, reports, machine_s = (
         (after - then) / seconds for after, then in zip(cluster.counts(), before, strict=True)
     )
-    pushed, pushed_s = cluster.sent_to_leader[0] - pushed, cluster.pushed.spent_s - pushed_s
+    pushed = cluster.sent_to_leader[0] - pushed
+    pushed_s = cluster.pushed.spent_s - pushed_s
     witnesses = LOST * (nodes - LOST)
     if lose:
         kernel.after(CRASH_S, cluster.crash)

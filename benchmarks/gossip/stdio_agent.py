@@ -38,7 +38,9 @@ def emit(**event: object) -> None:
 
 def on_member(change: MemberChanged) -> None:
     """Emit an event for a membership change."""
-    name, old, new = change.member.name, change.old, change.new
+    name = change.member.name
+    old = change.old
+    new = change.new
     if new == Status.ALIVE:
         emit(ev="recovered" if old == Status.SUSPECT else "join", node=name)
     elif new == Status.SUSPECT:

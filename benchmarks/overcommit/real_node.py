@@ -45,11 +45,15 @@ from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy, U
 from scheduler.overcommit.relatives import PEER_RELATIVES_MAX
 
 HERE = Path(__file__).parent
-MILLI, PORT, STEP_S = 20, 18650, 300
+MILLI = 20
+PORT = 18650
+STEP_S = 300
 START_S = 120.0
 """The time allowed for starting the agent and importing the image."""
-MEMORY_BYTES, TASK_BYTES = 6 << 30, 16 << 20
-NAME, MANY = "replay", 300
+MEMORY_BYTES = 6 << 30
+TASK_BYTES = 16 << 20
+NAME = "replay"
+MANY = 300
 GROUP = "fofoca-replay"
 FOFOCA = [sys.executable, "-m", "node.cli"]
 AT = ["--node-api", f"http://127.0.0.1:{PORT}"]
@@ -87,7 +91,8 @@ def call(path: str, body: Any = None) -> Any:
 
 def used_s() -> float:
     """Return the total CPU seconds that the node's containers have used."""
-    v1, v2 = Path(f"/sys/fs/cgroup/cpuacct/{GROUP}/cpuacct.usage"), Path(f"/sys/fs/cgroup/{GROUP}/cpu.stat")
+    v1 = Path(f"/sys/fs/cgroup/cpuacct/{GROUP}/cpuacct.usage")
+    v2 = Path(f"/sys/fs/cgroup/{GROUP}/cpu.stat")
     return int(v1.read_text()) / 1e9 if v1.exists() else int(v2.read_text().split()[1]) / 1e6
 
 
@@ -172,13 +177,15 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
             before = used_s()
             for step in range(steps):
                 time.sleep(max(0.0, begin + (step + 1) * step_s - 0.5 - time.time()))
-                now, (node,) = used_s(), call("/v1/nodes")
+                now = used_s()
+                (node,) = call("/v1/nodes")
                 cores.append((node["committed"]["cpu_milli"] / 1000, (now - before) / step_s))
                 before = now
                 print(f"step {step + 1} of {steps}: {node['containers']} containers, {cores[-1]}", file=sys.stderr)
             groups = Cgroups(GROUP)
             counters = groups.counters
-            names, begun_s = groups.names(), time.process_time()
+            names = groups.names()
+            begun_s = time.process_time()
             for container in names:
                 with suppress(OSError):  # The container is starting or exiting.
                     for read in (counters.pids, counters.memory, counters.cpu_ns, counters.waited_ns):
@@ -197,12 +204,10 @@ def simulate(
 
     As on the real node, tasks arrive one step before the first measured step.
     """
-    node, capacity, live, cores = (
-        NodeOvercommit(OvercommitPolicy(None, None)),
-        Resources(cpu_milli, MEMORY_BYTES),
-        0,
-        Cores(),
-    )
+    node = NodeOvercommit(OvercommitPolicy(None, None))
+    capacity = Resources(cpu_milli, MEMORY_BYTES)
+    live = 0
+    cores = Cores()
     if history is not None:
         restore_history(node, history)
     claim = claim_of(LOCAL_ADMIN.name, JobSpec(NAME, ("sh",), Resources(MILLI, TASK_BYTES), image=NAME))
@@ -267,7 +272,8 @@ def main() -> None:
     for step, (actual, expected) in enumerate(zip(real, simulated, strict=True), 1):
         print(f"{step:4}  {actual[0]:14.2f}  {expected[0]:9.2f}  {actual[1]:11.3f}  {expected[1]:9.3f}")
     for column, label in enumerate(("committed", "used")):
-        actual, expected = fmean(sample[column] for sample in real), fmean(sample[column] for sample in simulated)
+        actual = fmean(sample[column] for sample in real)
+        expected = fmean(sample[column] for sample in simulated)
         print(f"{label}: mean {actual:.3f} cores, simulated {expected:.3f}: {actual / expected - 1:+.1%}")
     share, size = cost(sample_s)
     print(f"learning, {MANY} containers: {share:.2%} of a core, {size / 1e6:.1f} MB")

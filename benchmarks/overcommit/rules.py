@@ -64,7 +64,9 @@ class Task:
     __slots__ = ("life", "machine", "number", "offset", "start_step")
 
     def __init__(self, number: int, start_step: int, machine: Machine, rng: random.Random) -> None:
-        self.number, self.start_step, self.machine = number, start_step, machine
+        self.number = number
+        self.start_step = start_step
+        self.machine = machine
         self.offset = rng.randrange(STEPS_PER_DAY)
         self.life = int(min(LIFE_STEPS_MAX, max(3, rng.expovariate(1 / LIFE_STEPS))))
 
@@ -75,7 +77,11 @@ class Task:
 
 def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> tuple[float, float]:
     """Simulate a rule, and return the mean overcommit ratio and the fraction of overloaded steps."""
-    rng, live, number, over, committed = random.Random(seed), list[Task](), 0, 0, 0
+    rng = random.Random(seed)
+    live = list[Task]()
+    number = 0
+    over = 0
+    committed = 0
     node = NodeLimits(NodeSpec("n1", CORES * 1000, 1 << 20), rule, 1.0)
     for step in range(steps):
         for task in live:
@@ -95,7 +101,10 @@ def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, se
 
 def oracle_ratio(machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> float:
     """Return the mean overcommit ratio of an oracle that admits a task only if it fits at every step of its life."""
-    rng, ends, free, committed = random.Random(seed), list[int](), [float(CORES)] * (steps + LIFE_STEPS_MAX + 1), 0
+    rng = random.Random(seed)
+    ends = list[int]()
+    free = [float(CORES)] * (steps + LIFE_STEPS_MAX + 1)
+    committed = 0
     waiting = Task(0, 0, rng.choice(machines), rng)
     for step in range(steps):
         ends = [end for end in ends if end > step]
@@ -122,7 +131,8 @@ def _fitting(task: Task, shape: Shape, free: Sequence[float]) -> list[float] | N
 def _run(work: tuple[Sequence[Path], str, str, int, int]) -> tuple[float, float]:
     """Run one rule, or the oracle, on one workload with one seed."""
     directories, workload, title, steps, seed = work
-    machines, shape = _machines(tuple(directories)), WORKLOADS[workload]
+    machines = _machines(tuple(directories))
+    shape = WORKLOADS[workload]
     if title == ORACLE:
         return oracle_ratio(machines, shape, steps, seed), 0.0
     return play(RULES[title], machines, shape, steps, seed)
@@ -149,11 +159,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=1, help="Number of seeds. Single runs are noisy.")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    titles, seeds = (
-        [ORACLE, OURS] if options.ours else [ORACLE, *RULES],
-        range(options.seed, options.seed + options.seeds),
-    )
-    workloads, steps = options.workload or list(WORKLOADS), options.days * STEPS_PER_DAY
+    titles = [ORACLE, OURS] if options.ours else [ORACLE, *RULES]
+    seeds = range(options.seed, options.seed + options.seeds)
+    workloads = options.workload or list(WORKLOADS)
+    steps = options.days * STEPS_PER_DAY
     works = [(options.folders, name, title, steps, seed) for name in workloads for title in titles for seed in seeds]
     with ProcessPoolExecutor() as pool:
         results = dict(zip([work[1:] for work in works], pool.map(_run, works), strict=True))

@@ -31,7 +31,8 @@ import psutil
 from goals import Goal, as_json, show
 from lab import Client, agents, command, job, lab
 
-TARGET_AGENTS, SLOTS = 100, 2
+TARGET_AGENTS = 100
+SLOTS = 2
 LIST_EVERY_S = 2.0
 QUIET_PERCENT, QUIET_TIMEOUT_S = 0.5, 60.0
 """The lab is quiet when an agent uses less than this share of a core on average."""
@@ -87,7 +88,8 @@ def measure(count: int, tasks: int, rounds: int, idle_s: float) -> Row:
 def wait_until_quiet(processes: list[psutil.Process], sample_s: float) -> Row:
     began_s = time.monotonic()
     while True:
-        waited_s, before_s = time.monotonic() - began_s, cpu_s(processes)
+        waited_s = time.monotonic() - began_s
+        before_s = cpu_s(processes)
         time.sleep(sample_s)
         percent = 100 * (cpu_s(processes) - before_s) / sample_s / len(processes)
         if percent < QUIET_PERCENT or waited_s >= QUIET_TIMEOUT_S:
@@ -114,7 +116,8 @@ def measure_load(processes: list[psutil.Process], tasks: int) -> Row:
 
 def run(request: dict[str, object]) -> float:
     """Run a job, and return the seconds from its submission until it has succeeded."""
-    client, began_s = Client(), time.monotonic()
+    client = Client()
+    began_s = time.monotonic()
     if (state := client.wait(client.submit(request))) != "succeeded":
         raise SystemExit(f"A job of the benchmark finished in the state {state}.")
     return time.monotonic() - began_s

@@ -25,7 +25,9 @@ from node.ledger.managed_etcd.certificates import write_certificates
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, ManagedLocator
 
-ROWS, ROW_BYTES, TASKS = 78, 700, 120_000
+ROWS = 78
+ROW_BYTES = 700
+TASKS = 120_000
 COMPACT_EVERY = 1_500
 """The number of commits between compactions. It stands in for the member's ten-minute retention."""
 ADDRESS = "127.0.0.1"
@@ -37,7 +39,8 @@ async def measure(directory: Path, url: str, commits: int) -> None:
     etcd = EtcdClient(EtcdAccess(urls=(url,), cluster="benchmark", **files))
     etcd.timeout_s = 60.0
     (member,) = psutil.Process().children()
-    value, peak = os.urandom(ROW_BYTES), 0
+    value = os.urandom(ROW_BYTES)
+    peak = 0
     for commit in range(1, commits + 1):
         keys = (b"/fofoca/lab/homes/n1/rows/tasks/1001.%d" % ((commit * ROWS + row) % TASKS) for row in range(ROWS))
         await transact(etcd, [], [put(key, value) for key in keys])

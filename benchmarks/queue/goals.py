@@ -24,7 +24,8 @@ class Goal(NamedTuple):
         return self.ours >= self.bound if self.at_least else self.ours <= self.bound
 
     def __str__(self) -> str:
-        word, relation = "met" if self.met else "MISSED", "at least" if self.at_least else "at most"
+        word = "met" if self.met else "MISSED"
+        relation = "at least" if self.at_least else "at most"
         return f"{word:8}{self.what}: {_text(self.ours)}, should be {relation} {_text(self.bound)} ({self.of})"
 
 

@@ -44,11 +44,13 @@ class Client:
         self._socket.sendall(request)
         while (end := self._unread.find(b"\r\n\r\n")) < 0:
             self._unread += self._socket.recv(1 << 16)
-        head, self._unread = self._unread[:end].lower(), self._unread[end + 4 :]
+        head = self._unread[:end].lower()
+        self._unread = self._unread[end + 4 :]
         length = int(head.split(b"content-length:")[1].split(b"\r\n")[0])
         while len(self._unread) < length:
             self._unread += self._socket.recv(1 << 16)
-        body, self._unread = self._unread[:length], self._unread[length:]
+        body = self._unread[:length]
+        self._unread = self._unread[length:]
         assert head[9:10] == b"2", (head, body)
         return body
 

@@ -39,7 +39,8 @@ from sim.traces.swf import read_swf
 
 ROOT = Path(__file__).parents[2]
 WIDE = 32
-LONGER, LONGER_S = 1.1, 600.0
+LONGER = 1.1
+LONGER_S = 600.0
 ROWS = {
     "/ 1": ManyHomesConfig(),
     "/ 100": ManyHomesConfig(faster=100),
@@ -88,9 +89,11 @@ def central_waits(work: Workload) -> list[float]:
 
 def run_row(name: str, jobs: int) -> Row:
     """Replay one row and compare it with the central planner."""
-    work, setting = workload(jobs), ROWS[name]
+    work = workload(jobs)
+    setting = ROWS[name]
     baseline_waits = central_waits(work)
-    central, began = figures(work, baseline_waits), time.process_time()
+    central = figures(work, baseline_waits)
+    began = time.process_time()
     result = ManyHomes(work, setting)
     result.run()
     waits_s = waits(work, result.starts_s, setting.faster)

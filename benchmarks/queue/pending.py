@@ -35,7 +35,8 @@ BATCH = 100
 POLL_EVERY_S = 0.01
 CANCEL_EVERY_S = 0.1
 CPUS = 16
-PASSES, BUSY_FROM_S = 100, 1000.0
+PASSES = 100
+BUSY_FROM_S = 1000.0
 
 
 class LongQueue(Machines):
@@ -111,7 +112,8 @@ def main() -> None:
         ids = fill(client, options.jobs)
         taken_per_s = len(ids) / (time.monotonic() - begin)
         quiet_ms = poll_latencies_ms(ids[-1], options.seconds / 2)
-        cpu_s, stop_event = agents_cpu_s(), threading.Event()
+        cpu_s = agents_cpu_s()
+        stop_event = threading.Event()
         churn = threading.Thread(target=cancel, args=(ids, stop_event))
         churn.start()
         busy_ms = poll_latencies_ms(ids[-1], options.seconds)
@@ -132,8 +134,10 @@ def fill(client: Client, count: int) -> list[int]:
 
 def poll_latencies_ms(job_id: int, seconds: float) -> list[float]:
     """Poll a job for `seconds`, and return the latency of each request in milliseconds."""
-    client, times_ms = Client(), []
-    request, end = client.request("GET", f"/v1/jobs/{job_id}"), time.monotonic() + seconds
+    client = Client()
+    times_ms = []
+    request = client.request("GET", f"/v1/jobs/{job_id}")
+    end = time.monotonic() + seconds
     while (begin := time.monotonic()) < end:
         client.exchange(request)
         times_ms.append((time.monotonic() - begin) * 1000)

@@ -142,9 +142,12 @@ def orders(pods: list[Resources], seed: int) -> list[list[Resources]]:
 
 def packing(seeds: int) -> Iterator[Row]:
     """Yield the packing results of each policy."""
-    nodes, pods = read("openb_node_list_all_node.csv"), read("openb_pod_list_default.csv")
+    nodes = read("openb_node_list_all_node.csv")
+    pods = read("openb_pod_list_default.csv")
     for policy in POLICIES:
-        grown, rejected, speeds = [], [], []
+        grown = []
+        rejected = []
+        speeds = []
         for seed in range(seeds):
             one, two, three = orders(pods, seed)
             small = [pod for pod in one if pod.cpu_milli <= GROWN.cpu_milli and pod.memory_bytes <= GROWN.memory_bytes]
@@ -168,7 +171,8 @@ def packing_row(policy: str, over_percent: float, reject_percent: float) -> Row:
 
 def workload(count: int, some_constrained: bool, seed: int) -> list[tuple[Resources, tuple[Constraint, ...]]]:
     """Sample requests from the trace. With `some_constrained`, a fifth of them have a zone constraint."""
-    rng, pods = random.Random(seed), read("openb_pod_list_default.csv")
+    rng = random.Random(seed)
+    pods = read("openb_pod_list_default.csv")
     where = [(Constraint("zone", Operator.IN, (str(zone),)),) for zone in range(LABELS)]
     return [
         (rng.choice(pods), rng.choice(where) if some_constrained and rng.random() < 0.2 else ()) for _ in range(count)
@@ -204,7 +208,8 @@ def partly_taken(policy: str, nodes: int, steps: int = 200) -> Cluster:
 
 def engine_per_s(policy: str, nodes: int, some_constrained: bool) -> float:
     """Return the engine's decisions per second."""
-    cluster, work = partly_taken(policy, nodes), workload(DECISIONS, some_constrained, 2)
+    cluster = partly_taken(policy, nodes)
+    work = workload(DECISIONS, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     began = time.process_time()
@@ -215,7 +220,8 @@ def engine_per_s(policy: str, nodes: int, some_constrained: bool) -> float:
 
 def array_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> float:
     """Return the engine's decisions per second when `batch` identical tasks are placed at once."""
-    cluster, work = partly_taken(policy, nodes), workload(DECISIONS // batch, some_constrained, 2)
+    cluster = partly_taken(policy, nodes)
+    work = workload(DECISIONS // batch, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     began = time.process_time()
@@ -229,7 +235,8 @@ def array_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> 
 
 def steady_us(nodes: int) -> float:
     """Return the microseconds per placement and release in a steady state."""
-    cluster, work = partly_taken("best-fit", nodes), workload(DECISIONS, True, 2)
+    cluster = partly_taken("best-fit", nodes)
+    work = workload(DECISIONS, True, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
     running: deque[tuple[Node, Resources]] = deque()
@@ -364,7 +371,8 @@ def baselines(python: str, seeds: int) -> Iterator[Row]:
 def goals(parts: dict[str, list[Row]]) -> list[Goal]:
     """Require 100,000 decisions per second, more speed than NumPy, sublogarithmic growth and the tightest packing."""
     large = next(row for row in parts["speed"] if row["policy"] == "best-fit" and row["nodes"] == SPEED_NODES[-1][0])
-    best, goals = {row["policy"]: row for row in parts["packing"]}, []
+    best = {row["policy"]: row for row in parts["packing"]}
+    goals = []
     for metric in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
         goals.append(Goal(f"10,000 nodes, {metric}", large[metric], 100_000, "the target", True))
     for row in parts["growth"][1:]:

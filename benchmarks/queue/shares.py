@@ -70,7 +70,8 @@ def recorded(roots: list[psutil.Process]) -> Iterator[list[PerfEvent]]:
     named = {root.pid: "agents" for root in roots if root.pid != os.getpid()}
     events: list[PerfEvent] = []
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
-        data, period_ns = str(Path(directory) / "perf.data"), str(int(SAMPLE_MS * 1e6))
+        data = str(Path(directory) / "perf.data")
+        period_ns = str(int(SAMPLE_MS * 1e6))
         record = ["perf", "record", "-q", "-a", "-k", "monotonic", "-e", "cpu-clock", "-c", period_ns, "-o", data]
         with subprocess.Popen(record) as perf:
             try:

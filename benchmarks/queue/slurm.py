@@ -122,7 +122,8 @@ class Slurm:
         script = self._top / "nothing.sh"
         script.write_text("#!/bin/sh\nexit 0\n")
         log = self._top / "ctld.log"
-        offset, begin = log.stat().st_size, time.monotonic()
+        offset = log.stat().st_size
+        begin = time.monotonic()
         self._run("sbatch", "-Q", "-o", "/dev/null", "-e", "/dev/null", f"--array=0-{count - 1}", str(script))
         done = 0
         with log.open("rb") as lines:
@@ -142,7 +143,8 @@ class Slurm:
 
     def submit_held(self, count: int) -> float:
         """Submit held jobs one at a time through the C API, and return jobs per second."""
-        source, program = self._top / "submit.c", self._top / "submit"
+        source = self._top / "submit.c"
+        program = self._top / "submit"
         source.write_text(SUBMIT_SOURCE)
         subprocess.run(["gcc", "-O2", source, "-o", program, "-lslurm"], check=True)
         taken, took_s = self._run(str(program), str(count)).stdout.split()

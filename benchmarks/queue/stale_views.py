@@ -39,7 +39,10 @@ from sim.agents.machines import Host, Links, Machines
 ROOT = Path(__file__).parents[2]
 PODS = OPENB / "openb_pod_list_default.csv"
 NODE = Resources(64_000, 256 << 30)
-NODES, PER_SECOND, LOAD, LATE_S = 100, 200.0, 0.85, 0.05
+NODES = 100
+PER_SECOND = 200.0
+LOAD = 0.85
+LATE_S = 0.05
 REFUSALS = "refusals_per_placement"
 
 Row = dict[str, Any]
@@ -128,22 +131,28 @@ def simulate(homes: int, jobs: int, requests: list[Resources], paced_as: int = N
 
 def argmax(homes: int, jobs: int, requests: list[Resources], seed: int = 1) -> Row:
     """Simulate the baseline in which each home tries the tightest fit in a view that is up to one second old."""
-    began, rng = time.process_time(), random.Random(f"stale views {seed}")
+    began = time.process_time()
+    rng = random.Random(f"stale views {seed}")
     mean_cpu_milli = sum(request.cpu_milli for request in requests) / len(requests)
     run_s = LOAD * NODES * NODE.cpu_milli / (PER_SECOND * mean_cpu_milli)
     free = [(NODE.cpu_milli, NODE.memory_bytes)] * NODES
-    views, refreshed_s = [list(free) for _ in range(homes)], [home / homes for home in range(homes)]
+    views = [list(free) for _ in range(homes)]
+    refreshed_s = [home / homes for home in range(homes)]
     running: list[tuple[float, int, int, int]] = []
-    now, refusals, unplaced = 0.0, 0, 0
+    now = 0.0
+    refusals = 0
+    unplaced = 0
     for _ in range(jobs):
         now += rng.expovariate(PER_SECOND)
         while running and running[0][0] <= now:
             _, node, cpu, memory = heapq.heappop(running)
             free[node] = free[node][0] + cpu, free[node][1] + memory
-        home, need = rng.randrange(homes), rng.choice(requests)
+        home = rng.randrange(homes)
+        need = rng.choice(requests)
         if now >= refreshed_s[home] + 1:
             views[home], refreshed_s[home] = list(free), now - (now - refreshed_s[home]) % 1
-        cpu, memory = need.cpu_milli, need.memory_bytes
+        cpu = need.cpu_milli
+        memory = need.memory_bytes
         fitting = [(c / NODE.cpu_milli + m / NODE.memory_bytes, at) for at, (c, m) in enumerate(views[home])
                    if c >= cpu and m >= memory]  # fmt: skip
         for _, node in sorted(fitting):

@@ -74,7 +74,8 @@ def fofoca_lab(nodes: int = HA_NODES, cpus: int = CPUS) -> Iterator[tuple[Run, P
     """Start a lab, and yield a function that runs commands under a temporary account, and that account's home
     directory.
     """
-    name, commands = f"bench{os.getpid() % 100_000}", Path(f"/tmp/fofoca-bench-{os.getpid()}")
+    name = f"bench{os.getpid() % 100_000}"
+    commands = Path(f"/tmp/fofoca-bench-{os.getpid()}")
     fofoca = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
     subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", name], check=True)
     home = Path(pwd.getpwnam(name).pw_dir)
@@ -95,8 +96,10 @@ def fofoca_lab(nodes: int = HA_NODES, cpus: int = CPUS) -> Iterator[tuple[Run, P
 
 
 def measure(run: Run, directory: Path, options: argparse.Namespace) -> Row:
-    steps, calls = options.steps, options.calls
-    script, out = directory / "steps.sh", directory / "steps.out"
+    steps = options.steps
+    calls = options.calls
+    script = directory / "steps.sh"
+    out = directory / "steps.out"
     script.write_text(SCRIPT.format(cpus=CPUS, steps=steps))
     run(["sbatch", "-Q", "--wait", "-D", str(directory), "-o", str(out), str(script)])
     begin, middle, end = (int(time_ns) / 1e9 for time_ns in out.read_text().split())

@@ -46,11 +46,15 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
-    jobs, connections, rounds = options.jobs, options.connections, options.rounds
+    jobs = options.jobs
+    connections = options.connections
+    rounds = options.rounds
     rows: dict[str, Row] = {}
     with lab(HA_NODES, 16, "process"):
-        held, many_held = json.dumps(job(["/bin/true"], **HELD)).encode(), encode_batch(HELD)
-        one, many_waiting = json.dumps(job(["/bin/true"], **WAITING)).encode(), encode_batch(WAITING)
+        held = json.dumps(job(["/bin/true"], **HELD)).encode()
+        many_held = encode_batch(HELD)
+        one = json.dumps(job(["/bin/true"], **WAITING)).encode()
+        many_waiting = encode_batch(WAITING)
         rows["one by one, held"] = measure(rounds, jobs, lambda: send(held, jobs, connections))
         rows["batches, held"] = measure(rounds, 2 * jobs, lambda: send(many_held, 2 * jobs // BATCH, 2))
         rows["one by one"] = measure(rounds, jobs, lambda: send(one, jobs, connections))
@@ -76,7 +80,8 @@ def summary(rates: list[float]) -> Row:
 
 
 def measure(rounds: int, jobs: int, run: Callable[[], None]) -> Row:
-    rates, cpu_s = [], agents_cpu_s()
+    rates = []
+    cpu_s = agents_cpu_s()
     for _ in range(rounds):
         begin = time.monotonic()
         run()
@@ -103,7 +108,8 @@ def send(body: bytes, count: int, connections: int) -> None:
 
 def measure_array(tasks: int, rounds: int) -> Row:
     """Measure the time until an array is durable and its ID is returned."""
-    client, times_ms = Client(), []
+    client = Client()
+    times_ms = []
     for _ in range(rounds):
         body = job(["/bin/true"], array=f"0-{tasks - 1}", **WAITING)
         begin = time.monotonic()

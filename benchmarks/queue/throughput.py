@@ -67,7 +67,9 @@ from node.network.bridges import ensure_bridge, remove_interface
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
 from start_overhead import BRIDGE, make_image, raw_lxc_runtime, spec
 
-NODES, SBATCH_NODES, CPUS = 8, 4, 16
+NODES = 8
+SBATCH_NODES = 4
+CPUS = 16
 AT_ONCE = 8
 CONTAINER: dict[str, object] = {"image": "busybox"}
 RAW_COUNT = 320
@@ -122,9 +124,11 @@ Watched = Callable[[], AbstractContextManager[None]]
 def main() -> None:
     options = parse_options()
     rows: dict[str, Row] = {}
-    runtimes, rounds = options.runtimes.split(","), options.rounds
+    runtimes = options.runtimes.split(",")
+    rounds = options.rounds
     kinds = options.kinds.split(",")
-    containers, scripts = min(options.jobs, options.containers), min(options.jobs, SCRIPTS)
+    containers = min(options.jobs, options.containers)
+    scripts = min(options.jobs, SCRIPTS)
     if "process" in runtimes:
         with lab(NODES, CPUS, "process") as client:
             rows["fofoca, process"] = ours(
@@ -212,7 +216,9 @@ def ours(run: Callable[[int], float], count: int, rounds: int, *, counts: bool, 
 def spawn_limit(jobs: int, rounds: int) -> Row:
     """Measure loops that only start /bin/true and wait for it. No scheduler of plain processes can be faster."""
     loops = 2 * len(os.sched_getaffinity(0))
-    share, rates, cpu_s = -(-jobs // loops), [], 0.0
+    share = -(-jobs // loops)
+    rates = []
+    cpu_s = 0.0
     with ProcessPoolExecutor(loops) as pool:
         list(pool.map(_spawn_loop, [1] * loops))
         host_s = host_cpu_s()
@@ -343,10 +349,13 @@ async def _raw_round(
     containers = [spec(f"r.{number}.{index}", image, True, address=address) for index, address in enumerate(addresses)]
     for container in containers:
         await runtime.prepare(container)
-    begin, before, host_s = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN), host_cpu_s()
+    begin = time.monotonic()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    host_s = host_cpu_s()
     with watched(), ThreadPoolExecutor(AT_ONCE) as pool:
         codes = list(pool.map(lambda container: _execute(runtime, container), containers))
-    rate, after = count / (time.monotonic() - begin), resource.getrusage(resource.RUSAGE_CHILDREN)
+    rate = count / (time.monotonic() - begin)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     host_s = host_cpu_s() - host_s
     assert not any(codes), codes
     for container in containers:

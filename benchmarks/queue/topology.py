@@ -20,7 +20,9 @@ from scheduler.model.task import AllocationId
 from sim.agents.machines import Host, Links, Machines, quiet_config
 
 NODE = Resources(64_000, 256 << 30)
-NODES, PER_SWITCH, RUN_MEAN_S = 32, 8, 600.0
+NODES = 32
+PER_SWITCH = 8
+RUN_MEAN_S = 600.0
 SIZES = (1, 1, 2, 2, 3, 4, 4, 6, 8)
 RULES = ("no labels", "preferred", "required")
 
@@ -29,7 +31,8 @@ class Gangs(Machines):
     """A stream of gangs that are submitted to one home node."""
 
     def __init__(self, rule: str, jobs: int, load: float) -> None:
-        rng, at_s = random.Random(1), 10.0
+        rng = random.Random(1)
+        at_s = 10.0
         self.rule = rule
         self.jobs: list[tuple[float, int, float]] = []
         for _ in range(jobs):

@@ -51,7 +51,9 @@ from node.containers.runtime.supervisor import build
 
 CONCURRENCY = 8
 WARM_UP = 2
-RAW, RUNTIME, AGENTS = "lxc-execute", "fofoca-runtime", "fofoca-agents"
+RAW = "lxc-execute"
+RUNTIME = "fofoca-runtime"
+AGENTS = "fofoca-agents"
 PROGRAMS = {name: name.replace("docker", "dockerd") for name in OTHER_RUNTIMES}
 Figures = dict[str, dict[str, float]]
 
@@ -99,7 +101,8 @@ def measure(ways: dict[str, Run], rounds: int, many: int) -> Figures:
 
 
 def one_by_one(took: list[Timing]) -> dict[str, float]:
-    running, ended = [timing.running_ms for timing in took], [timing.exit_ms for timing in took]
+    running = [timing.running_ms for timing in took]
+    ended = [timing.exit_ms for timing in took]
     return {
         "running_p50_ms": percentile(running, 0.5),
         "running_p95_ms": percentile(running, 0.95),
@@ -130,7 +133,8 @@ class Loop:
         self._ready.wait()
 
     async def _run(self) -> None:
-        self._token, self._end = trio.lowlevel.current_trio_token(), trio.Event()
+        self._token = trio.lowlevel.current_trio_token()
+        self._end = trio.Event()
         self._ready.set()
         await self._end.wait()
 
@@ -159,7 +163,9 @@ class RuntimeRunner:
     """Runs a container with Fofoca's runtime and no agent: prepare, start, wait and remove."""
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
-        self._runtime, self._loop, self._image = runtime, loop, image
+        self._runtime = runtime
+        self._loop = loop
+        self._image = image
 
     def __call__(self, number: int) -> Timing:
         return self._loop.run(self._run, number)  # type: ignore[return-value]
@@ -184,7 +190,9 @@ class RawLxcRunner:
     """
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
-        self._runtime, self._loop, self._image = runtime, loop, image
+        self._runtime = runtime
+        self._loop = loop
+        self._image = image
         self._prepared: set[int] = set()
 
     def _spec(self, number: int) -> object:

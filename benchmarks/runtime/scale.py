@@ -120,7 +120,8 @@ class Race:
 
     async def run(self, label: str, concurrency: int, rounds: int) -> Figures:
         """Return the milliseconds per container for both sides, and their ratio."""
-        ours, raw = list[float](), list[float]()
+        ours = list[float]()
+        raw = list[float]()
         for number in range(rounds):
             mine, others = ([self.spec() for _ in range(concurrency)] for _ in range(2))
             await apply_to_all(others, self._raw_runtime.prepare, concurrency)

@@ -135,7 +135,8 @@ def agents_queue(directory: Path) -> Iterator[Row]:
     """Replay with the agents' queue, on processor pools and on nodes where most jobs fit on a single node."""
     if KTH.exists():
         yield measure("KTH-SP2 fofoca", 28_481, KTH, "--processors", 100, "--filter", "strong", "--policy", "fofoca")
-    cluster, trace = directory / "cluster.toml", directory / "own.swf"
+    cluster = directory / "cluster.toml"
+    trace = directory / "own.swf"
     cluster.write_text('[[node]]\nname = "n"\ncount = 100\ncpu = 32\nmemory = "128G"\n')
     for name, largest, shape in (("3,200 processors", 3200, ()), ("100 nodes of 32", 128, ("--cluster", cluster))):
         work = lublin(OWN_JOBS, largest, 1, load=0.85)
@@ -148,14 +149,17 @@ def agents_queue(directory: Path) -> Iterator[Row]:
 def openb(directory: Path) -> Iterator[Row]:
     """Place pods on GPU nodes until the demand reaches 130 %."""
     if OPENB.exists():
-        nodes, pods = OPENB / "openb_node_list_all_node.csv", OPENB / "openb_pod_list_default.csv"
+        nodes = OPENB / "openb_node_list_all_node.csv"
+        pods = OPENB / "openb_pod_list_default.csv"
         for policy in ("best-fit", "fragmentation"):
             yield measure(f"openb {policy}", 10_750, "--nodes", nodes, "--pods", pods, "--policy", policy)
 
 
 def containers(directory: Path) -> Iterator[Row]:
     """Replay a million arriving and departing containers on 10,000 nodes."""
-    nodes, pods, count = directory / "nodes.csv", directory / "pods.csv", 1_000_000
+    nodes = directory / "nodes.csv"
+    pods = directory / "pods.csv"
+    count = 1_000_000
     with nodes.open("w") as out:
         out.write("sn,cpu_milli,memory_mib\n")
         out.writelines(f"n{index},{64_000 if index % 3 else 96_000},262144\n" for index in range(10_000))
@@ -172,7 +176,8 @@ def steady(running: int, load: float, seed: int = 1) -> tuple[Workload, int]:
     """Generate small jobs of which about `running` run at any time. Job sizes are independent of the cluster size."""
     rng = Random(seed)
     processors = int(running * 4.5 / min(load, 1))
-    work, now = Workload("steady"), 0.0
+    work = Workload("steady")
+    now = 0.0
     for job in range(max(20_000, 4 * running)):
         now += rng.expovariate(load * processors / (4.5 * 1000))
         run_s = rng.expovariate(1 / 1000) + 1
@@ -187,7 +192,8 @@ def steady(running: int, load: float, seed: int = 1) -> tuple[Workload, int]:
 
 def cost_us(work: Workload, processors: int) -> tuple[float, int]:
     """Return the microseconds per event under EASY (best of three runs) and the number of events."""
-    spent_s, events = [], 0
+    spent_s = []
+    events = 0
     for _ in range(3):
         began = time.process_time()
         events = replay_jobs(work, processors, "easy").events
@@ -202,7 +208,8 @@ def curve(directory: Path) -> Iterator[Row]:
         micros, events = cost_us(*steady(running, 0.98))
         first = first or micros
         yield _point(f"event, {running} running", events, micros / first, micros, log2(running) / log2(100))
-    first, base_waiting = 0.0, 1
+    first = 0.0
+    base_waiting = 1
     for load in (1.02, 1.2, 2.0, 5.0):
         work, processors = steady(1000, load)
         micros, events = cost_us(work, processors)
@@ -254,7 +261,8 @@ def main() -> None:
     parser.add_argument("--pyss", type=Path, help="Checkout of pyss to compare with.")
     parser.add_argument("--pyss-python", default="python2", help="Python 2 interpreter for pyss.")
     options = parser.parse_args()
-    Pyss.directory, Pyss.python = options.pyss.absolute() if options.pyss else None, options.pyss_python
+    Pyss.directory = options.pyss.absolute() if options.pyss else None
+    Pyss.python = options.pyss_python
     if Pyss.directory is not None and not (Pyss.directory / "src" / "run_simulator.py").exists():
         parser.error(f"--pyss: {options.pyss} has no src/run_simulator.py")
     rows = []

@@ -31,7 +31,8 @@ from sim.replay.workload import DAY_S
 NODES = {"c[001-200]": "c[001-424]", "c[101-200]": "c[213-424]", "m[01-12]": "m[01-26]", "g[01-24]": "g[01-50]"}
 LOAD = 1.8
 """The demand relative to the capacity of the site in `site_week.py`. It equals a load of 0.85 on 500 nodes."""
-HELD_SHARE, MEAN_HOLD_S = 0.1, 3600
+HELD_SHARE = 0.1
+MEAN_HOLD_S = 3600
 SAMPLE_S = 1.0
 PLAN = (
     "dump", "--slurm-conf", "slurm.conf", "--assoc", "assoc", "--growth", "30%", "--target", "p95_wait<2h",

@@ -44,7 +44,8 @@ PartitionName=long Nodes=c[101-200] MaxTime=7-00:00:00
 PartitionName=bigmem Nodes=m[01-12] MaxTime=3-00:00:00
 PartitionName=gpu Nodes=g[01-24] MaxTime=3-00:00:00
 """
-USERS, ACCOUNTS = 150, 12
+USERS = 150
+ACCOUNTS = 12
 WEEK_S = 7 * DAY_S
 MONDAY_UNIX_S = 1_793_577_600
 PROCESSORS = {"batch": 8000, "short": 1800, "long": 3000, "bigmem": 1000, "gpu": 900}
@@ -85,7 +86,8 @@ def _generate_jobs(rng: Random, span_s: int) -> Iterator[SyntheticJob]:
             continue
         user = int(USERS * rng.random() ** 3)
         (partition,) = rng.choices(list(JOBS), list(JOBS.values()))
-        size, typical_s = _size(rng, partition), rng.lognormvariate(7.5, 1.6)
+        size = _size(rng, partition)
+        typical_s = rng.lognormvariate(7.5, 1.6)
         elements = rng.choice((5, 10, 20, 100)) if size[1] == 1 and rng.random() < 0.05 else 1
         for _ in range(elements):
             yield SyntheticJob(submit_s, user, partition, typical_s * rng.uniform(0.7, 1.3), *size)
@@ -108,7 +110,8 @@ def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, c
             longest_s, next((estimate_s for estimate_s in ROUND_ESTIMATES_S if estimate_s > 2 * run_s), longest_s)
         )
         tres = f"cpu={job.cpus},{f'gres/gpu={job.gpus},' * bool(job.gpus)}mem={job.memory_mib}M,node={job.nodes}"
-        owner, unix_s = f"u{job.user}|a{job.user % ACCOUNTS}", MONDAY_UNIX_S + job.submit_s
+        owner = f"u{job.user}|a{job.user % ACCOUNTS}"
+        unix_s = MONDAY_UNIX_S + job.submit_s
         lines.append(f"{number}|{owner}|{job.partition}|{unix_s}|{unix_s}|{run_s}|{limit_s // 60}|{job.cpus}|{tres}")
     associations = ["Cluster|Account|User|Share|GrpTRES|MaxJobs"]
     associations += [f"week|a{account}||{1 + account % 3}|cpu=6000|" for account in range(ACCOUNTS)]
@@ -126,7 +129,8 @@ def run_sim(directory: Path, words: list[str]) -> tuple[bytes, str]:
     is_plan_without_purchase = done.returncode == 2 and done.stdout
     if not is_plan_without_purchase:
         done.check_returncode()
-    wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    wall_s = time.perf_counter() - began
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return done.stdout, (
         f"wall_s {wall_s:.0f}  cpu_s {used.ru_utime + used.ru_stime:.0f}  "
         f"cores {len(os.sched_getaffinity(0))}  load {os.getloadavg()[0]:.1f}"

@@ -16,7 +16,8 @@ from typing import TypeAlias
 
 import msgspec
 
-MEMBERS, MEMBERS_LARGE = 3, 5
+MEMBERS = 3
+MEMBERS_LARGE = 5
 LARGE_CLUSTER_HOSTS, LARGE_CLUSTER_HOSTS_MIN = 10, 7
 """etcd grows to five members at the first host count, and shrinks back below the second."""
 LOST_S = 10.0

@@ -65,14 +65,17 @@ class Reconciler:
 
     def __init__(self, replace_after_s: float) -> None:
         self._replace_after_s = replace_after_s
-        self._silent, self._drained, self._unknown = DurationTracker(), DurationTracker(), DurationTracker()
+        self._silent = DurationTracker()
+        self._drained = DurationTracker()
+        self._unknown = DurationTracker()
         self._learner_failed_s: dict[str, float] = {}
         self._requested: tuple[str, ...] = ()
 
     def step(self, now_s: float, view: ClusterView) -> Change | None:
         """Return the next change, or None if none is needed or safe now."""
         if view.location.asked != self._requested:  # An operator has chosen hosts, possibly after repairing them.
-            self._requested, self._learner_failed_s = view.location.asked, {}
+            self._requested = view.location.asked
+            self._learner_failed_s = {}
         members = self._members(now_s, view)
         for listed, member in zip(view.members, members, strict=True):
             host = view.hosts.get(member.host)
@@ -100,7 +103,8 @@ class Reconciler:
         silent_s = self._silent.update(now_s, [member.id for member in view.members if member.id not in following])
         members = []
         for listed in view.members:
-            name, probe = host_of(listed, view.hosts), view.probes.get(listed.id)
+            name = host_of(listed, view.hosts)
+            probe = view.probes.get(listed.id)
             host = view.hosts.get(name)
             is_reporting = host is not None and host.alive and host.status is not None
             members.append(

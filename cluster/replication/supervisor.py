@@ -109,8 +109,11 @@ class Supervisor:
         """The cause, while the state is BROKEN."""
         self._identity: tuple[str, str] | None = None
         self._exits = 0
-        self._running, self._silent, self._unused = DurationTracker(), DurationTracker(), DurationTracker()
-        self._unpublished, self._unmanaged = DurationTracker(), DurationTracker()
+        self._running = DurationTracker()
+        self._silent = DurationTracker()
+        self._unused = DurationTracker()
+        self._unpublished = DurationTracker()
+        self._unmanaged = DurationTracker()
         self._unpublished_s = 0.0
 
     def needs_member_list(self, location: LedgerLocation, membership: EtcdMembership | None) -> bool:
@@ -121,7 +124,8 @@ class Supervisor:
 
     def step(self, now_s: float, view: LocalView) -> list[Action]:
         """Advance the state, and return the actions to perform in order."""
-        membership, probe = view.membership, view.probe
+        membership = view.membership
+        probe = view.probe
         if membership is not None and self._is_obsolete(now_s, view, membership):
             self._advance(now_s, LocalView(location=view.location, membership=None))
             return [Action.DISCARD]
@@ -148,7 +152,9 @@ class Supervisor:
         membership = view.membership
         identity = None if membership is None else (membership.etcd, membership.id)
         if identity != self._identity:
-            self._identity, self._exits, self.state = identity, 0, State.NONE
+            self._identity = identity
+            self._exits = 0
+            self.state = State.NONE
         is_unpublished = membership is not None and membership.version > view.location.version
         self._unpublished_s = self._unpublished.held_s(now_s, str(identity), holds=is_unpublished)
         is_stable = self._running.held_s(now_s, str(identity), holds=view.exit is None) > STABLE_S
@@ -156,9 +162,11 @@ class Supervisor:
         if membership is None:
             signal = Signal.ABSENT
         elif membership.started_as and not view.has_data:
-            signal, self.fault = Signal.FAILS, Fault.DAMAGED
+            signal = Signal.FAILS
+            self.fault = Fault.DAMAGED
         elif view.exit is not None and self._exits >= EXITS_MAX:
-            signal, self.fault = Signal.FAILS, view.exit
+            signal = Signal.FAILS
+            self.fault = view.exit
         elif view.probe is not None and view.probe.serves:
             signal = Signal.SERVES
         else:

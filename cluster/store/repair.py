@@ -57,7 +57,8 @@ def split(records: Iterable[Record]) -> Iterator[Sync]:
         batch.append(record)
         if (size := size + _size(record)) >= MESSAGE_BYTES:
             yield Sync(tuple(batch))
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield Sync(tuple(batch))
 

@@ -33,7 +33,8 @@ from fofoca.operations import Origin, warnings_from
 
 SHARED_JOB_S = budget.BUDGET_S / 2
 """The expected total duration of the calls that share a job."""
-SHARED_CALLS_MAX, SHARED_BYTES_MAX = 1_000, 8 << 20
+SHARED_CALLS_MAX = 1_000
+SHARED_BYTES_MAX = 8 << 20
 PROBES, PROBE_S = 2, 1.0
 """The number of jobs that measure a new function, and the longest time that its other calls wait for them."""
 HOLD_S = 10.0
@@ -41,7 +42,8 @@ HOLD_S = 10.0
 DECAY = 0.7
 """The factor by which a function's expected duration can fall with each job."""
 BACKLOG_BYTES_MAX = 256 << 20
-LINGER_S, TICK_S = 0.01, 0.25
+LINGER_S = 0.01
+TICK_S = 0.25
 
 log = logging.getLogger("fofoca")
 
@@ -181,7 +183,8 @@ class Dispatcher:
                 pass
             with self._changed:
                 if not (self._backlog or self._undecided):
-                    self._is_running, self._is_idle = False, True
+                    self._is_running = False
+                    self._is_idle = True
                     self._changed.notify_all()
                     return
                 self._changed.wait_for(lambda: not self._is_idle, TICK_S)
@@ -201,7 +204,8 @@ class Dispatcher:
         with self._changed:
             if call in self._backlog:
                 self._take(call)
-                call.data, call.needs = b"", []
+                call.data = b""
+                call.needs = []
                 return True
             if (shipment := call.shipment) is None:
                 return True
@@ -257,7 +261,8 @@ class Dispatcher:
             call.future._finish(None)
 
     def _next_calls(self) -> list[Call]:
-        now, active = self.clock(), self._active.total()
+        now = self.clock()
+        active = self._active.total()
         if self._jobs_max is not None and active >= self._jobs_max:
             return []
         is_full = 0 < self._capacity <= active
@@ -283,7 +288,8 @@ class Dispatcher:
     def _companions(self, first: Call) -> Iterator[Call]:
         """Yield a call and the waiting calls that can share its job."""
         yield first
-        size, uploads = len(first.data), set(first.uploads)
+        size = len(first.data)
+        uploads = set(first.uploads)
         for call in self._backlog:
             if call is not first and (call.key, call.code) == (first.key, first.code) and _can_share(call):
                 size += len(call.data)
@@ -307,7 +313,8 @@ class Dispatcher:
             shipment.job = job
             if len(calls) == 1:
                 _store(calls[0], job, None)
-                calls[0].data, calls[0].needs = b"", []
+                calls[0].data = b""
+                calls[0].needs = []
             self._changed.notify_all()
         self._cluster.watch(job, shipment)
 
@@ -345,7 +352,9 @@ class Dispatcher:
 
     def settle(self, shipment: Shipment, outcomes: Sequence[Outcome | None], started: int, *, is_final: bool) -> None:
         """Deliver the outcomes of a job's first calls, and queue the calls after the first `started` again."""
-        key, finished, returned = shipment.calls[0].key, [], []
+        key = shipment.calls[0].key
+        finished = []
+        returned = []
         with self._changed:
             if not is_final and shipment not in self._undecided:
                 return
@@ -360,13 +369,16 @@ class Dispatcher:
                 if call.shipment is not shipment:
                     continue
                 if position >= started:
-                    call.shipment, call.future._is_started = None, False
+                    call.shipment = None
+                    call.future._is_started = False
                     call.future._stored.clear()  # It is set if an earlier attempt of the job got further.
                     returned.append(call)
                     continue
                 _store(call, shipment.job, position if len(shipment.calls) > 1 else None)
                 if position < len(outcomes):
-                    call.shipment, call.data, call.needs = None, b"", []
+                    call.shipment = None
+                    call.data = b""
+                    call.needs = []
                     finished.append((call.future, outcomes[position]))
             self._backlog = dict.fromkeys(returned) | self._backlog if returned else self._backlog
             self._backlog_bytes += sum(len(call.data) for call in returned)
@@ -392,6 +404,7 @@ def _can_share(call: Call) -> bool:
 
 
 def _store(call: Call, job: Job | None, position: int | None) -> None:
-    call.future._job, call.future._position = job, position
+    call.future._job = job
+    call.future._position = position
     if job is not None:
         call.future._stored.set()

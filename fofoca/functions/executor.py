@@ -72,7 +72,8 @@ class _CallReceiver:
         self._future._is_started = True
 
     def deliver(self, outcomes: list[Outcome]) -> None:
-        future, position = self._future, self._future._position
+        future = self._future
+        position = self._future._position
         if (position is None and len(outcomes) > 1) or (position or 0) >= len(outcomes):
             expected = f"The job ran {len(outcomes)} calls. Pass the `id` of a call's future."
             self.fail(InvalidArgument("call", future.id, expected))
@@ -175,7 +176,8 @@ class Executor(concurrent.futures.Executor):
         first call also uploads the user's files, and waits for the packages of `pip`.
         """
         self._require_open()
-        needs, references = dict[Future[Any], int](), self._jobs.references()
+        needs = dict[Future[Any], int]()
+        references = self._jobs.references()
         data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
@@ -206,14 +208,17 @@ class Executor(concurrent.futures.Executor):
         Calls that have succeeded or still can are not repeated, and neither are those that an earlier `rerun` has
         repeated with success. The executor that submitted the calls must still be open.
         """
-        pending, expanded, settled = [_latest(future)], set[Future[Any]](), set[Future[Any]]()
+        pending = [_latest(future)]
+        expanded = set[Future[Any]]()
+        settled = set[Future[Any]]()
         while pending:  # A chain of calls can be longer than the recursion limit.
             if (current := pending[-1]) not in expanded and current not in settled:
                 expanded.add(current)
                 pending += map(_latest, current._needs)
                 continue
             pending.pop()
-            repeat, original = current._repeat, current._needs
+            repeat = current._repeat
+            original = current._needs
             needs = [_latest(original_future) for original_future in original]
             # A call is certain to fail if one that it needs had to be repeated, even if it has not finished yet.
             if current not in settled and (_has_failed(current) or needs != original):
@@ -296,14 +301,16 @@ class Executor(concurrent.futures.Executor):
         self._require_open()
         size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
         shape = MapShape(os.urandom(8).hex() + BUFFERED * is_buffered, len(calls), size)
-        needs, references = dict[Future[Any], int](), self._jobs.references()
+        needs = dict[Future[Any], int]()
+        references = self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
         function, *sections = (pickling.dumps(part, needs, Future, references) for part in (fn, *chunks))
         code = self._jobs.prepare(references, throttle=False)
         blobs = list(references.blobs)
         sizes = shape.batch_sizes()
         if self._warm is not None:
-            batches, origin = [Batch(self._track(Future()), batch_size) for batch_size in sizes], find_caller()
+            batches = [Batch(self._track(Future()), batch_size) for batch_size in sizes]
+            origin = find_caller()
             for batch, section in zip(batches, sections, strict=True):
                 call = WarmCall(batch.future, batch, [function, section], [*needs], blobs, code, origin, keep_going)
                 self._warm.add(call, self.parallelism)

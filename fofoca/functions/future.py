@@ -96,7 +96,9 @@ class Future(concurrent.futures.Future[Value]):
 
     def _release(self) -> None:
         self._stored.set()
-        self._hurry, self._stop = _do_nothing, None  # They form a reference cycle, which would retain the result.
+        # They form a reference cycle, which would retain the result.
+        self._hurry = _do_nothing
+        self._stop = None
 
     def _finish(self, outcome: Outcome | None) -> None:
         """Set the result or the exception of one call. None means that its job was cancelled."""
@@ -109,7 +111,9 @@ class Future(concurrent.futures.Future[Value]):
             elif outcome.error is not None:
                 self.set_exception(outcome.error)
             else:
-                self._small_result, self._repeat, self._needs = outcome.small_values, None, []
+                self._small_result = outcome.small_values
+                self._repeat = None
+                self._needs = []
                 self.set_result(outcome.values[0])
 
 
@@ -163,7 +167,8 @@ def resolve_values(needs: list[Future[Any]]) -> list[bytes]:
 
 def _require_success(future: Future[Any]) -> None:
     if future.cancelled() or future.exception() is not None:
-        job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
+        job_id = future._job.id if future._job else 0
+        state = "cancelled" if future.cancelled() else "failed"
         cause = None if future.cancelled() else future.exception()
         if isinstance(cause, DependencyFailed):  # In a chain of calls, the first failure is the useful one.
             cause = cause.__cause__ or cause

@@ -28,7 +28,8 @@ from fofoca.job_body import merged
 from fofoca.operations import LogPosition, warn_caller
 from fofoca.requirements import Requirements
 
-CPU_MILLI_DEFAULT, MEMORY_BYTES_DEFAULT = 1_000, 256 << 20
+CPU_MILLI_DEFAULT = 1_000
+MEMORY_BYTES_DEFAULT = 256 << 20
 UPLOADS_MAX = 64
 CACHE_FRACTION = 0.25
 """The part of a task's memory request that it may use for the values of earlier calls."""
@@ -50,14 +51,17 @@ class Jobs:
         is_warm: bool,
     ) -> None:
         self.client = client
-        self.operations, self.run = client._operations, client._run
+        self.operations = client._operations
+        self.run = client._run
         self.watcher = Watcher(self.operations)
         threads = str(math.ceil(body.get("cpu_milli", CPU_MILLI_DEFAULT) / 1000))
         self.cache_bytes = int(CACHE_FRACTION * (body.get("memory_bytes") or MEMORY_BYTES_DEFAULT))
         variables = {layout.THREADS: threads, layout.CACHE_BYTES: str(self.cache_bytes)}
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
         self._requested = merged({"env": variables, "life": {"init": True}}, body)
-        self._python, self._pip, self._initializer = python, pip, initializer
+        self._python = python
+        self._pip = pip
+        self._initializer = initializer
         self._lock = threading.RLock()
         self._modules = LocalModules(with_client=bool(body.get("security", {}).get("api_access")))
         self.has_initializer = initializer is not None
@@ -195,7 +199,8 @@ class Jobs:
 
 def _globals_in(initializer: Initializer) -> dict[str, object]:
     """Return the main script's variables that an initializer receives as `self` or as arguments, and can modify."""
-    function, received = initializer[0], [*initializer[1]]
+    function = initializer[0]
+    received = [*initializer[1]]
     while isinstance(function, partial):
         received += [*function.args, *function.keywords.values()]
         function = function.func

@@ -120,7 +120,10 @@ class Results(Iterator[Value]):
 
     def close(self) -> None:
         """Cancel the calls that have not finished."""
-        batches, self._batches, self._values, self._error = self._batches, [], [], None
+        batches = self._batches
+        self._batches = []
+        self._values = []
+        self._error = None
         self._submit_next = None
         if self._owns_job and self.job is not None and not all(batch.future.done() for batch in batches):
             self.job.cancel()

@@ -126,7 +126,9 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
 
     `large` has the files of the large values by name.
     """
-    file, outcomes, versions = io.BytesIO(data), list[Outcome](), dict[str, str]()
+    file = io.BytesIO(data)
+    outcomes = list[Outcome]()
+    versions = dict[str, str]()
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.

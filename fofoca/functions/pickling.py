@@ -123,7 +123,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self, file: io.BytesIO, needs: dict[Any, int], kind: type | tuple[()], references: References | None
     ) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._needs, self._kind, self._references = needs, kind, references
+        self._needs = needs
+        self._kind = kind
+        self._references = references
         self._large: dict[int, tuple[object, tuple[str, str, int]]] = {}
         """The stored buffers by identity. pickle does not memoize them, and this prevents the reuse of an identity."""
 

@@ -26,8 +26,10 @@ from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
 IDLE_S = 60
 """The time after which a node ends the session of a silent client, and with it the worker."""
-LONG_POLL_S, MARGIN_S = 5.0, 10.0
-RETRY_S, RETRY_PAUSE_S = 30.0, 0.5
+LONG_POLL_S = 5.0
+MARGIN_S = 10.0
+RETRY_S = 30.0
+RETRY_PAUSE_S = 0.5
 RESTART_S = 600.0
 """The longest time for which a running call waits for its agent. The scheduler waits as long for a stopped agent."""
 FAILED_HOME_S = 60.0

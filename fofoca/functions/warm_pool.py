@@ -34,7 +34,8 @@ TICK_S = 1.0
 """The interval of an idle worker's checks."""
 REPLACE_PAUSE_S = 2.0
 """The delay before a busy pool replaces a worker that has yielded. A job may need the quota of several workers."""
-START_POLL_S, START_POLL_S_MAX = 0.02, 1.0
+START_POLL_S = 0.02
+START_POLL_S_MAX = 1.0
 EXIT_WAIT_S = 5.0
 
 log = logging.getLogger("fofoca")
@@ -228,7 +229,9 @@ class WarmPool:
                 if self._workers:
                     self._workers_max = len(self._workers)
                 else:
-                    failed, self._backlog, self._failed_starts = list(self._backlog), deque(), 0
+                    failed = list(self._backlog)
+                    self._backlog = deque()
+                    self._failed_starts = 0
             self._grow()
         for call in failed:
             call.receiver.fail(error)

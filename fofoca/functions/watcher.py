@@ -85,7 +85,8 @@ class Watcher:
                 events = run_blocking(self._operations.cluster, self._operations.next_events(position, True))
             except ClientError as error:  # Reading the records reports a persistent error to the futures.
                 log.debug("Cannot follow events: %s", error)
-                events, resync_at = [], 0.0
+                events = []
+                resync_at = 0.0
                 time.sleep(RETRY_S)
             position.query["limit"] = None
             with self._lock:
@@ -178,7 +179,8 @@ def crash_of(job: JobStatus, task: Task, *, with_output: bool = True) -> JobFail
         return PythonMismatch(job.id, task.state, f"{output} {advice}")
     reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'})."
     if result.get("oom_killed"):
-        peak_mib, request_mib = result.get("memory_peak_bytes", 0) >> 20, job.raw["asked"]["memory_bytes"] >> 20
+        peak_mib = result.get("memory_peak_bytes", 0) >> 20
+        request_mib = job.raw["asked"]["memory_bytes"] >> 20
         advice = f"It used {peak_mib} MiB and requested {request_mib} MiB. Pass a larger memory= to the Executor."
         return OutOfMemory(job.id, task.state, f"{reason} {advice} {output}")
     return JobFailed(job.id, task.state, f"{reason} {output}")

@@ -86,7 +86,8 @@ def path_inside(directory: str, name: bytes, *, follow: bool = True) -> str:
 
     Symbolic links are resolved for this check, except for the last component if `follow` is false.
     """
-    top, path = os.path.realpath(directory), os.path.join(directory, decode_path(name.lstrip(b"/")))
+    top = os.path.realpath(directory)
+    path = os.path.join(directory, decode_path(name.lstrip(b"/")))
     parent, last = os.path.split(path)
     resolved = os.path.realpath(path if follow or last in ("", ".", "..") else parent)
     if os.path.commonpath((top, resolved)) != top:

@@ -10,10 +10,12 @@ import re
 
 from fofoca.tar.members import TarError, format_name
 
-XATTR, ACL = b"SCHILY.xattr.", b"SCHILY.acl."
+XATTR = b"SCHILY.xattr."
+ACL = b"SCHILY.acl."
 CONFIG_RECORD = b"FOFOCA.config"
 """The global record in which an exported image stores its configuration."""
-SPARSE_MAP, SPARSE_MAJOR = b"GNU.sparse.map", b"GNU.sparse.major"
+SPARSE_MAP = b"GNU.sparse.map"
+SPARSE_MAJOR = b"GNU.sparse.major"
 SPARSE_SIZES = (b"GNU.sparse.realsize", b"GNU.sparse.size")
 SPARSE_NAME = b"GNU.sparse.name"
 

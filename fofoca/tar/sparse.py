@@ -33,7 +33,8 @@ def size_of(block: bytes, attributes: dict[bytes, bytes], name: bytes) -> int:
 
 def read_old_map(block: bytes, next_block: NextBlock, name: bytes, segments_max: int) -> Sequence[int]:
     """Read alternating offsets and lengths from a type S header and its continuation blocks."""
-    numbers, more = array("q", _fields(block[386:482], name)), block[482]
+    numbers = array("q", _fields(block[386:482], name))
+    more = block[482]
     while more:
         block = next_block()
         more = block[504]
@@ -87,7 +88,8 @@ def extents(
     numbers: Iterable[int], size_bytes: int, data: Callable[[int], Iterator[bytes]], name: bytes
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and content of each chunk of a sparse file. `data(n)` yields the next n bytes of the tar."""
-    position, remaining = 0, iter(numbers)
+    position = 0
+    remaining = iter(numbers)
     for offset, length in zip(remaining, remaining, strict=False):
         if offset < position or offset + length > size_bytes:
             raise TarError(

@@ -35,7 +35,8 @@ TRUNCATED_HEADER = "x-fofoca-truncated"
 """The submission time up to which a response without pages omits archived jobs."""
 RISKS_HEADER = "x-fofoca-risks"
 """The response header that lists the codes of the risks that the response warns about."""
-JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
+JSON = {"Content-Type": "application/json"}
+BYTES = {"Content-Type": "application/octet-stream"}
 
 
 class AgentAddress(NamedTuple):
@@ -102,9 +103,11 @@ def parse_address(text: str) -> AgentAddress:
     if parts.scheme == "unix" and parts.path and not parts.netloc:
         return AgentAddress(label=text, socket_path=parts.path)
     try:
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
-        host, port = None, None
+        host = None
+        port = None
     if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/"):
         raise InvalidArgument("node-api", text, "Use an agent address of the form http[s]://HOST:PORT or unix:///PATH.")
     return AgentAddress(label=text, host=host, port=port or 8642, tls=parts.scheme == "https")

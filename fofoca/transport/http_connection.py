@@ -87,7 +87,8 @@ class _SocketReader:
     def read_some(self, bytes_max: int) -> bytes:
         """Return up to `bytes_max` bytes, or b"" at the end of the stream."""
         data = self._buffer or self._socket.recv(min(bytes_max, READ_BYTES))
-        read_some, self._buffer = data[:bytes_max], data[bytes_max:]
+        read_some = data[:bytes_max]
+        self._buffer = data[bytes_max:]
         return read_some
 
 
@@ -107,7 +108,8 @@ class Response:
 
     def read(self, bytes_max: int) -> bytes:
         """Return the whole body. Raises BadResponse if it is larger than `bytes_max` or truncated."""
-        chunks, size = [], 0
+        chunks = []
+        size = 0
         while read_some := self.read_some(1 << 20):
             chunks.append(read_some)
             size += len(read_some)
@@ -149,7 +151,8 @@ def _read_head(reader: _SocketReader) -> tuple[int, dict[str, str]]:
         raise BadResponse(
             "the response is not HTTP" if words != [""] else "the server closed the connection without a response"
         )
-    fields, size = {}, 0
+    fields = {}
+    size = 0
     while line := reader.read_line():
         name, _, value = line.decode("latin-1").partition(":")
         fields[name.strip().lower()] = value.strip()

@@ -217,7 +217,8 @@ class Agent:
         if self._location is not local.place or local.place.etcd is None:
             return True
         gossip = GossipService(self._assembly.gossip_settings())
-        homes, authenticator = HomeRegistry(self._directory.homes), Authenticator(gossip.key_ring)
+        homes = HomeRegistry(self._directory.homes)
+        authenticator = Authenticator(gossip.key_ring)
         membership = WaitingGossip(local, gossip.settings, self._directory, self._assembly.api_address)
         wait = EtcdWait(local, gossip, homes, authenticator, self._manager.notify, membership)
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as interrupted:
@@ -359,7 +360,9 @@ class Agent:
         parts = await self._assembly.build_scheduler(
             number.now, ledger, record.write_error, base, self._location, nursery
         )
-        driver, scheduler, runner = parts.driver, parts.driver.machine, parts.runner
+        driver = parts.driver
+        scheduler = parts.driver.machine
+        runner = parts.runner
         ranges = await runner.ranges.recover(restarted=self._boot.has_rebooted() or identity.directory_replaced)
         rows = await reconcile_allocations(
             rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced

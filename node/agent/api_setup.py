@@ -84,7 +84,8 @@ def _admission_rules(config: AgentConfig, parts: SchedulerParts) -> AdmissionRul
 
 
 def _authenticator(base: BaseParts, parts: SchedulerParts) -> Authenticator:
-    first_seen, task_owner = partial(_record_first_token_use, base.events), parts.runner.credentials.owner_of
+    first_seen = partial(_record_first_token_use, base.events)
+    task_owner = parts.runner.credentials.owner_of
     return Authenticator(base.gossip.key_ring, base.tokens, first_seen, base.suspensions, task_owner)
 
 

@@ -203,7 +203,8 @@ class Assembly:
         allowed = AllowedRegistries(store, SecretBox(gossip.key_ring, REGISTRIES))
         client = RegistryClient(allowed, self._name)
         volumes = self._volumes(store, peers, events.local.emit)
-        instance_volumes, box = InstanceVolumes(volumes), SecretBox(gossip.key_ring, STORED_SECRETS)
+        instance_volumes = InstanceVolumes(volumes)
+        box = SecretBox(gossip.key_ring, STORED_SECRETS)
         return BaseParts(
             version=self.version,
             version_monitor=self._version_monitor(gossip, peers, store, hosts, record),
@@ -437,7 +438,8 @@ class Assembly:
         return files
 
     def _scheduler_config(self) -> SchedulerConfig:
-        settings, resources = self._config.scheduler, self._config.resources
+        settings = self._config.scheduler
+        resources = self._config.resources
         return SchedulerConfig(
             policy=settings.policy,
             is_failover_agent=bool(self._failover_host),

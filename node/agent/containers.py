@@ -170,8 +170,10 @@ class NodeContainers:
         return self._config.resources.memory_bytes is not None
 
     def runner_services(self, base: BaseParts, files: FileExchange) -> RunnerServices:
-        settings, offered = self._config.runtime, base.inventory.allocatable
-        root, has_mounts = self._directory.root, "rootfs" in base.runtime.features
+        settings = self._config.runtime
+        offered = base.inventory.allocatable
+        root = self._directory.root
+        has_mounts = "rootfs" in base.runtime.features
         layers = LayerCache(self._directory.layers, files.store, self._config.files.cache_bytes)
         return RunnerServices(
             node=self._name,
@@ -234,7 +236,8 @@ class NodeContainers:
         """Install the client commands for the host's users, regardless of where Fofoca itself is installed."""
         if self.users_socket is None:
             return
-        directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / MODULES_DIRECTORY
+        directory = self.users_socket.parent / PROGRAMS_DIRECTORY
+        library = self._directory.root / MODULES_DIRECTORY
         try:
             # Login jobs mount it, and LXC would report a missing source in their output.
             await trio.Path(library).mkdir(exist_ok=True)
@@ -243,7 +246,8 @@ class NodeContainers:
             log.warning("cannot install the fofoca and Slurm commands for this host's users", why=str(error))
 
     def _limiter(self, base: BaseParts) -> Limiter:
-        runtime, pool = base.runtime, None
+        runtime = base.runtime
+        pool = None
         if "cpuset" in runtime.abilities:
             pool = CorePool(self._directory.root / "cores.json", cores_by_memory_node(), self._exclusive_cores(runtime))
         # cgroup v1 limits memory and swap together, so the host could swap out a container's whole allowance.
@@ -274,7 +278,9 @@ class NodeContainers:
         return "" if routed else base.gossip.address[0]
 
     def meter(self, base: BaseParts, startup_fault: Callable[[], str]) -> UsageMeter:
-        runtime, network, policy = base.runtime, base.network, base.limit_policy
+        runtime = base.runtime
+        network = base.network
+        policy = base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
         built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS})
         built_in |= self._host_grants(base).labels(runtime.features)

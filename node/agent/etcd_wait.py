@@ -117,7 +117,8 @@ class EtcdWait:
         while True:
             reason = await self._describe()
             if reason != self.reason or trio.current_time() > reported_s + REPORT_S:
-                self.reason, reported_s = reason, trio.current_time()
+                self.reason = reason
+                reported_s = trio.current_time()
                 log.warning("waiting for etcd", why=reason)
             self.notify(f"STATUS=Waiting: {reason}\nEXTEND_TIMEOUT_USEC={int(4 * REPORT_S * 1e6)}")
             try:
@@ -128,7 +129,8 @@ class EtcdWait:
             await trio.sleep(ROUND_S)
 
     async def _describe(self) -> str:
-        urls, fault = self.local.place.urls, self.local.supervisor.fault
+        urls = self.local.place.urls
+        fault = self.local.supervisor.fault
         down = await member_calls.unreachable(urls)
         parts = [f"etcd has no quorum, which needs {quorum(len(urls))} of the members {', '.join(urls)}."]
         parts += [f"Unreachable: {', '.join(down)}."] if down else []

@@ -94,7 +94,8 @@ class FailoverManager:
 
     async def _search_ledgers(self) -> None:
         """Search etcd for ledgers that gossip cannot report, until cancelled."""
-        ledgers, is_urgent = UnownedLedgers(self._config, self._location), False
+        ledgers = UnownedLedgers(self._config, self._location)
+        is_urgent = False
         while True:
             await self._location.wait_for_move(None)
             interval_s = SEARCH_INTERVAL_S * (1 if is_urgent else len(self._states()))

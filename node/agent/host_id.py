@@ -52,7 +52,8 @@ async def refuse_copy_of_running_host(path: Path, gossip: GossipService) -> None
     Call this before the etcd member starts. Two members with one identity could vote twice in an election, and the copy
     could take the original's ledger.
     """
-    host_id, former_name = read_host_id(path), gossip.last_start()[0]
+    host_id = read_host_id(path)
+    former_name = gossip.last_start()[0]
     if host_id is None or not former_name or not (gossip.moved or former_name != gossip.settings.name):
         return
     known = await gossip.query_name(former_name)

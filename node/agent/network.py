@@ -70,7 +70,8 @@ def remove(config: AgentConfig, root: Path) -> None:
 
 def settings_of(config: AgentConfig) -> NetworkSettings:
     """Return the network settings from the configuration. Raises NetworkError if an address pool is invalid."""
-    runtime, network = config.runtime, config.network
+    runtime = config.runtime
+    network = config.network
     default_range = AddressRange.parse(runtime.address_pool, network.address_pool6)
     networks = {DEFAULT_NETWORK: (bridge_in_use(runtime.bridge, BRIDGE, default_range.gateways), default_range)}
     for name, text in network.networks.items():

@@ -101,5 +101,6 @@ class NodeServices:
                 port=port,
                 kind=protocol,
             )
-        self._published, self._taken = routes.keys() - taken, taken
+        self._published = routes.keys() - taken
+        self._taken = taken
         return {key: route for key, route in routes.items() if key not in taken}

@@ -71,7 +71,8 @@ async def _receive(
 
 async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
     """Respond to an unknown path with 404, or with a redirect if an API path has a trailing slash."""
-    path, query = str(scope.get("path", "")), scope.get("query_string", b"").decode("latin-1")
+    path = str(scope.get("path", ""))
+    query = scope.get("query_string", b"").decode("latin-1")
     response: ASGIApp = problems.not_found(path)
     if path.startswith(forwarded_requests.PREFIX) and path.endswith("/") and path.strip("/") != "v1":
         response = RedirectResponse(f"/{path.strip('/')}{f'?{query}' if query else ''}", status_code=308)

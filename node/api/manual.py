@@ -31,8 +31,10 @@ from scheduler.model.spec.life import Life
 from scheduler.model.spec.script import Script
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE, JOB_PAGE = DOCS / "reference/http-api.md", DOCS / "reference/job-options.md"
-BEGIN, END = "<!-- from the code -->", "<!-- end -->"
+PAGE = DOCS / "reference/http-api.md"
+JOB_PAGE = DOCS / "reference/job-options.md"
+BEGIN = "<!-- from the code -->"
+END = "<!-- end -->"
 _FIELDS = re.compile(r"<!-- fields of (\w+(?:\.\w+)*) -->.*?<!-- end -->", re.DOTALL)
 TABLE_PARAMETERS_MIN = 4
 COUNT_MAX = 10**9

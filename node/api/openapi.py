@@ -65,7 +65,8 @@ def endpoint(version: str) -> Callable[[Request], Awaitable[Response]]:
 
 
 def describe(version: str) -> dict[str, Any]:
-    kinds, examples = _SchemaCollector(), msgspec.json.decode(EXAMPLES.read_bytes())
+    kinds = _SchemaCollector()
+    examples = msgspec.json.decode(EXAMPLES.read_bytes())
     paths: dict[str, dict[str, Any]] = {}
     for path, methods in ROUTES.items():
         plain = path.replace(":path}", "}")

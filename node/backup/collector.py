@@ -34,7 +34,8 @@ from scheduler.core.records import SITES
 
 METHOD = Method("ledger.backup", TEXT, BYTES)
 """Returns the FIRST or the NEXT piece of a backup of the ledger, and empty bytes at its end."""
-FIRST, NEXT = "first", "next"
+FIRST = "first"
+NEXT = "next"
 PROBE_TIMEOUT_S = 15.0
 CALL_TIMEOUT_S = 120.0
 ETCD_TIMEOUT_S = 300.0

@@ -36,7 +36,8 @@ class _Input(io.RawIOBase):
 
     def read(self, size: int = -1, /) -> bytes:
         size = BLOCK_BYTES if size < 0 else size
-        chunk, self.head = self.head[:size], self.head[size:]
+        chunk = self.head[:size]
+        self.head = self.head[size:]
         return chunk or os.read(self._fd, size)
 
 

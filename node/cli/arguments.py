@@ -68,7 +68,8 @@ class JobId(JobReference[int]):
         return int(text)
 
 
-JOB_ID, READ_JOB_ID = JobId(), JobId(only_reads=True)
+JOB_ID = JobId()
+READ_JOB_ID = JobId(only_reads=True)
 
 
 class JobTasks(NamedTuple):
@@ -96,7 +97,8 @@ class JobTasksType(JobReference[JobTasks]):
         return JobTasks(JOB_ID.convert(job, param, ctx), tasks)
 
 
-JOB_TASKS, READ_JOB_TASKS = JobTasksType(), JobTasksType(only_reads=True)
+JOB_TASKS = JobTasksType()
+READ_JOB_TASKS = JobTasksType(only_reads=True)
 
 
 def job_unless_service(
@@ -146,7 +148,8 @@ def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandEr
 
     The message is unchanged if the option is not in `known_options`.
     """
-    text, field = str(problem), problem.document.get("field")
+    text = str(problem)
+    field = problem.document.get("field")
     if not isinstance(field, str):
         return CommandError(text)
     name = field.partition(" ")[0]  # a qualifier such as a file name may follow

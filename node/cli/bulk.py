@@ -16,7 +16,8 @@ from node.cli.arguments import JobTasks
 from node.command_support.exit_codes import TASK_FAILED
 from node.command_support.job_actions import Action, JobResult, change_jobs
 
-UNAUTHORIZED, CONFLICT = 401, 409
+UNAUTHORIZED = 401
+CONFLICT = 409
 T = TypeVar("T")
 
 

@@ -11,7 +11,8 @@ import click
 
 from node.cli.grammar import ALIASES, ENTRIES, SECTIONS, STANDARD_VERBS, VERB_ALIASES, VERBS
 
-FORMAT_OPTIONS, ALL_OPTIONS = ("-o", "--output", "--format"), ("-a", "--all")
+FORMAT_OPTIONS = ("-o", "--output", "--format")
+ALL_OPTIONS = ("-a", "--all")
 JOB_HELP = """Manage jobs. A job is named by its ID, by its name, or by `last` for your newest job.
 
 `fofoca job ID` is short for `fofoca job show ID`."""
@@ -131,7 +132,8 @@ def _translate_options(command: click.Command, args: list[str]) -> list[str]:
 
 
 def _candidates(group: click.Group) -> list[str]:
-    context, prefix = click.Context(group), f"{group.name} " if isinstance(group, Noun) else ""
+    context = click.Context(group)
+    prefix = f"{group.name} " if isinstance(group, Noun) else ""
     aliases = [alias.removeprefix(prefix) for alias in ALIASES if alias.startswith(prefix)]
     return [name for name in dict.fromkeys([*group.list_commands(context), *aliases]) if " " not in name]
 

@@ -44,7 +44,8 @@ def print_compact(head: Sequence[str], rows: Iterable[Sequence[Any]], width: int
     widths = _fit(head, natural, width, reductions)
     right = [bool(body) and all(output.is_number(row[column]) for row in body) for column in range(len(head))]
     for line, row in enumerate([head, *body]):
-        cells, remaining = [], width
+        cells = []
+        remaining = width
         for text, column_width, to_right in zip(row, widths, right, strict=True):
             if (available := min(column_width, remaining)) > 0:
                 shown = truncate(text, available)

@@ -35,7 +35,8 @@ class _WholeWords(ShellComplete):
 
 class _Bash(_WholeWords, BashComplete):
     def get_completion_args(self) -> tuple[list[str], str]:
-        words, at = split_arg_string(os.environ["COMP_WORDS"]), int(os.environ["COMP_CWORD"])
+        words = split_arg_string(os.environ["COMP_WORDS"])
+        at = int(os.environ["COMP_CWORD"])
         typed = rejoin_words(words[1 : at + 1])
         if at >= len(words):
             return typed, ""

@@ -30,7 +30,8 @@ from node.command_support.exit_codes import CommandError
 from node.operations import projects
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
-FILES, PROJECT = "compose_files", "compose_project"
+FILES = "compose_files"
+PROJECT = "compose_project"
 
 
 def project_options(*, short_file: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

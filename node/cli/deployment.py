@@ -128,7 +128,8 @@ def deploy_project(
     deployments: Sequence[Deployment], *, plan: bool = False, recreated: Collection[str] = (), **fields: Any
 ) -> None:
     """Deploy services as one operation, or only print the plan. `fields` are further fields of `ProjectBody`."""
-    first, given = deployments[0], deployments[0].context.params
+    first = deployments[0]
+    given = deployments[0].context.params
     services = [
         msgspec.structs.replace(deployment.service, force_recreate=deployment.name in recreated)
         for deployment in deployments

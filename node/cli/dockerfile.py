@@ -123,7 +123,8 @@ def context_paths(directory: Path, ignore_text: str) -> list[str]:
 
     def walk(prefix: str) -> Iterator[str]:
         for entry in sorted(os.scandir(directory / prefix), key=lambda entry: entry.name):
-            name, is_directory = prefix + entry.name, entry.is_dir(follow_symlinks=False)
+            name = prefix + entry.name
+            is_directory = entry.is_dir(follow_symlinks=False)
             if is_directory and (is_included(name) or has_exceptions) and os.listdir(entry.path):
                 yield from walk(f"{name}/")
             elif is_included(name):

@@ -31,7 +31,9 @@ from scheduler.text_encoding import BadText
 DEFAULT_BUILDER = "buildah"
 # Buildah does not start a build without netavark, but Debian only recommends that package.
 BUILDER_OPTIONS = "--suite trixie --include buildah,netavark,curl,ca-certificates"
-CPU_MILLI, MEMORY_BYTES, MEMORY_LIMIT_BYTES = 250, 512 << 20, 4 << 30
+CPU_MILLI = 250
+MEMORY_BYTES = 512 << 20
+MEMORY_LIMIT_BYTES = 4 << 30
 SCRIPT = r"""
 set -eu
 api() {
@@ -108,7 +110,9 @@ def run_build(build: Build) -> None:
     if problem := _cache_problem(build):
         print(printable(f"fofoca: Building without the cache, because {problem}."), file=sys.stderr)
         build = build._replace(use_cache=False)
-    agents, builder, (text, paths) = connect.agents(), check_build(build), build.read()
+    agents = connect.agents()
+    builder = check_build(build)
+    (text, paths) = build.read()
     try:
         archives = {"build": pack_bytes({"Dockerfile": text.encode()}), "context": pack_selection(build.context, paths)}
     except OSError as error:

@@ -150,7 +150,8 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
 
 def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the options with --gpus converted into the equivalent --extra."""
-    gpus, extra = options.get("gpus"), options.get("extra") or ()
+    gpus = options.get("gpus")
+    extra = options.get("extra") or ()
     return {**options, "extra": with_gpus(gpus, extra)} if gpus else options
 
 

@@ -49,7 +49,8 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
     if is_brief:
         filters["archived"] = FINISHED_SHOWN_MAX
     response = agents.list_jobs(**filters)
-    missing, note = response.missing, "Jobs submitted there are not listed."
+    missing = response.missing
+    note = "Jobs submitted there are not listed."
     if missing and not filters.get("limit"):
         with suppress(ApiProblem):  # other nodes do not report for a home that is only slow
             response = agents.list_jobs(whole=1, **filters)

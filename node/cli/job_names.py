@@ -23,7 +23,8 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
 
     A command that changes a job never guesses. One that only reads gets the newest job of that name.
     """
-    owner, missing = agents.get_identity().json()["user"], set[str]()
+    owner = agents.get_identity().json()["user"]
+    missing = set[str]()
 
     def newest(**filters: Any) -> list[int]:
         matches: list[int] = []

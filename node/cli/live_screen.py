@@ -28,7 +28,8 @@ def show_until_quit(print_once: Callable[[int, int], None]) -> None:
     console = Console(file=unfiltered(sys.stdout))
     with _keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            text, (columns, lines) = io.StringIO(), console.size
+            text = io.StringIO()
+            (columns, lines) = console.size
             with redirect_stdout(text):
                 print_once(columns, lines - 1)
             shown = [*without_controls(text.getvalue()).splitlines()[: lines - 1], FOOTER]

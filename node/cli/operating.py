@@ -97,7 +97,9 @@ def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
     Queries are retried while an agent restarts, once one has responded.
     """
     resume: Callable[[], Any] = partial(program.send, None)
-    agents, responded_s, activity = connect.agents(), time.monotonic() if has_responded else None, ""
+    agents = connect.agents()
+    responded_s = time.monotonic() if has_responded else None
+    activity = ""
     with _failure_as_exit_code(), progress_line(PROGRESS_S) as show:
         while True:
             try:

@@ -81,11 +81,13 @@ def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
     options = {name for parameter in command.params for name in parameter.opts}
     see_help = f"See `{path} --help`."
     if isinstance(error, click.NoSuchOption):
-        problem, equivalent = f"Unknown option {error.option_name}", suggestions.for_option(error.option_name, options)
+        problem = f"Unknown option {error.option_name}"
+        equivalent = suggestions.for_option(error.option_name, options)
         see_help = f"See `{path} --help-all`." if "--help-all" in options else see_help
         similar = error.possibilities[0] if error.possibilities else ""
     elif isinstance(error, click.NoSuchCommand):
-        problem, equivalent = f"Unknown command {error.command_name!r}", suggestions.for_command(args)
+        problem = f"Unknown command {error.command_name!r}"
+        equivalent = suggestions.for_command(args)
         similar = f"`{path} {error.possibilities[0]}`" if error.possibilities else ""
     elif type(error) is click.BadParameter and isinstance(error.param, click.Option):
         name = typed_options.typed_name(error.param, args) or error.param.opts[0]

@@ -39,7 +39,8 @@ def replace_line(text: str) -> None:
 
 @contextmanager
 def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
-    latest, stopped = [""], threading.Event()
+    latest = [""]
+    stopped = threading.Event()
 
     def report() -> None:
         last_reported = ""

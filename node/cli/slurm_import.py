@@ -54,7 +54,8 @@ def site_settings(
                 {"kind": key[0], "name": key[1], **fields} for key, fields in {**tree.settings, **settings}.items()
             )
             of_dump, notes = read_dump(read_text(dump), AccountTree(merged))
-            settings, skipped = settings | of_dump, skipped + notes
+            settings = settings | of_dump
+            skipped = skipped + notes
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
     if site.rules.get("preempttype", "").lower() != "preempt/qos":

@@ -234,7 +234,9 @@ def write_with_keepalive(descriptor: int, data: bytes, keepalive: Callable[[], N
     If `always` is true, `keepalive` is called even while the reader makes no progress. A write never blocks, because a
     writable pipe accepts PIPE_BUF bytes at once.
     """
-    remaining, ready, done_at = memoryview(data), select.poll(), time.monotonic()
+    remaining = memoryview(data)
+    ready = select.poll()
+    done_at = time.monotonic()
     ready.register(descriptor, select.POLLOUT)
     while remaining:
         writable = bool(ready.poll(KEEPALIVE_INTERVAL_S * 1000))

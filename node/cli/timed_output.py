@@ -86,12 +86,14 @@ class TimedStream(Stream):
 
     def existing_lines(self) -> Iterator[Line]:
         """Yield the lines that exist now, and ignore lines that are written meanwhile."""
-        attempt, end = self.attempt, 0
+        attempt = self.attempt
+        end = 0
         while True:
             self.copy_next()
             yield from (lines := self._take_lines())
             if self.attempt != attempt:
-                attempt, end = self.attempt, self.size or 0
+                attempt = self.attempt
+                end = self.size or 0
             if self.ended or not lines or (end and self.attempt == self.newest and self.offset >= end):
                 return
 
@@ -144,11 +146,14 @@ def follow(
 
     `poll_new_streams` returns newly started streams, or None when there will be no more.
     """
-    all_streams, active, last_poll_s = list(streams), list(streams), 0.0
+    all_streams = list(streams)
+    active = list(streams)
+    last_poll_s = 0.0
     expect_more = True
     while active or expect_more:
         if expect_more and time.monotonic() - last_poll_s >= DISCOVERY_INTERVAL_S:
-            last_poll_s, more = time.monotonic(), poll_new_streams()
+            last_poll_s = time.monotonic()
+            more = poll_new_streams()
             expect_more = more is not None
             all_streams += (new := list(more or ()))
             active += new

@@ -60,7 +60,9 @@ class Transfer:
         self.status = status
         self.node = status["node"]
         self.id = status["id"]
-        self._agents, self._action, self._report = connect.agents(), action, report
+        self._agents = connect.agents()
+        self._action = action
+        self._report = report
 
     def receive(self, write: Callable[[bytes], object]) -> None:
         """Pass an export's archive to `write`. Raises CommandError if the archive is incomplete."""
@@ -75,7 +77,8 @@ class Transfer:
 
     def send(self, read: Callable[[int], bytes]) -> None:
         """Send the archive that `read` returns to an import. Raises CommandError if it cannot be extracted."""
-        offset, is_last = 0, False
+        offset = 0
+        is_last = False
         while not is_last and self.status["state"] == "running":
             chunk = bytearray()
             while len(chunk) < CHUNK_BYTES and (block := read(CHUNK_BYTES - len(chunk))):
@@ -84,7 +87,8 @@ class Transfer:
                 self.status = self._post(
                     API.write_node_transfer(self.node, self.id, offset=offset), bytes(chunk)
                 ).json()
-            offset, is_last = offset + len(chunk), len(chunk) < CHUNK_BYTES
+            offset = offset + len(chunk)
+            is_last = len(chunk) < CHUNK_BYTES
             self._show(offset)
         if self.status["state"] == "running":
             self.status = self._post(API.write_node_transfer(self.node, self.id, offset=offset, ended=1), b"").json()
@@ -108,11 +112,13 @@ class Transfer:
 @contextmanager
 def started(name: str, owner: str | None, body: TransferBody) -> Iterator[Transfer]:
     """Start a transfer, and cancel it if the block does not complete it."""
-    agents, kind = connect.agents(), body["kind"]
+    agents = connect.agents()
+    kind = body["kind"]
     action = f"{kind}{' into' if kind == 'import' else ''} the volume {name}"
     with interrupt_on_termination(), explain_unreachable(action), progress_line(PROGRESS_S) as report:
         status = agents.transfer_volume(name, body, owner=owner).json()
-        transfer, done = Transfer(status, action, report), threading.Event()
+        transfer = Transfer(status, action, report)
+        done = threading.Event()
         threading.Thread(target=_keep_alive, args=(agents, transfer, done), daemon=True).start()
         try:
             yield transfer

@@ -34,7 +34,9 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
         raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except (BadText, WorkflowError) as error:
         raise CommandError(f"{path}: {error}") from None
-    agents, directory, uploaded = connect.agents(), Path(path).parent, dict[str, str]()
+    agents = connect.agents()
+    directory = Path(path).parent
+    uploaded = dict[str, str]()
     with contextlib.chdir(directory):
         jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
     for body in jobs.values():
@@ -48,7 +50,8 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
 
 
 def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
-    context, values = click.get_current_context(), dict(given)
+    context = click.get_current_context()
+    values = dict(given)
     options = {
         name.removeprefix("--"): option
         for option in context.command.params

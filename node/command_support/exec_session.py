@@ -19,7 +19,8 @@ from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 
 CHUNK_BYTES = 512 * 1024
 WAIT_S = 20.0
-RETRY_S, RETRY_S_MAX = 0.2, 2.0
+RETRY_S = 0.2
+RETRY_S_MAX = 2.0
 RETRY_TIMEOUT_S = 30
 Result = TypeVar("Result")
 UNREACHABLE_STATUSES = (502, 503)
@@ -28,7 +29,8 @@ UNREACHABLE_STATUSES = (502, 503)
 
 def retry_while_unreachable(send_request: Callable[[], Result], timeout_s: float) -> Result:
     """Repeat a request for up to `timeout_s` while the agent, or the agent that it forwards to, is unreachable."""
-    deadline_s, pause_s = time.monotonic() + timeout_s, RETRY_S
+    deadline_s = time.monotonic() + timeout_s
+    pause_s = RETRY_S
     while True:
         try:
             return send_request()
@@ -89,8 +91,10 @@ class ExecSession:
         while True:
             response = self._fetch_output(stdout, stderr)
             size = int(response.headers["x-stdout-bytes"])
-            out, err = response.body[:size], response.body[size:]
-            stdout, stderr = stdout + len(out), stderr + len(err)
+            out = response.body[:size]
+            err = response.body[size:]
+            stdout = stdout + len(out)
+            stderr = stderr + len(err)
             code = response.headers.get("x-exit-code")
             if code is not None:
                 self.close()

@@ -31,7 +31,8 @@ class ClusterObjects:
     """Create this before the scheduler handles requests, and call `follow` once it has been restored."""
 
     def __init__(self, driver: SchedulerDriver, store: Store) -> None:
-        self._driver, self._store = driver, store
+        self._driver = driver
+        self._store = store
         self._changes: dict[str, _Change] = {}
         driver.change_objects = self._change
 

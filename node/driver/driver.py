@@ -244,7 +244,9 @@ class SchedulerDriver:
         `emit` receives notices once they are durable. `expect` announces an allocation whose `StartContainer` follows
         after the commit, unless the commit fails.
         """
-        self._perform, self._emit, self._expect = perform, emit, expect
+        self._perform = perform
+        self._emit = emit
+        self._expect = expect
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._apply_forever)
             nursery.start_soon(self._run_timers)
@@ -339,7 +341,8 @@ class SchedulerDriver:
             await trio.sleep(GATHER_S)
 
     def _post_container_events(self) -> None:
-        events, self._containers = tuple(self._containers), []
+        events = tuple(self._containers)
+        self._containers = []
         if events:
             self.post(ContainerEvents(events))
 

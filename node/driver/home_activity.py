@@ -21,7 +21,8 @@ from scheduler.job_list import JobFilter
 BUSY_UNTIL = Kind("home-activity", float)
 NODES_CALLED_MAX = 16
 """A list calls all nodes of a cluster up to this size, which is cheap and does not depend on replication."""
-CHECK_S, IDLE_S = 10.0, 600.0
+CHECK_S = 10.0
+IDLE_S = 600.0
 ANNOUNCE_S = 1.0
 """How long a submission waits for the other nodes to learn that its home is busy."""
 CLOCK_SKEW_S = 60.0
@@ -31,7 +32,8 @@ class HomeActivity:
     """Publishes the activity of the home `node`, and selects the homes that a list must call."""
 
     def __init__(self, node: str, store: Store, machine: Scheduler) -> None:
-        self._node, self._machine = node, machine
+        self._node = node
+        self._machine = machine
         self._table = Table(store, BUSY_UNTIL)
         self._changed_s = trio.current_time()
         self._checks = 0

@@ -160,7 +160,8 @@ class HomeService:
             if isinstance(self.machine.check_submission(event), JobSpec):
                 await self._provide_volumes(event.owner, event.spec)
         elif self._volumes is not None:
-            owner, planned = event.jobs[0].owner, dict[str, str]()
+            owner = event.jobs[0].owner
+            planned = dict[str, str]()
             for index, checked in enumerate(self.machine.check_submissions(event.jobs)):
                 if isinstance(checked, JobSpec):
                     with _at_position(index):
@@ -406,7 +407,8 @@ class HomeService:
 
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
         """
-        warnings, spec = [], implied.without_image_volumes(spec)
+        warnings = []
+        spec = implied.without_image_volumes(spec)
         stored = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
         try:
             paths = await self._images.volumes(spec.image_digest)
@@ -493,7 +495,8 @@ class HomeService:
         if not change.operator:
             await self._check_unfinished([self.machine.update_growth(change.job_id, change.spec)])
         await self.recall(_dependency_ids([change.spec]))
-        job_id, revision = change.job_id, await self.request(change)
+        job_id = change.job_id
+        revision = await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
             await self._wait_for_change(job_id)
         return view

@@ -195,7 +195,8 @@ class HostList:
             for name, host in changes.items():
                 numbers[host.state if host else HostState.EXPIRED][name] = host.number if host else 0
             with_work = frozenset(name for name, host in changes.items() if host and host.is_removed and host.has_work)
-            active, expired = numbers[HostState.ACTIVE], numbers[HostState.EXPIRED]
+            active = numbers[HostState.ACTIVE]
+            expired = numbers[HostState.EXPIRED]
             post(HostsChanged(active, expired, numbers[HostState.REMOVED], with_work))
             for name in numbers[HostState.REMOVED]:
                 self._gossip.remove(name, has_stopped=True)

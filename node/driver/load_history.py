@@ -84,7 +84,9 @@ class LoadHistory:
             self.save()
 
     def sample(self) -> None:
-        by_node, cluster, unix_s = {self._machine.node: self._local_counters()}, LoadSample(), self._clock()
+        by_node = {self._machine.node: self._local_counters()}
+        cluster = LoadSample()
+        unix_s = self._clock()
         for node in self._machine.nodes():
             if node.state is Membership.ALIVE and node.report is not None:
                 counters = by_node.setdefault(node.name, self._counters_of(node.name))
@@ -96,7 +98,8 @@ class LoadHistory:
         self.cluster.add(unix_s, cluster)
 
     def _load(self, node: NodeStatus, counters: LoadCounters, before: LoadCounters) -> LoadSample:
-        report, leads = node.report, node.name == self._machine.leader
+        report = node.report
+        leads = node.name == self._machine.leader
         assert report is not None
         if counters.ended < before.ended:  # its agent has restarted
             before = LoadCounters()
@@ -116,7 +119,8 @@ class LoadHistory:
         )
 
     def _local_counters(self) -> LoadCounters:
-        counts, queue = self._machine.counts, self._machine.queue_length(trio.current_time())
+        counts = self._machine.counts
+        queue = self._machine.queue_length(trio.current_time())
         return LoadCounters(
             counts[Count.ATTEMPT_ENDED], counts[Count.ATTEMPT_FAILED], queue.waiting, int(queue.oldest_wait_s)
         )

@@ -194,7 +194,8 @@ class Members:
         return 2 * probe_interval_s * (1 + others.bit_length()) if others else 0.0
 
     def publish(self, number: int, boot_epoch: int, *, settled: bool) -> None:
-        self._number, self._boot_epoch = number if settled else None, boot_epoch
+        self._number = number if settled else None
+        self._boot_epoch = boot_epoch
         if settled and not self._state_digest:
             self._state_digest = self._peers.replicated.current()
         announcement = NodeAnnouncement(
@@ -233,7 +234,8 @@ class Members:
 
         `on_up` is called when a node comes up.
         """
-        self._post, self._on_up = post, on_up
+        self._post = post
+        self._on_up = on_up
         for member in self._gossip.members():
             self._sync_member(member)
             for key, value in self._gossip.state_of(member.name).items():

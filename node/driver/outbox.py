@@ -28,7 +28,8 @@ from node.peers.rpc import Peers
 
 _BATCH: Codec[Sequence[bytes]] = msgpack(list[bytes])
 METHOD = Method("deliver", _BATCH, _BATCH)
-DELIVER_TIMEOUT_S, DELIVER_TIMEOUT_MAX_S = 5.0, 20.0
+DELIVER_TIMEOUT_S = 5.0
+DELIVER_TIMEOUT_MAX_S = 20.0
 SLOW_FACTOR = 4.0
 """After a slow call, the next timeout is this multiple of its duration.
 
@@ -128,7 +129,8 @@ class Outbox:
 
     async def _deliver_local(self) -> None:
         while self._local:
-            batch, self._local = self._local[:LOCAL_BATCH_MAX], self._local[LOCAL_BATCH_MAX:]
+            batch = self._local[:LOCAL_BATCH_MAX]
+            self._local = self._local[LOCAL_BATCH_MAX:]
             self._received(self._peers.name, *batch)
             if self._local:
                 await trio.lowlevel.checkpoint()
@@ -154,7 +156,8 @@ class Outbox:
         self._start_sending(to, queue)
 
     async def _call(self, to: str, batch: Sequence[bytes]) -> Sequence[bytes]:
-        began_s, timeout_s = trio.current_time(), self._long_timeouts_s.pop(to, DELIVER_TIMEOUT_S)
+        began_s = trio.current_time()
+        timeout_s = self._long_timeouts_s.pop(to, DELIVER_TIMEOUT_S)
         try:
             return await self._peers.call(to, METHOD, batch, timeout_s)
         finally:

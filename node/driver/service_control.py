@@ -113,7 +113,8 @@ class ServiceControl:
 
     def as_clone(self, key: str, name: str) -> JobSpec:
         """Return a container's spec with another root volume, and without its names, MAC address and ports."""
-        service, spec = self.show(key).service, self.spec_of(key)
+        service = self.show(key).service
+        spec = self.spec_of(key)
         if spec is None or not spec.files.root_volume:
             raise InvalidValue("like", service.name, "Use the name of a system container.")
         root = root_volume_name(name)
@@ -133,7 +134,8 @@ class ServiceControl:
 
         May raise UnknownService.
         """
-        service, spec = self.show(key).service, self.spec_of(key)
+        service = self.show(key).service
+        spec = self.spec_of(key)
         assert spec is not None
         return DeployService(
             service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True, retained=retained
@@ -176,7 +178,8 @@ class ServiceControl:
         # The agent itself listens on the services' ports on loopback. The scheduler checks which service owns those.
         busy = listening_ports(self._gateways) - self.machine.published_ports() if publish else frozenset()
         for published in publish:
-            port, protocol = published.host_port or published.port, published.protocol.value
+            port = published.host_port or published.port
+            protocol = published.protocol.value
             if port in self._closed or (protocol, port) in busy:
                 expected = (
                     f"A node already uses this port. Publish another one, such as {port + 8000}:{published.port}."

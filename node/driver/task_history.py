@@ -42,7 +42,8 @@ class _Series:
 
     def add(self, elapsed_s: float, usage: Usage) -> None:
         # The CPU counter of a plain process decreases when one of its children exits.
-        used_ns, self._counter_ns = max(0, usage.cpu_ns - self._counter_ns), usage.cpu_ns
+        used_ns = max(0, usage.cpu_ns - self._counter_ns)
+        self._counter_ns = usage.cpu_ns
         start = self._times[-1]
         self.latest = _step(start, start + elapsed_s, used_ns, usage.memory_bytes)
         if self._samples_in_step == 0:
@@ -85,7 +86,8 @@ class TaskHistory:
 
     def sample(self, now_s: float) -> None:
         """Sample all containers. `now_s` is a monotonic time, so that a clock change does not distort the rates."""
-        elapsed_s, self._sampled_s = now_s - self._sampled_s, now_s
+        elapsed_s = now_s - self._sampled_s
+        self._sampled_s = now_s
         previous, self._running = self._running, {}
         for name, usage in self._containers().items():
             if series := previous.pop(name, None):

@@ -36,7 +36,8 @@ class Histogram:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return (upper bound, cumulative count) pairs in Prometheus format."""
-        buckets, total = [], 0
+        buckets = []
+        total = 0
         for bound, count in zip([*map(str, self.bounds), "+Inf"], self.counts, strict=True):
             total += count
             buckets.append((bound, float(total)))

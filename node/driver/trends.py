@@ -79,7 +79,8 @@ class Trend:
         Samples with a later time are discarded, because they mean that the clock was set back.
         """
         for name, span in SPANS.items():
-            steps, now = self._steps[name], TrendStep(int(unix_s // span.step_s))
+            steps = self._steps[name]
+            now = TrendStep(int(unix_s // span.step_s))
             while steps and (last := _decode(steps[-1])).number >= now.number:
                 steps.pop()
                 now = last if last.number == now.number else now

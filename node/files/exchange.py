@@ -104,7 +104,8 @@ class FileExchange:
 
     async def locate(self, owner: str, digests: Sequence[str] | None, action: str = "") -> Copies:
         """Return the copies of archives on all reachable nodes, and apply `action` (see `_Query`) to them."""
-        query, copies = _Query(owner, None if digests is None else list(digests), action), Copies()
+        query = _Query(owner, None if digests is None else list(digests), action)
+        copies = Copies()
         responses = await call_all([self._peers.name, *self._alive()], lambda node: self._query(node, query))
         for node, located in responses.items():
             for digest, copy in located.items():
@@ -154,13 +155,15 @@ class FileExchange:
 
     async def open(self, owner: str, digest: str, offset: int = 0) -> tuple[int, AsyncIterator[bytes]]:
         """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""
-        size_bytes, nodes = self.store.size(owner, digest), [self._peers.name]
+        size_bytes = self.store.size(owner, digest)
+        nodes = [self._peers.name]
         if size_bytes is None and (nodes := preferred_hosts(f"{owner}/{digest}", self._alive())[:1]):
             copy = (await self._query(nodes[0], _Query(owner, [digest]))).get(digest)
             size_bytes = copy.size_bytes if copy is not None else None
         if size_bytes is None:
             copies = await self._copies_of(owner, digest)
-            size_bytes, nodes = max(stored_copy.size_bytes for stored_copy in copies.values()), list(copies)
+            size_bytes = max(stored_copy.size_bytes for stored_copy in copies.values())
+            nodes = list(copies)
         return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
 
     async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:

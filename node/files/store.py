@@ -126,7 +126,9 @@ class FileStore:
         self._require_space()
         self._root.mkdir(mode=0o700, exist_ok=True)
         self._incoming.mkdir(exist_ok=True)
-        temporary, checksum, size_bytes = self._incoming / os.urandom(12).hex(), hashlib.sha256(), 0
+        temporary = self._incoming / os.urandom(12).hex()
+        checksum = hashlib.sha256()
+        size_bytes = 0
         try:
             with temporary.open("xb") as file:
                 async for chunk in _joined(chunks):

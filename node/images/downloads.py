@@ -47,7 +47,8 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
     Retries use exponential backoff, and an attempt that makes progress resets the count. Raises FetchInterrupted after
     `ATTEMPTS_MAX` attempts.
     """
-    attempt, offset = 0, await trio.to_thread.run_sync(_size_bytes, target)
+    attempt = 0
+    offset = await trio.to_thread.run_sync(_size_bytes, target)
     while True:
         try:
             await download(target, open_stream(offset), bytes_max)

@@ -348,7 +348,8 @@ class ImageExchange:
         if len(resolved := split_stack(await self.digest_of(reference, owner))) > 1:
             raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")
         digest = await self.ensure_content(resolved[0])
-        metadata, size_bytes = self.store.metadata(digest), (await self.store.canonical_tar(digest)).size_bytes
+        metadata = self.store.metadata(digest)
+        size_bytes = (await self.store.canonical_tar(digest)).size_bytes
         config = docker_config(digest, metadata.config, self.stop_signal(digest), await self.volumes(resolved[0]))
         return docker_archive(self.store.export(digest), size_bytes, config)
 

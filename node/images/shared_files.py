@@ -48,14 +48,16 @@ def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: C
 
     Raises OSError if the new image cannot be modified.
     """
-    entries, root = read_entries(image), os.fsencode(image / "rootfs")
+    entries = read_entries(image)
+    root = os.fsencode(image / "rootfs")
     aliases: dict[bytes, list[bytes]] = defaultdict(list)
     for entry in entries:
         if entry.kind is EntryKind.HARD_LINK:
             aliases[entry.target].append(entry.path)
     # Earlier releases stored file capabilities in another form.
     attempts_left = {entry: CANDIDATES_MAX for entry in entries if entry.size_bytes and not entry.capability}
-    held, saved_bytes = os.fsencode(image / "candidate"), 0
+    held = os.fsencode(image / "candidate")
+    saved_bytes = 0
     for entry, candidate in files_of(stored):
         if not attempts_left.get(entry):
             continue

@@ -279,7 +279,8 @@ class ImageStore:
     ) -> AsyncGenerator[str | Image, None]:
         """Build an image and store it under NAME[:TAG]. Yields progress messages and then the image."""
         image_name = parse_image_name(name)
-        archive, scratch = self._new_path("tar"), self._new_path("build")
+        archive = self._new_path("tar")
+        scratch = self._new_path("build")
         if self._building:
             raise Busy("This node is already building an image. Wait for it to finish, or build on another node.")
         self._building = True
@@ -325,14 +326,17 @@ class ImageStore:
                 f"Image {digest} is in use by {', '.join(self.users(digest)[:8])}. Stop its containers first."
             )
         # Remove the image and its names from the index first, so that it cannot be acquired in the meantime.
-        metadata, names = self._stored.pop(digest), self._names
-        self._names, self._exporting = remaining, None
+        metadata = self._stored.pop(digest)
+        names = self._names
+        self._names = remaining
+        self._exporting = None
         directory = self._directory / disk_layout.hex_of(digest)
         try:
             await _run_in_thread_shielded(partial(self.on_remove, directory / "rootfs"))
             trash_path = await _run_in_thread_shielded(partial(disk_layout.unpublish, directory, self._incoming))
         except BaseException:
-            self._stored[digest], self._names = metadata, names
+            self._stored[digest] = metadata
+            self._names = names
             raise
         self._uses.forget(digest)
         self._notify_subscribers()
@@ -407,7 +411,8 @@ class ImageStore:
                 is_new = metadata.digest not in self._stored
                 metadata = await self._publish(directory, metadata)
                 if is_new and self._saved_bytes is not None:
-                    self._saved_bytes, saved_bytes = self._saved_bytes + saved_bytes, 0
+                    self._saved_bytes = self._saved_bytes + saved_bytes
+                    saved_bytes = 0
                 await self._set_name(name, metadata.digest)
         finally:
             await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))

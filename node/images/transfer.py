@@ -67,7 +67,8 @@ class ImageTransfers:
     """Serves this node's images to other nodes, and reads theirs."""
 
     def __init__(self, store: ImageStore, peers: Peers) -> None:
-        self._store, self._peers = store, peers
+        self._store = store
+        self._peers = peers
         peers.register(READ_METHOD, self._on_read)
         peers.register(FILES_METHOD, self._on_files)
         peers.register(DELTA_METHOD, self._on_delta)
@@ -111,7 +112,8 @@ class ImageTransfers:
         return await trio.to_thread.run_sync(_omit_parts, await self._on_read(sender, read), parts)
 
     async def _on_read(self, sender: str, read: _ReadRequest) -> bytes:
-        data, bytes_max = bytearray(), min(max(read.bytes_max, 0), READ_BYTES_MAX)
+        data = bytearray()
+        bytes_max = min(max(read.bytes_max, 0), READ_BYTES_MAX)
         async with aclosing(self._store.export(read.digest, read.offset)) as pieces:
             async for piece in pieces:
                 data += piece
@@ -141,9 +143,11 @@ def _read_parts(read: _ReadRequest, local_files: Sequence[_LocalFile]) -> tuple[
     window_end = read.offset + read.bytes_max
     first = bisect.bisect_right(local_files, read.offset, key=lambda file: file.end)
     last = bisect.bisect_left(local_files, window_end, key=lambda file: file.start)
-    parts, contents = [], []
+    parts = []
+    contents = []
     for file in local_files[first:last]:
-        start, end = max(file.start, read.offset), min(file.end, window_end)
+        start = max(file.start, read.offset)
+        end = min(file.end, window_end)
         try:
             with closing_fd(os.open(file.path, os.O_RDONLY | os.O_NOFOLLOW)) as file_fd:
                 content = os.pread(file_fd, end - start, start - file.start)

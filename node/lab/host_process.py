@@ -32,8 +32,15 @@ from pathlib import Path
 
 from node.lab import unit_limits
 
-CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWPID, CLONE_NEWNET = 0x00020000, 0x04000000, 0x20000000, 0x40000000
-MS_BIND, MS_REC, MS_PRIVATE, MS_SLAVE, MS_SHARED = 0x1000, 0x4000, 0x40000, 0x80000, 0x100000
+CLONE_NEWNS = 0x00020000
+CLONE_NEWUTS = 0x04000000
+CLONE_NEWPID = 0x20000000
+CLONE_NEWNET = 0x40000000
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_PRIVATE = 0x40000
+MS_SLAVE = 0x80000
+MS_SHARED = 0x100000
 MNT_DETACH = 2
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -235,7 +242,10 @@ def detach() -> None:
 
 def main(arguments: list[str], first_exec: Exec = _exec) -> int:
     """Start a host process. `first_exec` runs the agent for the first time."""
-    netns, directory, log, command = arguments[0], Path(arguments[1]), Path(arguments[2]), arguments[3:]
+    netns = arguments[0]
+    directory = Path(arguments[1])
+    log = Path(arguments[2])
+    command = arguments[3:]
     isolated = netns != "-"
     if isolated:
         enter_network(netns)

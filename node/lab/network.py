@@ -35,7 +35,8 @@ class NetworkFailure(LabFailure):
 
 
 def make_fabric() -> None:
-    fabric, bridge = layout.fabric(), layout.FABRIC_BRIDGE
+    fabric = layout.fabric()
+    bridge = layout.FABRIC_BRIDGE
     _ip("netns", "add", fabric)
     _ip_batch(fabric, ["link set lo up", f"link add {bridge} type bridge", f"link set {bridge} up"])
 
@@ -56,8 +57,10 @@ def make_node(number: int, node_count: int) -> None:
     The agent adds the routes to other nodes' containers once it has their owners. Any earlier, traffic from containers
     would appear to come from the node itself, which may reach all containers.
     """
-    name, port = layout.namespace(layout.node_name(number)), layout.fabric_port(number)
-    address, neighbours = "", []
+    name = layout.namespace(layout.node_name(number))
+    port = layout.fabric_port(number)
+    address = ""
+    neighbours = []
     if node_count > ARP_NODES_MAX:
         address = f"address {_hardware_address(number)} "
         neighbours = [
@@ -118,7 +121,8 @@ def cut(pairs: Iterable[tuple[int, int]]) -> None:
         f"add chain {TABLE} forward {{ type filter hook forward priority 0; policy accept; }}",
     ]
     for one, two in pairs:
-        first_port, second_port = layout.fabric_port(one), layout.fabric_port(two)
+        first_port = layout.fabric_port(one)
+        second_port = layout.fabric_port(two)
         lines += [
             f'add rule {TABLE} forward iifname "{first_port}" oifname "{second_port}" drop',
             f'add rule {TABLE} forward iifname "{second_port}" oifname "{first_port}" drop',

@@ -21,7 +21,9 @@ _LISTENING = 1 << 10
 _GET_TABLES = 10 << 8 | 1
 _GET_ELEMENTS = 10 << 8 | 13
 _INET_TABLES = struct.pack("=BBH", 1, 0, 0)
-_TABLE, _SET, _ELEMENTS = 1, 2, 3
+_TABLE = 1
+_SET = 2
+_ELEMENTS = 3
 _KEY = _VALUE = 1
 _PROTOCOLS = {int(socket.IPPROTO_TCP): "tcp", int(socket.IPPROTO_UDP): "udp"}
 

@@ -104,7 +104,8 @@ def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
     On timeout, raise LabFailure with the log of a node that does not.
     """
     deadline = time.monotonic() + timeout_s
-    waiting, turns = list(lab.nodes), cycle(lab.nodes)
+    waiting = list(lab.nodes)
+    turns = cycle(lab.nodes)
     while True:
         # Poll only one node until it is ready, because polling all would use the CPU that they need to start.
         if _sees_all(lab, waiting[0]):

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 
     from node.ledger.etcd.ledger import EtcdLedger
 
-LOCATION_TABLE, ETCD = "place", "etcd"
+LOCATION_TABLE = "place"
+ETCD = "etcd"
 FILE_ROWS, ETCD_ROWS = 5_000, 100
 """Number of rows copied per commit. It is small enough to delay other commits by only milliseconds."""
 FINAL_ROWS_MAX = 100
@@ -236,7 +237,8 @@ class HomeRecord:
             if is_new and not etcd.is_authoritative:
                 await etcd.set_authoritative(authoritative=True)
             if etcd.is_authoritative:
-                self._etcd, self._access = etcd, access
+                self._etcd = etcd
+                self._access = access
                 return
             await etcd.close()
 
@@ -290,7 +292,8 @@ class HomeRecord:
         async with self._pause() as remaining:
             await etcd.commit(remaining)
             await self._file.commit([_location_row(access)])
-            self._etcd, self._access = etcd, access
+            self._etcd = etcd
+            self._access = access
             await etcd.set_authoritative(authoritative=True)
         self._on_moved()
         await self._clear_file()
@@ -329,7 +332,8 @@ class HomeRecord:
                 await target.commit(changes[first : first + batch_rows])
             if len(self._changed) <= FINAL_ROWS_MAX:
                 return
-            changes, self._changed = tuple(self._changed.values()), {}
+            changes = tuple(self._changed.values())
+            self._changed = {}
 
     @asynccontextmanager
     async def _pause(self) -> AsyncIterator[Sequence[Change]]:

@@ -15,7 +15,8 @@ class UnownedLedgers:
     """Searches etcd for the ledgers of home nodes that gossip has no record of."""
 
     def __init__(self, config: AgentConfig, locator: RecordLocator) -> None:
-        self._prefix, self._cluster = config.ledger.etcd_prefix, config.cluster.name
+        self._prefix = config.ledger.etcd_prefix
+        self._cluster = config.cluster.name
         self._locator = locator
         self._has_work: dict[str, bool] = {}
         """Whether each ledger without a holder has unfinished jobs. Nobody writes such a ledger, so it is read once."""

@@ -17,12 +17,19 @@ from typing import NamedTuple
 
 from node.network.netlink import ACKNOWLEDGED, DUMP, NESTED, NETFILTER, attribute, attributes, query_netlink
 
-_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
-_ORIGINAL, _REPLY, _FILTER = 1, 2, 25
-_IP, _PROTOCOL = 1, 2
-_SOURCE_PORT, _DESTINATION_PORT = 2, 3
-_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT = 1, 0b101000
-_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL = 2, 0b1001
+_GET = 1 << 8 | 1
+_DELETE = 1 << 8 | 2
+_ORIGINAL = 1
+_REPLY = 2
+_FILTER = 25
+_IP = 1
+_PROTOCOL = 2
+_SOURCE_PORT = 2
+_DESTINATION_PORT = 3
+_ORIGINAL_FLAGS = 1
+_BY_PROTOCOL_AND_DESTINATION_PORT = 0b101000
+_REPLY_FLAGS = 2
+_BY_SOURCE_AND_PROTOCOL = 0b1001
 
 Endpoint = tuple[str, int]
 
@@ -69,7 +76,8 @@ def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
 
     for message in [*query_netlink(NETFILTER, _GET, DUMP, head + wanted)]:
         tuples = _nested(message[4:])
-        original, reply = _nested(tuples[_ORIGINAL]), _nested(tuples[_REPLY])
+        original = _nested(tuples[_ORIGINAL])
+        reply = _nested(tuples[_REPLY])
         if _nested(original[_PROTOCOL])[1][0] == socket.IPPROTO_UDP:
             key = head + attribute(_ORIGINAL | NESTED, tuples[_ORIGINAL])
             yield _Flow(endpoint(original, destination, _DESTINATION_PORT), endpoint(reply, source, _SOURCE_PORT), key)

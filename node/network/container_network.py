@@ -125,7 +125,8 @@ class ContainerNetwork:
         networks = self._networks = settings.networks
         self._directory = directory
         self._records = AttachmentRecords(directory)
-        held, quarantined = self._records.attachments.values(), self._records.quarantined()
+        held = self._records.attachments.values()
+        quarantined = self._records.quarantined()
         self._pools = {
             name: AddressPool(range_, _addresses_in(name, held), _within(range_, quarantined))
             for name, (_, range_) in networks.items()
@@ -207,7 +208,8 @@ class ContainerNetwork:
         Raises NetworkError on failure.
         """
         with self._rules_lock:
-            hurries, refuses = self._kernel_supports(SYN_TIMEOUTS), self._kernel_supports(rules.EARLY_REFUSAL)
+            hurries = self._kernel_supports(SYN_TIMEOUTS)
+            refuses = self._kernel_supports(rules.EARLY_REFUSAL)
             self._context = replace(self._context, has_syn_timeout=hurries, has_early_reject=refuses)
         wanted_names = set(wanted)
         for attachment in [*self._records.attachments.values()]:
@@ -438,7 +440,8 @@ class ContainerNetwork:
         Raises NetworkError on failure.
         """
         with self._rules_lock:
-            before, after = (self._routes, self._addresses), (routes, addresses)
+            before = (self._routes, self._addresses)
+            after = (routes, addresses)
             if after == before:
                 return
             self._rule_loader.run(rules.services_changed(self._context, before, after))
@@ -447,7 +450,8 @@ class ContainerNetwork:
         old_backends, new_backends = (
             {at for route in known.values() for at in route.backends} for known in (before[1], addresses)
         )
-        old_udp, new_udp = udp_backends(before[0]), udp_backends(routes)
+        old_udp = udp_backends(before[0])
+        new_udp = udp_backends(routes)
         # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
         removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
         removed = {backend for backend in removed if (backend[0], 0) not in new_backends}
@@ -737,7 +741,8 @@ def _addresses_in(network: str, attachments: Iterable[Attachment]) -> dict[str, 
 
 
 def _within(range_: AddressRange, quarantined: Mapping[str, float]) -> dict[str, float]:
-    first, last = range_.network[0], range_.network[-1]
+    first = range_.network[0]
+    last = range_.network[-1]
     return {address: until_s for address, until_s in quarantined.items() if first <= type(first)(address) <= last}
 
 

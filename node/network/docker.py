@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from node.base.host.preflight.firewall import FORWARDED_MARK
 from node.network.bridges import NetworkError, has_interface, run
 
-LINK, CHAIN = "docker0", "DOCKER-USER"
+LINK = "docker0"
+CHAIN = "DOCKER-USER"
 PROGRAMS = ("iptables", "ip6tables")
 """These programs work whether Docker's rules are in nftables or in iptables-legacy."""
 FORWARDED = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
@@ -25,7 +26,8 @@ def allow_bridges(bridges: Iterable[str]) -> bool:
 
     Return whether any were added. Raises NetworkError on failure.
     """
-    changed, groups = False, [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
+    changed = False
+    groups = [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
     for program, present in _chains() if has_interface(LINK) else ():
         for rules in groups:
             if not all(f"-A {CHAIN} {rule}" in present for rule in rules):

@@ -28,8 +28,12 @@ FALLBACK_LABEL = f"{PLACEHOLDER}:0"
 It is an alias, because UCX would use an address whose label is exactly the primary name of any interface.
 """
 LABEL_CHARS_MAX = 15
-_NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
-_ADDRESS, _LOCAL, _LABEL = 1, 2, 3
+_NEW_ADDRESS = 20
+_DELETE_ADDRESS = 21
+_GET_ADDRESS = 22
+_ADDRESS = 1
+_LOCAL = 2
+_LABEL = 3
 _CREATE_OR_REPLACE = 0x500
 _MESSAGE = struct.Struct("=4BI")
 """The family, prefix length, flags, scope and interface index of an address."""

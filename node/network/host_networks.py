@@ -80,7 +80,8 @@ def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
     """Choose the container bridge, preferring the former default if containers still use it. Raises NetworkError."""
     if wanted != default or (INTERFACES / default).exists():
         return wanted
-    former, expected = find_bridge(FORMER_DEFAULT), set(addresses)
+    former = find_bridge(FORMER_DEFAULT)
+    expected = set(addresses)
     if former is None or not former.addresses & expected:
         return wanted
     return FORMER_DEFAULT if former.has_containers or former.addresses <= expected else wanted
@@ -149,7 +150,8 @@ def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostR
 
 
 def _route(line: dict[str, Any]) -> HostRoute:
-    via, protocol = line.get("gateway", ""), str(line.get("protocol", ""))
+    via = line.get("gateway", "")
+    protocol = str(line.get("protocol", ""))
     return HostRoute(ip_network(line["dst"]), line.get("dev", ""), via, protocol, protocol == "kernel" and not via)
 
 

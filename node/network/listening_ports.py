@@ -45,9 +45,11 @@ def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
     DNS sockets on `gateways` are excluded. The rules never redirect queries to them, so a service may publish the DNS
     port.
     """
-    ports, dns_sockets = set(), {(_proc_format(gateway), DNS_PORT) for gateway in gateways}
+    ports = set()
+    dns_sockets = {(_proc_format(gateway), DNS_PORT) for gateway in gateways}
     for table in ("tcp", "tcp6", "udp", "udp6"):
-        protocol, state = table[:3], LISTENING if table.startswith("tcp") else UNCONNECTED
+        protocol = table[:3]
+        state = LISTENING if table.startswith("tcp") else UNCONNECTED
         ports |= {(protocol, number) for _, number in set(_listening(PROC_NET / table, state)) - dns_sockets}
     return frozenset(ports)
 

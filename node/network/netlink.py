@@ -14,13 +14,20 @@ from ipaddress import IPv4Address, IPv6Address
 
 ROUTE, NETFILTER = 0, 12
 """Netlink families."""
-REQUEST, ACKNOWLEDGED, DUMP = 0x1, 0x5, 0x301
+REQUEST = 0x1
+ACKNOWLEDGED = 0x5
+DUMP = 0x301
 NESTED = 1 << 15
-_ERROR, _DONE = 2, 3
-_GET_ADDRESS, _GET_ROUTE, _GET_TABLE = 22, 26, 10 << 8 | 1
+_ERROR = 2
+_DONE = 3
+_GET_ADDRESS = 22
+_GET_ROUTE = 26
+_GET_TABLE = 10 << 8 | 1
 _SOL_NETLINK, _STRICT = 270, 12
 """The socket option that makes the kernel filter its responses (Linux 4.20)."""
-_MAIN_TABLE, _TABLE_NAME, _TABLE_HANDLE = 254, 1, 4
+_MAIN_TABLE = 254
+_TABLE_NAME = 1
+_TABLE_HANDLE = 4
 HEADER = struct.Struct("=IHHII")
 _PIECE_BYTES = 1 << 16
 _TIMEOUT_S = 5.0
@@ -70,7 +77,8 @@ def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[b
             connection.setsockopt(_SOL_NETLINK, _STRICT, 1)
         connection.send(HEADER.pack(HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
-            piece, offset = connection.recv(_PIECE_BYTES), 0
+            piece = connection.recv(_PIECE_BYTES)
+            offset = 0
             while offset < len(piece):
                 length, kind, *_ = HEADER.unpack_from(piece, offset)
                 content = piece[offset + HEADER.size : offset + length]

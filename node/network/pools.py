@@ -30,7 +30,8 @@ class AddressRange(NamedTuple):
     def parse(cls, network: str, network6: str = "") -> AddressRange:
         """Parse networks such as "10.77.1.0/24" and "fd77:0:0:1::/64". Raises NetworkError if either is invalid."""
         try:
-            four, six = ip_network(network), ip_network(network6) if network6 else None
+            four = ip_network(network)
+            six = ip_network(network6) if network6 else None
         except ValueError as error:
             raise NetworkError(f"The address pool {network} {network6} is not valid: {error}.") from None
         if not isinstance(four, IPv4Network) or four.num_addresses < 4:
@@ -100,7 +101,8 @@ class AddressPool:
         return max(0, self.range.network.num_addresses - 2 - len(self._taken) - resting)
 
     def _find_free(self, now_s: float) -> int:
-        first, count = int(self.range.network[1]), self.range.network.num_addresses - 2
+        first = int(self.range.network[1])
+        count = self.range.network.num_addresses - 2
         for step in range(count):
             candidate = first + (self._next - first + step) % count
             if candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s:

@@ -33,7 +33,8 @@ def usable(routes: Routes) -> dict[str, str]:
     """Drop impossible routes, where the pool and the node have different IP versions or the node is on loopback."""
     result = {}
     for pool, node in routes.items():
-        network, address = ipaddress.ip_network(pool), ipaddress.ip_address(node)
+        network = ipaddress.ip_network(pool)
+        address = ipaddress.ip_address(node)
         if network.version == address.version and not address.is_loopback:
             result[pool] = node
     return result

@@ -17,10 +17,15 @@ ELEMENTS_MAX = 1000
 """The number of elements that fit into one netlink attribute, whose length has 16 bits."""
 FAMILY_NUMBERS = {"inet": 1, "bridge": 7}
 _SUBSYSTEM = 10
-_BATCH_BEGIN, _BATCH_END = 16, 17
-_ADD, _DELETE = _SUBSYSTEM << 8 | 12, _SUBSYSTEM << 8 | 14
-_TABLE, _SET, _ELEMENTS = 1, 2, 3
-_KEY, _DATA = 1, 2
+_BATCH_BEGIN = 16
+_BATCH_END = 17
+_ADD = _SUBSYSTEM << 8 | 12
+_DELETE = _SUBSYSTEM << 8 | 14
+_TABLE = 1
+_SET = 2
+_ELEMENTS = 3
+_KEY = 1
+_DATA = 2
 _LIST_ITEM = _VALUE = 1
 
 

@@ -203,8 +203,11 @@ class AwaitContainer(Step, frozen=True):
         return f"wait for {self.name} to {'start' if self.running else 'stop'}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        name, goal, reported = self.name, "running" if self.running else "stopped", ""
-        status, placed_s = (yield from call(API.get_service(name, owner=self.owner))), (yield Pause(0))
+        name = self.name
+        goal = "running" if self.running else "stopped"
+        reported = ""
+        status = yield from call(API.get_service(name, owner=self.owner))
+        placed_s = yield Pause(0)
         checked_s = placed_s
         while _state(status) != goal:
             if bool(status["replicas"]) != self.running:
@@ -260,7 +263,8 @@ def _while_stopped(
     container: Container, action: str, steps: Sequence[Step], later: Sequence[Step] = ()
 ) -> Program[Plan]:
     """Plan to stop a container for some steps. If it was running, it is started again even if they fail."""
-    name, owner = container.name, container.owner
+    name = container.name
+    owner = container.owner
     if container.unavailable:
         raise problem(
             f"Cannot {action} the container {name}: {UNAVAILABLE}. Run `fofoca volume ls`.",
@@ -273,7 +277,8 @@ def _while_stopped(
         yield API.update_service(name, {}, plan=1, owner=owner)
     except ApiProblem as error:
         raise reworded(error, f"Cannot stop {name}, because it could not be started again: {error}") from None
-    start, wait = SetRunning(name, True, owner=owner, when=When.ALWAYS), AwaitContainer(name, True, owner=owner)
+    start = SetRunning(name, True, owner=owner, when=When.ALWAYS)
+    wait = AwaitContainer(name, True, owner=owner)
     return Plan([*_stop(name, owner), *steps, start, *later, wait], [name])
 
 
@@ -285,9 +290,11 @@ def plan_creation(name: str, owner: str | None, definition: Definition, *, clean
 
     `clean` first deletes the files and snapshots that an earlier container of this name has left.
     """
-    root, command = root_volume_name(name), definition.get("argv") or definition.get("arguments")
+    root = root_volume_name(name)
+    command = definition.get("argv") or definition.get("arguments")
     body = {"stop_grace_s": STOP_GRACE_S, **({} if command else {"argv": [INIT]}), **definition}
-    files, life = body.get("files", {}), body.get("life", {})
+    files = body.get("files", {})
+    life = body.get("life", {})
     mounts = [*files.get("volumes", ()), {"name": "own", "folder": root, "target": "/"}]
     body |= {"name": name, "replicas": 0, "files": files | {"volumes": mounts}}
     body["networking"] = {"hostname": name} | body.get("networking", {})
@@ -365,7 +372,8 @@ def plan_restore(name: str, owner: str | None, snapshot: str) -> Program[Plan]:
 
 def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
     """Plan to move a container's volumes as a whole or not at all. Its snapshots follow once it runs."""
-    container, target = (yield from find(name, owner)), (yield from require_node(node))
+    container = yield from find(name, owner)
+    target = yield from require_node(node)
     nodes = {key: volume["node"] for key, volume in (yield from volumes_of(owner)).items() if volume["node"] != node}
     if unavailable := container.unavailable_snapshots:
         yield warning(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}.")
@@ -398,7 +406,8 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
 
 def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None) -> Program[Plan]:
     """Plan a stopped clone of a container or of its snapshot, on the same node."""
-    container, root = (yield from find(name, owner)), root_volume_name(new_name)
+    container = yield from find(name, owner)
+    root = root_volume_name(new_name)
     create = CreateContainer(new_name, {"replicas": 0}, like=name, owner=owner)
     yield from _check_new(create)
     if root in (yield from volumes_of(owner)):
@@ -416,7 +425,8 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
 
 def plan_removal(name: str, owner: str | None, snapshot: str | None, *, force: bool, lost: bool) -> Program[Plan]:
     """Plan to delete a container with its snapshots, or only one snapshot."""
-    container, root = (yield from find(name, owner)), root_volume_name(name)
+    container = yield from find(name, owner)
+    root = root_volume_name(name)
     unavailable = {snapshot_volume_name(name, snapshot_name) for snapshot_name in container.unavailable_snapshots}
     unavailable |= {root} if container.unavailable else set()
     if snapshot is not None:

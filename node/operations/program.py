@@ -114,7 +114,8 @@ def is_temporary(error: ApiProblem) -> bool:
 
 def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:
     """Run a program, and repeat it after temporary errors. Raises the last ApiProblem after `PATIENCE_S`."""
-    first_s, reported = None, ""
+    first_s = None
+    reported = ""
     while True:
         try:
             return (yield from attempt())

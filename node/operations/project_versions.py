@@ -93,7 +93,8 @@ def recorded(
     """Return the project with the current state of its services as its newest version, or None if it has none."""
     versions = list(project.versions) if project is not None else []
     last = versions[-1] if versions else ProjectVersion(0, 0.0, {})
-    dependencies, members = {**last.depends_on, **depends_on}, {}
+    dependencies = {**last.depends_on, **depends_on}
+    members = {}
     for name, service in services.items():
         spec = service.spec_of(service.version) or service.versions[-1].spec
         # A service that this deployment did not include may be stopped.

@@ -146,7 +146,8 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
     """Check all services against the cluster without changing anything. Raises ApiProblem with the member `service`."""
     _check_distinct_ports(body.services)
     plans: dict[str, ServiceDocument] = {}
-    replaced, bodies = set(body.remove), []
+    replaced = set(body.remove)
+    bodies = []
     for service in body.services:
         try:
             plan = plans[service.name] = yield from _check_service(service, owner, replaced, body.shared_volumes)
@@ -249,7 +250,8 @@ def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]
 
 
 def plan_start(project: str, owner: str | None, body: Selection) -> Program[Plan]:
-    selected, steps = (yield from _select(project, owner, body.services)), []
+    selected = yield from _select(project, owner, body.services)
+    steps = []
     for stage in stages_of(selected, body.depends_on or {}):
         counts = {name: (body.replicas or {}).get(name, 1) for name in stage if not selected[name]["replicas"]}
         steps += _scale(counts, owner, shared=body.shared_volumes)
@@ -278,7 +280,8 @@ def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Pro
 
 def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str]]:
     """Group services, so that each group depends only on earlier groups."""
-    sorter, stages = TopologicalSorter({**dict.fromkeys(names, ()), **depends_on}), []
+    sorter = TopologicalSorter({**dict.fromkeys(names, ()), **depends_on})
+    stages = []
     try:
         sorter.prepare()
     except CycleError:  # Partial deployments of different files can store a cycle.

@@ -159,7 +159,10 @@ def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
 
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
-    host, steps, skipped, without_backups = body.lost_host, [], [], []
+    host = body.lost_host
+    steps = []
+    skipped = []
+    without_backups = []
     volumes = [volume for volume in (yield from call(API.list_volumes(owner=owner))) if volume["node"] == host]
     if not (lost := [volume for volume in volumes if is_unavailable(volume)]):
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
@@ -193,7 +196,8 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
     if not (eligible := [backup for backup in backups if body.at_unix_s is None or backup["unix_s"] <= body.at_unix_s]):
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
-    backup, if_unavailable = eligible[-1], body.if_unavailable or bool(body.lost_host)
+    backup = eligible[-1]
+    if_unavailable = body.if_unavailable or bool(body.lost_host)
     if backup.get("is_damaged") and not (body.to or body.partial or if_unavailable):
         # The damage may not affect this backup, so the attempt is worthwhile if it interrupts no service.
         volume = (yield from volumes_of(owner)).get(name)

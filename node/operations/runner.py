@@ -47,7 +47,9 @@ __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containe
 
 PROJECTS = Kind("projects", project_versions.Project)
 UNFINISHED_PER_OWNER_MAX = 100
-CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
+CHECK_S = 1.0
+RETRY_S = 1.0
+EXPIRY_CHECK_S = 3600.0
 LINES_PER_CLAIM = 10**6
 T = TypeVar("T")
 
@@ -140,7 +142,8 @@ class Operations:
         self.projects = Table(store, PROJECTS)
         self._table = Table(store, dataclasses.replace(OPERATIONS, references=self._references), box)
         self._payloads = Payloads(store, box)
-        self._store, self._node = store, node
+        self._store = store
+        self._node = node
         self._steps: dict[str, tuple[Caller, list[Step]]] = {}
         """The decoded payload of each operation that runs here."""
         self._changed = trio.Event()
@@ -176,7 +179,8 @@ class Operations:
         """Return an operation with all its output so far, and its current activity. Raises NotFound."""
         if (operation := self._table.get(id_)) is None:
             raise NotFound(f"Operation {id_} has expired.", code="unknown-operation")
-        output, last = self._outputs.get(id_) or Output(), operation.lines[-1].number if operation.lines else 0
+        output = self._outputs.get(id_) or Output()
+        last = operation.lines[-1].number if operation.lines else 0
         return operation.with_lines(line for line in output.lines if line.number > last), output.activity
 
     async def find(self, id_: str) -> Operation | None:
@@ -270,7 +274,8 @@ class Operations:
         send = partial(self._send_unless_futile, send)
         async with trio.open_nursery() as nursery:
             while True:
-                changed, operations = self._changed, self.all()
+                changed = self._changed
+                operations = self.all()
                 unfinished = [operation for operation in operations if not operation.is_finished]
                 for candidate in unfinished:
                     if candidate.id in self._outputs or not is_mine(candidate):
@@ -303,7 +308,8 @@ class Operations:
             ) from None
 
     async def _run_one(self, id_: str, send: Send, is_mine: Callable[[Operation], bool]) -> None:
-        output, claimed = self._outputs[id_], list[Operation]()
+        output = self._outputs[id_]
+        claimed = list[Operation]()
 
         def claim(stored: Operation | None) -> Operation | None:
             claimed[:] = [stored.claimed(self._node)] if stored is not None and is_mine(stored) else []
@@ -349,7 +355,8 @@ class Operations:
 
     async def _advance(self, operation: Operation, send: Send, output: Output) -> None:
         """Perform the current step, and store its result."""
-        memo, error = dict(operation.memo), None
+        memo = dict(operation.memo)
+        error = None
         try:
             await self._perform(operation, memo, send, output)
         except ApiProblem as failure:
@@ -368,7 +375,8 @@ class Operations:
         if error is not None and operation.kind == DEPLOYMENT:
             await self._store_patiently(operation.id, partial(self.record_failure, operation.owner, operation.subject))
         await self._update(operation.id, advance)
-        output.lines, output.activity = [], ""
+        output.lines = []
+        output.activity = ""
 
     async def _perform(self, operation: Operation, memo: Memo, send: Send, output: Output) -> None:
         """Perform the current step until it is over, cancelled or taken over. Raises ApiProblem."""

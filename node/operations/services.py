@@ -212,7 +212,9 @@ def remember(memo: Memo, key: str, status: ServiceDocument) -> None:
 
 def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[ServiceDocument]:
     """Report a deployment's progress until the service settles, possibly on another version. Return its last status."""
-    name, reported, rollback_s = status["name"], "", None
+    name = status["name"]
+    reported = ""
+    rollback_s = None
     while not _is_settled(status, version):
         activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
         if activity and activity != reported:

@@ -36,7 +36,8 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean, format_siz
 from scheduler.model.reasons import MOVE_FAILED_CODE
 from scheduler.model.system_container import describe_volume
 
-RELEASE_POLL_S, DRAIN_POLL_S = 0.2, 0.5
+RELEASE_POLL_S = 0.2
+DRAIN_POLL_S = 0.5
 REPOSITORY_POLL_S = 2.0
 """This also leaves time for a cordon to reach the operation's node."""
 NAMED_MAX = 20
@@ -342,7 +343,8 @@ def warn_about_volumes(nodes: Sequence[str]) -> Program[None]:
 
 
 def plan_drain(body: DrainBody) -> Program[Plan]:
-    names, undo = tuple(dict.fromkeys(body.nodes)), []
+    names = tuple(dict.fromkeys(body.nodes))
+    undo = []
     for name in names:
         node = yield from require_node(name)
         if node["state"] not in ("alive", "suspect"):

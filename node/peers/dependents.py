@@ -17,7 +17,8 @@ from node.peers.method import Method, Request, msgpack
 from node.peers.rpc import UNKNOWN_METHOD, Peers, call_all
 from scheduler.dependencies import DataKind
 
-QUERY_TIMEOUT_S, REENCRYPT_TIMEOUT_S = 2.0, 15.0
+QUERY_TIMEOUT_S = 2.0
+REENCRYPT_TIMEOUT_S = 15.0
 LABELS_MAX = 20
 """The number of workloads that one node reports for each piece of data."""
 
@@ -79,7 +80,8 @@ class Dependents:
     async def of_archive(self, owner: str, digest: str) -> list[str]:
         """Return the labels of the workloads that need an archive, as an upload or as another job's artifacts."""
         archive = f"{owner}/{digest}"
-        uploads, inputs = await self.of(DataKind.UPLOAD, archive), await self.of(DataKind.INPUT, f"{owner}/")
+        uploads = await self.of(DataKind.UPLOAD, archive)
+        inputs = await self.of(DataKind.INPUT, f"{owner}/")
         labels = uploads.labels_of(archive)
         for source, archives in (await self.artifacts(inputs.values)).items():
             labels += inputs.values[source] if archive in archives else ()

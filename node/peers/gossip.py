@@ -62,7 +62,8 @@ HOST_ID_KEY: Final = "host"
 """The key under which a node publishes the ID in its data directory."""
 WAITING_KEY: Final = "waiting"
 """The key under which an agent that waits for its ledger publishes its API address."""
-NAME_CHECK_BACKOFF_MIN_S, NAME_CHECK_BACKOFF_MAX_S = 0.2, 5.0
+NAME_CHECK_BACKOFF_MIN_S = 0.2
+NAME_CHECK_BACKOFF_MAX_S = 5.0
 
 Notification: TypeAlias = MemberChanged | StateChanged | NameConflict
 
@@ -452,7 +453,8 @@ class GossipService:
         self._nursery.start_soon(self._request, effect)
 
     async def _request(self, effect: OpenStream) -> None:
-        reason, reply = "unreachable", b""
+        reason = "unreachable"
+        reply = b""
         try:
             with trio.move_on_after(effect.timeout_s):
                 async with await connect(effect.address) as stream:

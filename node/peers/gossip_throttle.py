@@ -60,6 +60,9 @@ class GossipThrottle:
     def _send_if_due(self, key: str, cooldown: _Cooldown) -> None:
         """Send the pending value if the interval has ended, and start a new interval."""
         if cooldown.value is not None and trio.current_time() >= cooldown.end_s():
-            value, load = cooldown.value, cooldown.load
-            cooldown.value, cooldown.load, cooldown.sent_s = None, True, trio.current_time()
+            value = cooldown.value
+            load = cooldown.load
+            cooldown.value = None
+            cooldown.load = True
+            cooldown.sent_s = trio.current_time()
             self._send(key, value, load)

@@ -252,7 +252,8 @@ class AgentClient(DocumentApi):
 
     def _further_tasks(self, job: ListedJob, final_states: Iterable[str]) -> list[TaskDocument]:
         """Return the tasks after a job's first page that have had an attempt, and are unfinished or in these states."""
-        last, states = job["listed"][-1]["index"], (*UNFINISHED, *final_states)
+        last = job["listed"][-1]["index"]
+        states = (*UNFINISHED, *final_states)
         others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
         return [task for task in others if task["index"] > last and task["attempt"] and task["state"] in states]
 

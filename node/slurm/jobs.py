@@ -100,10 +100,17 @@ class JobRow:
     ) -> None:
         self.part = part
         """The seconds of run time, CPU time and suspension of a truncated row."""
-        self.job, self.state, self.index, self.waiting, self.nodes = job, state, index, waiting, nodes
-        self.start_unix_s, self.end_unix_s = start_unix_s, end_unix_s
+        self.job = job
+        self.state = state
+        self.index = index
+        self.waiting = waiting
+        self.nodes = nodes
+        self.start_unix_s = start_unix_s
+        self.end_unix_s = end_unix_s
         self.result: PartialResultDocument = result or {}
-        self.attempt, self.held, self.element_id = attempt, held, element_id
+        self.attempt = attempt
+        self.held = held
+        self.element_id = element_id
         self.task: PartialTaskDocument = task or {}
         self.asked = self._changed_request() if task or result else job["asked"]
         """The job's specification, including the changes that applied to this row's attempt."""
@@ -211,7 +218,8 @@ class JobRow:
 
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
-        totals, gpus = Counter[str](), Counter[str]()
+        totals = Counter[str]()
+        gpus = Counter[str]()
         for request, count in self._requests():
             members = count * (self.asked.get("tasks_per_node") or 1)
             totals.update({name: amount * members for name, amount in request.get("extra", {}).items()})
@@ -270,7 +278,8 @@ class JobRow:
     def memory_bytes(self) -> int:
         """The job's memory per node."""
         requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
-        whole, sizes = self.asked.get("whole_node", ""), self._sizes()
+        whole = self.asked.get("whole_node", "")
+        sizes = self._sizes()
         if whole in ("memory", "all") and sizes:
             return min(size for _, size in sizes)
         return requested_bytes * self.cpus // self.requested_cpus if whole == "cores" else requested_bytes
@@ -282,7 +291,8 @@ class JobRow:
             return "JobLaunchFailure"
         if self.state != "PENDING":
             return _FAILURE_REASONS.get(self.state, "None")
-        kind, detail = self.job.get("waits_for", ""), self.job.get("why", "")
+        kind = self.job.get("waits_for", "")
+        detail = self.job.get("why", "")
         code = self.job.get("why_code", "")
         if code == "operator-hold":
             return "JobHeldAdmin"
@@ -372,7 +382,8 @@ class JobRow:
         """The actual or expected start time, or 0 if it is unknown. An expected time is never in the past."""
         if self.state != "PENDING" or self.held or self.start_unix_s:
             return self.start_unix_s
-        now_unix_s, begin_unix_s = time.time(), float(self.asked.get("begin_unix_s", 0.0))
+        now_unix_s = time.time()
+        begin_unix_s = float(self.asked.get("begin_unix_s", 0.0))
         if "expected_start_unix_s" in self.job:
             return max(now_unix_s, float(self.job["expected_start_unix_s"]))
         return begin_unix_s if begin_unix_s > now_unix_s else 0.0
@@ -427,7 +438,8 @@ class JobRow:
             resizes = () if self.is_exclusive else (task["resize"] for task in tasks if "resize" in task)
             offset_s = sum(float(resize["offset_core_s"]) for resize in resizes)
             return max(0, round(int(self.run_s()) * self.cpus + offset_s))
-        members, run_s = self.members, int(self.run_s())
+        members = self.members
+        run_s = int(self.run_s())
         if not self.is_exclusive and any("mean_request" in result for _, result in members):
             return round(self.core_s)
         weights = [cpu_milli or 1 for cpu_milli in self._member_cpus_milli()]
@@ -508,7 +520,8 @@ def _split_by_holder(held: str, operator_holds: str) -> list[str]:
     """Split a list of held elements into the owner's and the operators' holds, which have different reasons."""
     if not operator_holds:
         return [held]
-    ranges, holds = _parse_indices(held), _parse_indices(operator_holds)
+    ranges = _parse_indices(held)
+    holds = _parse_indices(operator_holds)
     parts = subtract_ranges(ranges, holds), intersect_ranges(ranges, holds)
     return [format_ranges(part) + ",..." * held.endswith(",...") for part in parts if part]
 
@@ -604,10 +617,8 @@ def _of_all_members(
     if not result or len(known) < 2:
         return result
     peak_bytes = max(member.get("memory_peak_bytes", 0) for member in known)
-    cpu_ns, oom_killed = (
-        sum(member.get("cpu_ns", 0) for member in known),
-        any(member.get("oom_killed") for member in known),
-    )
+    cpu_ns = sum(member.get("cpu_ns", 0) for member in known)
+    oom_killed = any(member.get("oom_killed") for member in known)
     return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
 
 

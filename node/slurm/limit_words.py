@@ -17,7 +17,8 @@ Fields = dict[str, Any]
 MIB = 1 << 20
 PARENT_SHARES = "2147483647"
 """The number that stands for `Fairshare=parent` in the files of `sacctmgr dump`."""
-_ALL, _TREE = ("account", "association", "qos"), ("account", "association")
+_ALL = ("account", "association", "qos")
+_TREE = ("account", "association")
 _FLAGS = {"denyonlimit": ("DenyOnLimit", "deny_on_limit", True), "nodecay": ("NoDecay", "budget_decays", False)}
 _NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max", 1)}
 """The fields of accounts and users that earlier releases also enforce, with their scale."""
@@ -135,7 +136,8 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
         raise InvalidValue(name, operator + text, "Only lists can be changed with += and -=.")
     match word.syntax:
         case "qos":
-            old, fields[field] = fields.get(field, ()), _changed_list(fields.get(field, ()), operator, text)
+            old = fields.get(field, ())
+            fields[field] = _changed_list(fields.get(field, ()), operator, text)
             if field == "qos" and old and not fields[field] and (operator == "-=" or text[:1] == "-") and text != "-1":
                 raise InvalidValue(name, text, NO_QOS_LEFT)
         case "flags":

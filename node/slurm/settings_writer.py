@@ -22,7 +22,8 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
     def depth(name: str) -> int:
         count = 0
         while ("account", name) in settings and count < len(settings):
-            name, count = settings["account", name].get("parent", ""), count + 1
+            name = settings["account", name].get("parent", "")
+            count = count + 1
         return count
 
     def rank(key: tuple[str, str]) -> tuple[int, int]:

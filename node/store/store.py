@@ -152,7 +152,8 @@ class Store:
         """
         if self.has_quorum_writes and await self.confirm_current(SEND_TIMEOUT_S):
             return True
-        digests, nodes = self.exchange.digests, list(peers or self._alive())
+        digests = self.exchange.digests
+        nodes = list(peers or self._alive())
         sources = dict.fromkeys((*digests.differing(self.cache.replica.digest, nodes), *nodes))
         responses = await call_all(list(sources)[:REFRESH_PEERS], self._refresh_from)
         return any(responses.values()) or not responses
@@ -168,7 +169,8 @@ class Store:
             while True:
                 await self._offered.wait()
                 self._offered = trio.Event()
-                keys, self._unsent = list(self._unsent), {}
+                keys = list(self._unsent)
+                self._unsent = {}
                 nursery.start_soon(self._send, keys)
                 if not promoting.statistics().tasks_waiting:
                     nursery.start_soon(self._promote_offers, promoting)

@@ -75,7 +75,8 @@ class StoredSecrets(EncryptedEntries):
 
     def content(self, owner: str, name: str) -> bytes:
         """Return a secret's plaintext. Raises InvalidValue if it does not exist or cannot be decrypted."""
-        entry, command = self._find(owner, name), f"`fofoca secret create {name[:63]} FILE"
+        entry = self._find(owner, name)
+        command = f"`fofoca secret create {name[:63]} FILE"
         if entry is None:
             raise InvalidValue("stored secret", name[:63], f"{self._not_found(owner, name)} Run {command}`.")
         if (content := self._box.decrypt(entry.sealed, entry.key)) is None:

@@ -70,7 +70,8 @@ class TokenRegistry:
         if path is not None and path.exists():
             try:
                 stored = _decode(path.read_bytes())
-                self._seen, self._revoked = {token.id: token for token in stored.seen}, dict(stored.revoked)
+                self._seen = {token.id: token for token in stored.seen}
+                self._revoked = dict(stored.revoked)
                 store.cache.merge(_records(stored.revoked))
             except (OSError, msgspec.MsgspecError) as error:
                 log.error(

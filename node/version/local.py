@@ -65,5 +65,6 @@ class LocalVersion:
         write_durably(self._path, b"%d\n" % number)
 
     def activate(self, number: int) -> None:
-        self.number, self.is_stored = number, True
+        self.number = number
+        self.is_stored = True
         self.active.rise_to(number)

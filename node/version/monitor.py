@@ -28,8 +28,11 @@ from scheduler.model.formatting import abbreviate_list
 
 CONSENT_METHOD = Method("version.consent", DECIMAL, flag(b"yes"))
 CONSENT_TIMEOUT_S = 5.0
-FIRST_SYNC_TIMEOUT_S, FIRST_SYNC_POLL_S = 3.0, 0.01
-UNDECIDED_POLL_S, UPGRADE_POLL_S, IDLE_POLL_S = 0.05, 0.5, 5.0
+FIRST_SYNC_TIMEOUT_S = 3.0
+FIRST_SYNC_POLL_S = 0.01
+UNDECIDED_POLL_S = 0.05
+UPGRADE_POLL_S = 0.5
+IDLE_POLL_S = 5.0
 RETRY_S = 5.0
 NAMES_MAX = 5
 
@@ -77,9 +80,14 @@ class VersionMonitor:
         *,
         is_host: bool,
     ) -> None:
-        self._local, self._gossip, self._peers = local, gossip, peers
-        self._hosts, self._protect_ledger, self._is_host = hosts, protect_ledger, is_host
-        self._recorded, self._hold = Table(store, ACTIVE), Table(store, HOLD)
+        self._local = local
+        self._gossip = gossip
+        self._peers = peers
+        self._hosts = hosts
+        self._protect_ledger = protect_ledger
+        self._is_host = is_host
+        self._recorded = Table(store, ACTIVE)
+        self._hold = Table(store, HOLD)
         self._holder = holder
         self._has_joined = False
         self._logged: set[str] = set()
@@ -87,7 +95,8 @@ class VersionMonitor:
         peers.is_excluded = lambda name: name in gossip.machine.excluded()
 
     def status(self) -> VersionStatus:
-        view, active = self._view(), self._local.active.number
+        view = self._view()
+        active = self._local.active.number
         blockers = view.blockers() if active < CURRENT else {}
         excluded = tuple(sorted(self._gossip.machine.excluded()))
         return VersionStatus(active=active, supported=CURRENT, held=view.held, blockers=blockers, excluded=excluded)

@@ -37,13 +37,16 @@ BLOCK_BYTES = 256 << 10
 MEMORY_BYTES_MAX = 2 << 30
 SEGMENTS_MAX = 32_000_000
 """The limit on the data regions of a sparse file. Disk images can have millions."""
-ID_MAX, NOBODY = 65_535, 65_534
+ID_MAX = 65_535
+NOBODY = 65_534
 XATTR = "SCHILY.xattr."
 XATTR_PREFIXES = ("user.", "system.posix_acl_", "security.capability")
 """The extended attributes that a container can set."""
 CAPABILITIES = sum(1 << capability for capability in (0, 1, 3, 4, 31))
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP."""
-CAPABILITY_VERSION, PR_SET_PDEATHSIG, SIGKILL = 0x20080522, 1, 9
+CAPABILITY_VERSION = 0x20080522
+PR_SET_PDEATHSIG = 1
+SIGKILL = 9
 DEFAULT_ACL = "system.posix_acl_default"
 PENDING = ".fofoca-pending-import"
 """The directory in which a merge stores the new and the replaced files. The process cannot write outside the volume."""
@@ -79,7 +82,8 @@ def confine(directory: str) -> None:
 def pack(output: IO[bytes]) -> None:
     """Write the current directory as a POSIX tar archive, with GNU tar's extensions for holes and attributes."""
     links: dict[tuple[int, int], str] = {}
-    pending, size = ["."], 0
+    pending = ["."]
+    size = 0
     while pending:
         path = pending.pop()
         try:
@@ -131,7 +135,8 @@ def _read_attributes(path: str) -> dict[str, str]:
 
 
 def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[bytes]:
-    extents, table = list(_extents(file, size)), b""
+    extents = list(_extents(file, size))
+    table = b""
     entry.size = sum(length for _, length in extents)
     if entry.size < size:
         extents.append((size, 0))
@@ -364,7 +369,8 @@ def _replace(member: ArchiveMember, path: str) -> None:
 
 
 def _restore_metadata(path: str, member: ArchiveMember) -> None:
-    ids, mode = [owner_id if 0 <= owner_id <= ID_MAX else NOBODY for owner_id in (member.uid, member.gid)], member.mode
+    ids = [owner_id if 0 <= owner_id <= ID_MAX else NOBODY for owner_id in (member.uid, member.gid)]
+    mode = member.mode
     if ids != [member.uid, member.gid]:
         warnings[f"owners and groups above {ID_MAX} are replaced by {NOBODY}"] += 1
         mode &= ~(stat.S_ISUID | stat.S_ISGID)

@@ -26,7 +26,8 @@ from node.base.processes import start_process
 from node.volumes import staging
 from node.volumes.registry import UserVolume, new_id
 
-_AT_FDCWD, _STATX_TYPE_INO_BTIME = -100, 0x1 | 0x100 | 0x800
+_AT_FDCWD = -100
+_STATX_TYPE_INO_BTIME = 0x1 | 0x100 | 0x800
 _STATX = struct.Struct("=28xH2xQ40xqI164x")
 """The mode, inode number and birth time in `struct statx`."""
 _libc = ctypes.CDLL(None, use_errno=True)

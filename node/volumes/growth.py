@@ -13,7 +13,8 @@ class GrowthMeter:
     """Compares the volumes in `directory` with their sizes at the first measurement, in bytes or in files."""
 
     def __init__(self, directory: Path, *, files: bool) -> None:
-        self._directory, self._files = directory, files
+        self._directory = directory
+        self._files = files
         self._first: dict[str, int] | None = None
         self._last: dict[str, int] = {}
 

@@ -37,7 +37,8 @@ class InstanceVolumes:
 
     async def add(self, allocation: Allocation) -> Allocation:
         """Return a service instance with its private volumes added to its spec."""
-        owner, spec = allocation.owner, allocation.spec
+        owner = allocation.owner
+        spec = allocation.spec
         if spec.service is None or not (paths := spec.deploy.private_paths):
             return allocation
         for target in implied.unmounted(spec, paths):
@@ -49,7 +50,8 @@ class InstanceVolumes:
                 log.warning("an instance starts without its volume", allocation=str(allocation.id), why=str(error))
                 continue
             if extended := implied.with_volume(spec, Volume(name=PERSONAL_VOLUMES_ROOT, folder=name, target=target)):
-                spec, self._used_s[self._volumes.directory / owner / name] = extended, trio.current_time()
+                spec = extended
+                self._used_s[self._volumes.directory / owner / name] = trio.current_time()
         await self._volumes.apply_quota(owner)
         return replace(allocation, spec=spec)
 
@@ -61,7 +63,8 @@ class InstanceVolumes:
 
     async def sweep(self, allocations: Callable[[], Iterable[Allocation]]) -> None:
         paths = await trio.to_thread.run_sync(lambda: list(self._volumes.directory.glob(f"*/{staging.INSTANCE}*")))
-        now, jobs = trio.current_time(), {str(allocation.id.job) for allocation in allocations()}
+        now = trio.current_time()
+        jobs = {str(allocation.id.job) for allocation in allocations()}
         for path in paths:
             if path.name.removeprefix(staging.INSTANCE).partition("-")[0] in jobs:
                 self._used_s[path] = now

@@ -43,7 +43,8 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
         """
         if owner in self.users or not (self.users or self.accounts):
             return True
-        user, accounts = settings.get(f"user/{owner}"), (settings.get(f"account/{name}") for name in self.accounts)
+        user = settings.get(f"user/{owner}")
+        accounts = (settings.get(f"account/{name}") for name in self.accounts)
         by_default = isinstance(user, User) and user.account in self.accounts
         associated = any(f"association/{name}:{owner}" in settings for name in self.accounts)
         return (
@@ -120,7 +121,8 @@ def quota_refusal(
     """
     reason = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
     for quota in (quota for quota in quotas if quota.applies_to(owner, settings)):
-        owner_bytes, limit = usage.get(owner, 0), quota.size_bytes_max
+        owner_bytes = usage.get(owner, 0)
+        limit = quota.size_bytes_max
         total_bytes = sum(size for user, size in usage.items() if quota.applies_to(user, settings))
         if owner_bytes >= limit // PER_OWNER_DIVISOR:
             reason = f"the volumes of {owner} there use {owner_bytes >> 20} of {limit // PER_OWNER_DIVISOR >> 20} MiB"

@@ -31,7 +31,8 @@ PENDING = ".fofoca-pending-import"
 """The directory inside a volume that `archive_worker.py` uses during an import into that volume."""
 RECEIVED_S = 86_400.0
 """How long a node stores a copy whose move was never committed."""
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 
 
 def received_path(root: Path, entry: UserVolume) -> Path:

@@ -41,7 +41,8 @@ from node.volumes.transfer import (
 from node.volumes.user_volumes import UserVolumes
 from scheduler.model.system_container import ROOT_LAYER, container_of
 
-TRANSFERS_MAX, TRANSFERS_PER_OWNER_MAX = 16, 4
+TRANSFERS_MAX = 16
+TRANSFERS_PER_OWNER_MAX = 4
 IDLE_S = 60.0
 """How long a transfer continues after its client's last request, and how long its result is stored."""
 CLEANUP_INTERVAL_S = 600.0
@@ -61,7 +62,8 @@ class VolumeTransfers:
     """The transfers of one node. The methods that start one raise Conflict or Busy if it cannot start."""
 
     def __init__(self, volumes: UserVolumes, peers: Peers) -> None:
-        self._volumes, self._peers = volumes, peers
+        self._volumes = volumes
+        self._peers = peers
         self._root = volumes.directory
         self._transfers: dict[str, Transfer] = {}
         self._nursery: trio.Nursery | None = None
@@ -187,16 +189,15 @@ class VolumeTransfers:
 
         The copy is committed like that of a move, so a failure leaves either the earlier volume or the complete copy.
         """
-        volumes, path = self._volumes, self._root / owner / name
+        volumes = self._volumes
+        path = self._root / owner / name
         former = volumes.registry.table.get(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
 
         async def work(transfer: Transfer) -> None:
             entry = volumes.registry.next_entry(owner, name, self._peers.name, time.time())
             entry = msgspec.structs.replace(entry, id=id_, created=True, moved_from=former.node or entry.node)
-            staged, received = (
-                await self._stage(owner, staging.PARTIAL + name),
-                staging.received_path(self._root, entry),
-            )
+            staged = await self._stage(owner, staging.PARTIAL + name)
+            received = staging.received_path(self._root, entry)
             try:
                 files = await fetch(transfer, staged)
                 await flush(files)
@@ -236,7 +237,8 @@ class VolumeTransfers:
         return self.get(transfer.status.id)
 
     async def _run(self, transfer: Transfer, locks: ExitStack, work: Callable[[Transfer], Awaitable[None]]) -> None:
-        status, error = transfer.status, f"it was cancelled, or its client sent no request for {IDLE_S:g} s"
+        status = transfer.status
+        error = f"it was cancelled, or its client sent no request for {IDLE_S:g} s"
         try:
             with locks, transfer.scope:
                 await work(transfer)
@@ -246,7 +248,8 @@ class VolumeTransfers:
         except Exception as bug:
             log.exception("a volume transfer failed with an internal error", volume=status.volume)
             error = f"internal error in the node's agent ({type(bug).__name__}, see its log)"
-        status.state, status.error = TransferState.FAILED if error else TransferState.SUCCEEDED, error
+        status.state = TransferState.FAILED if error else TransferState.SUCCEEDED
+        status.error = error
         transfer.sender.close()
         if error:
             transfer.receiver.close()
@@ -267,7 +270,9 @@ class VolumeTransfers:
 
     async def _fill(self, write: Callable[[Transfer, Path], Awaitable[None]], transfer: Transfer) -> None:
         """Create or replace a volume with the files that `write` produces. A failure leaves everything unchanged."""
-        volumes, owner, name = self._volumes, transfer.status.owner, transfer.status.volume
+        volumes = self._volumes
+        owner = transfer.status.owner
+        name = transfer.status.volume
         is_new = volumes.registry.get(owner, name) is None
         deleted_from = volumes.registry.deleted_from(owner, name)
         if is_new and volumes.has_directory(owner, name):
@@ -293,7 +298,8 @@ class VolumeTransfers:
 
     async def _abandon(self, staged: Path, deleted_from: str = "") -> None:
         """Delete a staging directory, and the registry entry that was created for it."""
-        owner, name = staged.parent.name, staged.name.removeprefix(staging.CREATING)
+        owner = staged.parent.name
+        name = staged.name.removeprefix(staging.CREATING)
         is_registered = self._volumes.registry.node_of(owner, name) == self._peers.name
         if is_registered and await trio.Path(staged).exists() and not self._volumes.has_directory(owner, name):
             await self._volumes.forget(owner, name, deleted_from)
@@ -306,7 +312,8 @@ class VolumeTransfers:
                 await trio.to_thread.run_sync(staging.delete, path)
         for prefix in (staging.CREATING, staging.PARTIAL):
             if path.name.startswith(prefix):
-                owner, name = path.parent.name, path.name.removeprefix(prefix)
+                owner = path.parent.name
+                name = path.name.removeprefix(prefix)
                 with suppress(Conflict), self._volumes.locked(owner, name, "cleaned up"):  # else it is in progress
                     await self._abandon(path)
         if staging.is_expired(path):
@@ -315,7 +322,8 @@ class VolumeTransfers:
     # --- The source of a move
 
     async def _move(self, entry: UserVolume, target: str, transfer: Transfer) -> None:
-        volumes, path = self._volumes, self._root / entry.key
+        volumes = self._volumes
+        path = self._root / entry.key
         moved = volumes.registry.moved_entry(
             entry, target, time.time(), created=volumes.has_directory(entry.owner, entry.name)
         )

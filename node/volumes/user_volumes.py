@@ -82,7 +82,8 @@ class UserVolumes:
         self, registry: VolumeRegistry, quotas: VolumeQuotas, directory: Path, bytes_max: int, peers: Peers,
         notify: Callable[[list[Notice]], object], *, has_disk: bool = True,
     ) -> None:  # fmt: skip
-        self.registry, self.quotas = registry, quotas
+        self.registry = registry
+        self.quotas = quotas
         self.has_disk = has_disk
         self._machine: Scheduler | None = None
         self._notify = notify
@@ -165,7 +166,8 @@ class UserVolumes:
         The task never gets an empty directory in place of existing data. Raises VolumeUnavailable if a volume is
         missing, is on another node or cannot be created here.
         """
-        me, names = self._peers.name, spec.files.personal_volumes
+        me = self._peers.name
+        names = spec.files.personal_volumes
         if names:
             with _as_unavailable():
                 self._require_disk()
@@ -313,7 +315,8 @@ class UserVolumes:
     async def destination(self, owner: str, name: str, requested: str) -> str:
         """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
         assert self._machine is not None, "`follow` is called before requests are served"
-        stored, providers = {volume.name: volume.node for volume in self.registry.of(owner)}, _providers(self._machine)
+        stored = {volume.name: volume.node for volume in self.registry.of(owner)}
+        providers = _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
         nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
@@ -410,7 +413,8 @@ class UserVolumes:
 
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
         """Report the locations of all volumes to the scheduler, now and on every change."""
-        self._machine, self._moved = machine, moved
+        self._machine = machine
+        self._moved = moved
         moved(_locations(self.registry.table.entries()))
 
     def _on_changed(self, former: UserVolume | None, entry: UserVolume) -> None:
@@ -446,7 +450,8 @@ class UserVolumes:
 
     def users(self, owner: str, name: str) -> list[Allocation]:
         """Return the tasks that mount a local volume. Those that started before it was renamed use its former name."""
-        entry, names = self.registry.get(owner, name), {name}
+        entry = self.registry.get(owner, name)
+        names = {name}
         if entry is not None and self.registry.is_superseded(owner, entry.former_name, entry.node):
             names.add(entry.former_name)
         allocations = self._machine.allocations() if self._machine is not None else []
@@ -592,7 +597,9 @@ class UserVolumes:
 
     async def _rename_if_superseded(self, path: Path) -> None:
         """Rename a directory that is no longer the volume of its name. Tasks that have it mounted are not affected."""
-        owner, name, me = path.parent.name, path.name, self._peers.name
+        owner = path.parent.name
+        name = path.name
+        me = self._peers.name
         if self._exclusive_activity(owner, name):
             return
         if not self.registry.is_superseded(owner, name, me) or name not in os.listdir(path.parent):

@@ -165,7 +165,8 @@ def get_meta_number(rows: Rows, key: str) -> int:
 
 def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
     """Decode a whole table that any release has written. Raises msgspec.DecodeError if a row is unreadable."""
-    decode, stored = msgspec.msgpack.Decoder(kind).decode, rows.get(table, {})
+    decode = msgspec.msgpack.Decoder(kind).decode
+    stored = rows.get(table, {})
     if not contains_specs(kind):
         return {key: decode(row) for key, row in stored.items()}
     return {key: upgrade(decode(upgrade_job_row(row) if table == JOBS else row)) for key, row in stored.items()}
@@ -173,7 +174,8 @@ def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
 
 def read_tasks_by_job(rows: Rows) -> Iterator[tuple[int, dict[int, TaskRecord]]]:
     """Yield each job's task records by index. Decoding all jobs at once would need much more memory."""
-    decode, stored = msgspec.msgpack.Decoder(TaskRecord).decode, rows.get(TASKS, {})
+    decode = msgspec.msgpack.Decoder(TaskRecord).decode
+    stored = rows.get(TASKS, {})
     keys: dict[str, list[str]] = {}
     for key in stored:
         keys.setdefault(key[: key.index(".")], []).append(key)

@@ -46,7 +46,8 @@ class ReplicatedMap(Generic[E]):
         for entry in entries:
             current = self._entries.get(key := self.key(entry))
             if (current is None or self._rank(entry) > self._rank(current)) and accepts(entry):
-                self._entries[key], self._digest = entry, b""
+                self._entries[key] = entry
+                self._digest = b""
                 newer.append(entry)
         return newer
 

@@ -96,14 +96,10 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     leaving = [instance for instance in instances if instance.leaving]
     if not goal.proven and (reason := _abort_reason(goal, new)):
         return RolloutStep(abort_reason=reason, activity=f"version {goal.version} failed: {reason}")
-    ready, starting = (
-        [instance for instance in new if instance.ready],
-        [instance for instance in new if not instance.ready],
-    )
-    idle, serving = (
-        [instance for instance in old if not instance.ready],
-        [instance for instance in old if instance.ready],
-    )
+    ready = [instance for instance in new if instance.ready]
+    starting = [instance for instance in new if not instance.ready]
+    idle = [instance for instance in old if not instance.ready]
+    serving = [instance for instance in old if instance.ready]
     stop = pick_surplus(new, len(new) - goal.replicas)
     surplus = [*idle, *pick_surplus(serving, len(serving) - max(0, goal.replicas - len(ready)))]
     missing = max(0, goal.replicas - len(new))

@@ -71,7 +71,8 @@ class VersionedMap(ReplicatedMap[E]):
 
         If the map is full, a new name also gets a higher version than the oldest tombstone, so that it can evict it.
         """
-        old, oldest = self._entries.get(name), self._oldest_tombstone() if self.full else None
+        old = self._entries.get(name)
+        oldest = self._oldest_tombstone() if self.full else None
         return max(next_version(old, unix_s), oldest.version + 1 if old is None and oldest is not None else 0)
 
     def evict_tombstone(self, entry: E) -> str:

@@ -122,7 +122,8 @@ class Admission(NodePart):
 
     def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
         """Return a refusal if the task would use capacity that the queue leader reserved for a higher-ranked job."""
-        need, run_s = request.spec.request, occupancy_s(request.spec, self._config)
+        need = request.spec.request
+        run_s = occupancy_s(request.spec, self._config)
         leader_position = (request.epoch, request.directive_id)
         hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)
         return (f"held {for_job(hold.job)}", 0, 0) if hold is not None else None

@@ -14,7 +14,8 @@ from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
 def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
     """Return the allocation of one task of an admission request."""
-    restarts, checkpoint = dict(request.restarts).get(id_.index), dict(request.checkpoints).get(id_.index, "")
+    restarts = dict(request.restarts).get(id_.index)
+    checkpoint = dict(request.checkpoints).get(id_.index, "")
     return Allocation(
         id_,
         home,

@@ -78,7 +78,8 @@ class ClockCheck:
         self._wall.sync(now, unix_s)
         offset_s = self._offset_from_majority()
         if not offset_s:
-            self._skewed_since_s, self.offset_s = None, 0
+            self._skewed_since_s = None
+            self.offset_s = 0
             return was_set
         if self._skewed_since_s is None:
             self._skewed_since_s = now
@@ -94,7 +95,8 @@ class ClockCheck:
         if all(abs(clock.ahead_s - jump_s) <= SKEW_MAX_S for clock in self._peer_clocks.values()):
             return 0
         clocks = sorted([_PeerClock(jump_s, self._number), *self._peer_clocks.values()])
-        groups, first = [], 0
+        groups = []
+        first = 0
         for last, clock in enumerate(clocks):
             while clock.ahead_s - clocks[first].ahead_s > SKEW_MAX_S:
                 first += 1

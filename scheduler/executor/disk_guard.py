@@ -40,7 +40,8 @@ class DiskGuard(NodePart):
             for writer in self._volume_writers(volume, event):
                 usage = _format_usage(volume.amount, event.counts_files)
                 self._stop(fx, writer, f"{usage} in the volume {volume.name} after the disk had become low", event)
-        reclaimable, excess = 0, dict[AllocationId, int]()
+        reclaimable = 0
+        excess = dict[AllocationId, int]()
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)
             if local is not None and local.live:

@@ -124,7 +124,8 @@ class DrainState(NodePart):
         unreachable = {home: count for home, count in homes.items() if not self._view.alive(home)}
         if not unreachable:
             return ""
-        count, names = sum(unreachable.values()), sorted(unreachable)
+        count = sum(unreachable.values())
+        names = sorted(unreachable)
         home_list = abbreviate_list(names, HOMES_LISTED_MAX)
         subject = "their home nodes are" if len(names) > 1 else "their home node is"
         cause = f"{'its home node is' if count == 1 else subject} unreachable"
@@ -135,7 +136,8 @@ class DrainState(NodePart):
 
     def _set(self, fx: Effects, accepting: bool, draining: bool, deadline_unix_s: float | None) -> None:
         self._timers.cancel(("drain", None))
-        self._deadline_unix_s, self._is_cordoned = deadline_unix_s, not accepting
+        self._deadline_unix_s = deadline_unix_s
+        self._is_cordoned = not accepting
         self._reporter.set_accepting(accepting, draining=draining)
         if deadline_unix_s is not None:
             self._timers.set(("drain", None), max(fx.now, self._clock.to_monotonic(deadline_unix_s)))

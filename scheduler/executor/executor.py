@@ -316,7 +316,8 @@ class Executor(Component):
             self.preemption.on_started(fx.now, event.id)
             self.capacity.load.on_started(fx.now, event.id)
             self.capacity.set_end(event.id, fx.now + expected_run_s(local.allocation.spec, self._config))
-        local.endpoint, local.started_unix_s = event.endpoint, event.started_unix_s
+        local.endpoint = event.endpoint
+        local.started_unix_s = event.started_unix_s
         self.instances.on_changed(local)
         self.freezer.on_started(fx, local)
         self.pool_workers.on_started(fx, event.id)
@@ -389,7 +390,9 @@ class Executor(Component):
             self.sleeping_sites.allocation_ended(event.id)
             self.memory_guard.allocation_ended(event.id)
             self.cpu_guard.allocation_ended(event.id)
-            local.running, local.unhealthy, local.eviction_reason = False, "", ""
+            local.running = False
+            local.unhealthy = ""
+            local.eviction_reason = ""
             self.instances.on_changed(local)
             self._withdraw_requests(local.allocation)
             # Every user can read a node's report, so it must not name one user's volume.
@@ -514,10 +517,8 @@ class Executor(Component):
             conditions = tuple(self.freezer.condition(allocation) for allocation in allocations)
             if all(condition == NO_CONDITION for condition in conditions):
                 conditions = ()
-            running, endpoints = (
-                tuple(allocation.running for allocation in allocations),
-                tuple(allocation.endpoint for allocation in allocations),
-            )
+            running = tuple(allocation.running for allocation in allocations)
+            endpoints = tuple(allocation.endpoint for allocation in allocations)
             started_unix_s = tuple(allocation.started_unix_s for allocation in allocations) if any(running) else ()
             fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
         more = state.next_sent < len(ids)
@@ -596,7 +597,8 @@ class Executor(Component):
 
     def _track(self, fx: Effects, local: LocalAllocation) -> None:
         """Reserve capacity for a live allocation and index it. Its expected run time counts from now."""
-        id_, spec = local.allocation.id, local.allocation.spec
+        id_ = local.allocation.id
+        spec = local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
         self.capacity.reserve(
             id_, claim, fx.now + expected_run_s(spec, self._config), local.allocation.memory_peak_bytes
@@ -640,7 +642,8 @@ class Executor(Component):
 
     def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         """Stop a live allocation. This is idempotent, because the request is repeated after an agent crash."""
-        id_, linger_s = local.allocation.id, self.instances.linger_s(local)
+        id_ = local.allocation.id
+        linger_s = self.instances.linger_s(local)
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
         local.stopping = True
         self._withdraw_requests(local.allocation)
@@ -709,7 +712,8 @@ def _matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
     The job ID is not enough, because two ledgers may have issued the same ID. Limits are not compared, because they may
     have been updated.
     """
-    spec, requested = allocation.spec, request.spec
+    spec = allocation.spec
+    requested = request.spec
     same = (allocation.owner, spec.name, spec.argv, spec.image_digest) == (
         request.owner, requested.name, requested.argv, requested.image_digest,
     )  # fmt: skip

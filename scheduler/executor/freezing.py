@@ -207,7 +207,8 @@ class PreemptionFreezer(NodePart):
 
     def on_suspend_task(self, fx: Effects, event: SuspendTask) -> bool:
         """Suspend or resume a task. Raises OperationNotAllowed if that is not possible now."""
-        local, task = self._allocations.get(event.id), self._frozen.get(event.id)
+        local = self._allocations.get(event.id)
+        task = self._frozen.get(event.id)
         if task is not None and task.is_suspended:
             if task.stage is FreezeStage.FROZEN and not event.suspended:
                 self._thaw(fx, task)
@@ -302,10 +303,8 @@ class PreemptionFreezer(NodePart):
 
         Return the next expiry time.
         """
-        frozen, under_pressure = (
-            [task for task in self._all_frozen() if not (task.lends_cpu or task.is_suspended)],
-            self._capacity.overcommit.halted,
-        )
+        frozen = [task for task in self._all_frozen() if not (task.lends_cpu or task.is_suspended)]
+        under_pressure = self._capacity.overcommit.halted
         for task in frozen:
             if not under_pressure or task.until_s <= fx.now:
                 self._thaw(fx, task)
@@ -352,7 +351,8 @@ class PreemptionFreezer(NodePart):
     def _add_to_totals(self, fx: Effects, local: LocalAllocation) -> None:
         """Add a completed freeze to the task's totals and clear its freeze record."""
         if local.frozen_for is not None:
-            local.freeze_totals, local.frozen_for = self._totals(fx, local), None
+            local.freeze_totals = self._totals(fx, local)
+            local.frozen_for = None
 
     def _totals(self, fx: Effects, local: LocalAllocation) -> FreezeTotals:
         """Return a frozen task's totals, including its current freeze."""

@@ -104,7 +104,8 @@ class InstanceAnnouncer(Component):
 
     def on_leaving(self, local: LocalAllocation, now: float) -> None:
         """Announce that a ready instance is about to stop, and track which nodes have received that."""
-        nodes, key = {self._me, *self._peers()}, _key(local.allocation)
+        nodes = {self._me, *self._peers()}
+        key = _key(local.allocation)
         self._departures[local.allocation.id] = _Departure(key, self._sequence, nodes, now + LINGER_MAX_S)
         self.on_changed(local)
 
@@ -223,7 +224,9 @@ def _state(local: LocalAllocation) -> InstanceState:
 
 def _instance(local: LocalAllocation) -> Instance | None:
     """Return the service instance record to announce for a container, or None if other nodes no longer need it."""
-    allocation, member, state = local.allocation, local.allocation.spec.service, _state(local)
+    allocation = local.allocation
+    member = local.allocation.spec.service
+    state = _state(local)
     if member is None or local.result is not None or (state is InstanceState.LEAVING and not local.running):
         return None
     behind_nat = bool(local.endpoint.host)  # Other nodes could then reach a private port only through a public one.

@@ -82,7 +82,8 @@ class UsageLearning(Component):
     def __init__(self, shared: Shared, capacity: NodeCapacity) -> None:
         super().__init__(shared)
         self._step_s = shared.config.learning_step_s
-        self._capacity, self.overcommit = capacity, capacity.overcommit
+        self._capacity = capacity
+        self.overcommit = capacity.overcommit
         self._peer_digests = PeerProfiles()
         self._step: _Step | None = None
         self.latest: dict[AllocationId, TaskUse] = {}

@@ -63,7 +63,8 @@ UNKNOWN = -1
 """Marks a cap that a previous agent may have set."""
 SITES = "sites"
 """The key that represents all sites when free memory is divided."""
-OVER_REQUEST_GRACE_S, EVICTION_GRACE_S = 0.0, 2.0
+OVER_REQUEST_GRACE_S = 0.0
+EVICTION_GRACE_S = 2.0
 FREEZE_MAX_S = 30.0
 """Maximum duration of a freeze, which gives other tasks time to exit."""
 
@@ -153,7 +154,8 @@ class MemoryGuard(NodePart):
 
         A reused container may still have the cap of an earlier task.
         """
-        id_, spec = local.allocation.id, local.allocation.spec
+        id_ = local.allocation.id
+        spec = local.allocation.spec
         if _is_burstable(spec):
             self._forget_unless_monitored()
             self._caps.setdefault(id_, (UNKNOWN if spec.shares_containers else 0, False))
@@ -185,12 +187,12 @@ class MemoryGuard(NodePart):
         self._forget_unless_monitored()
 
     def on_measured(self, fx: Effects, event: MemoryMeasured) -> None:
-        allocatable, free = self._capacity.allocatable.memory_bytes, event.free_bytes
-        is_low, has_sleeping_sites = (
-            free < LOW_FREE * allocatable or event.stalled > LOW_STALL,
-            bool(self._sleeping_sites.longest_asleep()),
-        )
-        self._free_bytes, self._is_low = free, is_low and not has_sleeping_sites
+        allocatable = self._capacity.allocatable.memory_bytes
+        free = event.free_bytes
+        is_low = free < LOW_FREE * allocatable or event.stalled > LOW_STALL
+        has_sleeping_sites = bool(self._sleeping_sites.longest_asleep())
+        self._free_bytes = free
+        self._is_low = is_low and not has_sleeping_sites
         self._has_frozen = self._has_frozen and self._is_low
         used = {id_: size for id_, size in event.tasks if id_ in self._allocations and self._allocations[id_].live}
         burstable = {id_: size for id_, size in used.items() if _is_burstable(self._allocations[id_].allocation.spec)}

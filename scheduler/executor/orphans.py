@@ -48,7 +48,8 @@ class Orphans(Component):
         An allocation is an orphan while its job ID belongs to none of the timelines (spans of job IDs) that the home
         node publishes. Each new orphan gets a timer for its grace period.
         """
-        lost, regained = [], []
+        lost = []
+        regained = []
         for id_, local in self._allocations.items():
             if local.allocation.home != home or self.is_claimed(local.allocation) != (id_ in self._ids):
                 continue
@@ -91,14 +92,13 @@ class Orphans(Component):
             by_job.setdefault(id_.job, []).append(id_)
         for job, job_ids in by_job.items():
             if grace_s is None:
-                kind, text = NoticeKind.TASK_CLAIMED, f"{home} has a record of this task again"
+                kind = NoticeKind.TASK_CLAIMED
+                text = f"{home} has a record of this task again"
             else:
                 kind = NoticeKind.TASK_ORPHANED
                 text = f"{home} {ORPHANED_REASON}; the task stops in {grace_s:g} s unless the previous ledger returns"
-            tasks, owner = (
-                union_ranges((id_.index, id_.index) for id_ in job_ids),
-                self._allocations[job_ids[0]].allocation.owner,
-            )
+            tasks = union_ranges((id_.index, id_.index) for id_ in job_ids)
+            owner = self._allocations[job_ids[0]].allocation.owner
             fx.notify(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
 
     def forget(self, id_: AllocationId) -> None:

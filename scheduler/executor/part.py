@@ -39,15 +39,18 @@ class NodePart(Component):
 
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node.shared)
-        self._capacity, self._reporter = node.capacity, node.reporter
-        self._holds, self._allocations = node.holds, node.allocations
+        self._capacity = node.capacity
+        self._reporter = node.reporter
+        self._holds = node.holds
+        self._allocations = node.allocations
 
 
 def eviction_candidate(
     now: float, local: LocalAllocation, job_policy: JobPolicy, excess_bytes: float = 0.0
 ) -> EvictionCandidate:
     """Describe a task for `choose_victim`. Eviction loses its whole run time on the cores that it requested."""
-    allocation, spec = local.allocation, local.allocation.spec
+    allocation = local.allocation
+    spec = local.allocation.spec
     ran_s = max(0.0, job_policy.wall.unix_s(now) - local.started_unix_s)
     restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE
     lost_core_s = ran_s * spec.request.cpu_milli / 1000
@@ -63,6 +66,7 @@ def describe_lost_work(candidate: EvictionCandidate) -> str:
 
 
 def emit_task_event(fx: Effects, node: str, local: LocalAllocation, kind: NoticeKind, text: str) -> None:
-    id_, owner = local.allocation.id, local.allocation.owner
+    id_ = local.allocation.id
+    owner = local.allocation.owner
     tasks = ((id_.index, id_.index),)
     fx.notify(Notice(kind, text, node=node, job=id_.job, tasks=tasks, attempt=id_.attempt, owner=owner))

@@ -157,7 +157,8 @@ class NodePreemption(NodePart):
         if self.is_enabled and fx.now < self._next_scan_s:
             self._timers.set(("preemptible", None), self._next_scan_s)
             return
-        self._scanned_version, self._next_scan_s = version, fx.now + SCAN_INTERVAL_S
+        self._scanned_version = version
+        self._next_scan_s = fx.now + SCAN_INTERVAL_S
         tiers = self._tiers(fx.now) if self.is_enabled else ()
         if tiers != self._reporter.tiers:
             self._reporter.set_tiers(tiers)
@@ -248,7 +249,8 @@ class NodePreemption(NodePart):
 
         This includes the capacity of tasks that are already stopping, and the CPU of frozen tasks below `tier`.
         """
-        gone, frozen = self._stopping_ids(), self._freezer.lending_below(tier)
+        gone = self._stopping_ids()
+        frozen = self._freezer.lending_below(tier)
         (frozen if self._freezes else gone).extend(chosen)
         return self._capacity.free_without(gone, frozen)
 

@@ -106,11 +106,13 @@ class ReportGossip(Component):
             fx.act(Publish(LOAD_KEY, encode_gossip(load_of(self._with_clock(fx), self._last_full.sequence)), load=True))
         else:
             load = self._last_full is not None and _urgent_fields(report) == _urgent_fields(self._last_full)
-            self._last_full, self._loads = report, 0
+            self._last_full = report
+            self._loads = 0
             self._publish_labels(fx, report)
             published = msgspec.structs.replace(self._with_clock(fx), labels=self._label_split.inline)
             fx.act(Publish(REPORT_KEY, encode_bounded(published), load))
-        self._published, self._published_s = report, fx.now
+        self._published = report
+        self._published_s = fx.now
         # Urgent reports ignore the limit, and must not delay later ones without bound.
         restored_s = max(self._burst_restored_s, fx.now) + SUSTAINED_INTERVAL_S
         self._burst_restored_s = min(restored_s, fx.now + BURST_REPORTS * SUSTAINED_INTERVAL_S)
@@ -128,7 +130,8 @@ class ReportGossip(Component):
 
 def _usable_headroom(report: Report) -> Resources:
     """Return the headroom up to the free capacity. Changes above that affect few placements, so they can wait."""
-    headroom, free = report.headroom, report.free
+    headroom = report.headroom
+    free = report.free
     return Resources(min(headroom.cpu_milli, free.cpu_milli), min(headroom.memory_bytes, free.memory_bytes))
 
 

@@ -123,7 +123,8 @@ class NodeReporter(Component):
 
     def _build(self) -> Report:
         measured = self.measured or ResourcesMeasured(Resources(), Resources(), Resources())
-        disabled_reason, overcommit = self.disabled_reason, self._capacity.overcommit
+        disabled_reason = self.disabled_reason
+        overcommit = self._capacity.overcommit
         cpu_permille, memory_permille = overcommit.permille(measured.allocatable, self._capacity.committed)
         headroom = self._capacity.headroom
         report = Report(
@@ -236,7 +237,8 @@ class NodeReporter(Component):
         self._changed = True
 
     def set_accepting(self, accepting: bool, *, draining: bool = False) -> None:
-        self.accepting, self.draining = accepting, draining
+        self.accepting = accepting
+        self.draining = draining
         self._changed = True
         self.push()
 
@@ -322,7 +324,8 @@ def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli
     Free CPU that is held for a waiting job reaches them last. If it never did, a hold would remove the release for
     which the leader has planned it, and the leader would withdraw and repeat that hold without end.
     """
-    remaining, numbers = [], itertools.count()
+    remaining = []
+    numbers = itertools.count()
     upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]
     heapq.heapify(upcoming)
     waiting = iter(owed)
@@ -331,7 +334,8 @@ def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli
         at_s, _, amount = heapq.heappop(upcoming)
         while first is not None and amount.cpu_milli:
             taken = min(first.cpu_milli, amount.cpu_milli)
-            amount, first = amount - Resources(taken), first._replace(cpu_milli=first.cpu_milli - taken)
+            amount = amount - Resources(taken)
+            first = first._replace(cpu_milli=first.cpu_milli - taken)
             if not first.cpu_milli:
                 heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), first.amount))
                 first = next(waiting, None)

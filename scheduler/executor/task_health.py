@@ -27,7 +27,8 @@ def uses_image_check(spec: JobSpec) -> bool:
 
     It applies to services without a check of their own, and to jobs that enable it.
     """
-    changes, member = spec.life.image_health, spec.service
+    changes = spec.life.image_health
+    member = spec.service
     if changes is not None:
         return not changes.off
     return member is not None and (spec.life.health is None or member.port_check)
@@ -129,4 +130,5 @@ class TaskHealth:
     def _transition(self, change: HealthChange, reason: str) -> None:
         after = TRANSITIONS[self.state].get(change)
         if after is not None:
-            self.state, self.reason = after, reason
+            self.state = after
+            self.reason = reason

@@ -188,7 +188,8 @@ class NodeRanges(NodePart):
         if is_urgent or fx.now >= local_range.sent_s + self._progress.response_times.longest_s(fx.now):
             for index in filter(local_range.unacknowledged.__contains__, local_range.unsent):
                 self._progress.send(local_range.home, (progress.id, index))
-            local_range.unsent, local_range.sent_s = [], fx.now
+            local_range.unsent = []
+            local_range.sent_s = fx.now
         if not local_range.slots:
             self._reporter.send_to(fx, local_range.home)
             self._timers.set(
@@ -207,12 +208,11 @@ class NodeRanges(NodePart):
     # --- Internals
 
     def _admit(self, fx: Effects, home: str, bind: BindRange) -> None:
-        request, slots = bind.request, 0
+        request = bind.request
+        slots = 0
         work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline, bind.extended)
-        claim, end_s = (
-            claim_of(request.owner, request.spec)._replace(is_slot=True),
-            fx.now + occupancy_s(request.spec, self._config),
-        )
+        claim = claim_of(request.owner, request.spec)._replace(is_slot=True)
+        end_s = fx.now + occupancy_s(request.spec, self._config)
         refusal = self._overlap(work)
         while refusal is None and slots < bind.slots:
             if (refusal := self._admission.refusal_for(fx, home, request)) is None:

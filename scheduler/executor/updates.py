@@ -100,7 +100,8 @@ class ContainerUpdates(NodePart):
 
     def _move_end(self, local: LocalAllocation, spec: JobSpec) -> None:
         """Adjust the task's expected end, because backfill relies on the end times that nodes report."""
-        id_, before_s = local.allocation.id, expected_run_s(local.allocation.spec, self._config)
+        id_ = local.allocation.id
+        before_s = expected_run_s(local.allocation.spec, self._config)
         if not local.stopping and (after_s := expected_run_s(spec, self._config)) != before_s:
             self._capacity.set_end(id_, self._capacity.end_of(id_) + after_s - before_s)
 

@@ -61,7 +61,8 @@ class Backlog:
 
     def check(self, owner: str, incoming: int, size: int) -> None:
         """Raise Overloaded unless an owner may submit `incoming` more jobs with a total of `size` bytes."""
-        jobs_max, bytes_max = self._config.jobs_max, self._config.jobs_bytes_max
+        jobs_max = self._config.jobs_max
+        bytes_max = self._config.jobs_bytes_max
         if len(self) + incoming > jobs_max:
             raise Overloaded(
                 f"This node has reached its limit of {jobs_max} unfinished jobs (jobs_max). "

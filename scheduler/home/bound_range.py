@@ -9,7 +9,8 @@ from scheduler.model.job import JobRecord
 from scheduler.model.messages import BindRange
 from scheduler.model.task_range import LONG_RUNNING_S, RangeId
 
-PER_SLOT_MIN, PER_SLOT_INITIAL = 16, 32
+PER_SLOT_MIN = 16
+PER_SLOT_INITIAL = 32
 SHRINK_FACTOR = 0.75
 SHORT_SHARE_MIN = 0.25
 """A job uses ranges if at least this fraction of its recent tasks finished before they became long-running."""

@@ -85,7 +85,8 @@ class Eligibility(Component):
         former = set(job.spec.queueing.after)
         new = [dependency for dependency in spec.queueing.after if dependency not in former]
         self.check(job.record.owner, new)
-        to_visit, seen = [dependency.job for dependency in new], set[int]()
+        to_visit = [dependency.job for dependency in new]
+        seen = set[int]()
         while to_visit:
             other, _ = self._jobs.resolve(to_visit.pop()) or (None, None)
             if other is job:
@@ -98,7 +99,8 @@ class Eligibility(Component):
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
         """Replace and store a job's spec, track its new dependencies, and re-evaluate whether it may start."""
-        former, queueing = job.spec.queueing, spec.queueing
+        former = job.spec.queueing
+        queueing = spec.queueing
         if queueing.has_default_time and spec.time_limit_s != job.spec.time_limit_s:
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, has_default_time=False))
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
@@ -249,7 +251,8 @@ class Eligibility(Component):
     # --- Helpers
 
     def _pending_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
-        queueing, held = job.spec.queueing, job.record.held
+        queueing = job.spec.queueing
+        held = job.record.held
         if job.paused_until_s and fx.now < job.paused_until_s:
             self._recheck_times.append(job.paused_until_s)
             yield PendingReason("pause", "the job is being updated")

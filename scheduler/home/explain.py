@@ -182,7 +182,8 @@ def explain(
 
 def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
     """Describe the quotas that the job alone exceeds, or else the quota that other jobs have exhausted."""
-    quota, total = job.queue_status.quota, job.exclusive_demand.total
+    quota = job.queue_status.quota
+    total = job.exclusive_demand.total
     if settings is not None and (
         exceeded := list(describe_exceeded_quotas(settings, job.record.owner, job.spec, total))
     ):
@@ -320,7 +321,8 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
 
 def _describe_oversized(job: Job, dimension: str, need: int, largest: int, node: str) -> str:
     """Compare a request with the largest node. `node` is the noun for the nodes that were compared."""
-    requested, available = format_amount(dimension, need), format_amount(dimension, largest).split()[0]
+    requested = format_amount(dimension, need)
+    available = format_amount(dimension, largest).split()[0]
     unit = {"cpu": "", "memory": " of memory"}.get(dimension, f" {dimension}")
     per_node = " per node" if job.spec.gang is not None else ""
     return f"the job requests {requested}{unit}{per_node}, and the largest {node} has {available}"
@@ -336,7 +338,8 @@ def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
 
 
 def _placed(job: Job, index: int) -> PlacedTask:
-    record, condition = job.tasks[index], job.conditions.get(index, NO_CONDITION)
+    record = job.tasks[index]
+    condition = job.conditions.get(index, NO_CONDITION)
     detail = describe_condition(condition)
     reason = f"{record.reason}; {detail}" if detail else record.reason
     return PlacedTask(index, record.node, record.state, reason, condition.activity)
@@ -397,7 +400,8 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     if job.spec.gang is not None and job.spec.gang.including and diagnosis.large_enough and not diagnosis.able:
         causes.append(f"the job needs {_describe_needed_nodes(job)} at once, but a named node cannot run its tasks")
     elif job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
-        needed, able = f"the job needs {_describe_needed_nodes(job)} at once", diagnosis.able
+        needed = f"the job needs {_describe_needed_nodes(job)} at once"
+        able = diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"
         causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
     if job.queue_status.preempting_nodes:
@@ -414,13 +418,15 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
 
 def _describe_needed_nodes(job: Job) -> str:
     gang = job.spec.gang
-    count, rule = _format_node_count(gang.nodes if gang else 1), rule_in(topology_constraints(gang))
+    count = _format_node_count(gang.nodes if gang else 1)
+    rule = rule_in(topology_constraints(gang))
     return f"{count} {rule.describe()}" if rule.is_mandatory else count
 
 
 def _counterparts_have_finished(job: Job) -> bool:
     """Return whether the job of an `aftercorr` dependency has finished, so that it releases no further tasks."""
-    after, dependency = job.spec.queueing.after, job.spec.queueing.corresponding
+    after = job.spec.queueing.after
+    dependency = job.spec.queueing.corresponding
     return dependency is not None and bool(job.never_released) and after.index(dependency) in job.record.settled
 
 

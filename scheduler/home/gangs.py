@@ -187,7 +187,8 @@ class Gangs(HomeComponent):
 
     def on_gang_timeout(self, fx: Effects, job_id: int) -> None:
         """Return a gang to the queue because some of its nodes have not reserved capacity in time."""
-        state, job = self._placements.get(job_id), self._jobs.get(job_id)
+        state = self._placements.get(job_id)
+        job = self._jobs.get(job_id)
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
             silent = sorted({job.tasks[index].node for index in state.missing})
@@ -341,7 +342,8 @@ def may_restart(job: Job, never_started: Sequence[int]) -> bool:
 
 def _in_natural_order(gang: Gang, nodes: Sequence[str]) -> list[str]:
     """Sort the nodes of each component, so that the ranks follow the order of the node names."""
-    remaining, counts = iter(nodes), [component.nodes for component in gang.components] or [gang.nodes]
+    remaining = iter(nodes)
+    counts = [component.nodes for component in gang.components] or [gang.nodes]
     return [node for count in counts for node in sorted(islice(remaining, count), key=_natural_sort_key)]
 
 

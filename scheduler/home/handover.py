@@ -51,13 +51,16 @@ class Handovers(HomeComponent):
         The old attempt stops when the new one is ready, or after at most `within_s`. Nothing happens if the job does
         not allow overlapping attempts, or if no other node has capacity.
         """
-        record, within_s = job.tasks[index], min(within_s, self._config.handover_s)
+        record = job.tasks[index]
+        within_s = min(within_s, self._config.handover_s)
         if within_s <= 0 or (job.id, index) in self._old or not self._can_overlap(job, index):
             return False
         targets = self.find_other_nodes(fx, job, record.node)
         if not targets:
             return False
-        node, id_, endpoint = record.node, AllocationId(job.id, index, record.attempt), job.endpoints.get(index)
+        node = record.node
+        id_ = AllocationId(job.id, index, record.attempt)
+        endpoint = job.endpoints.get(index)
         reason = f"{cause}; attempt {record.attempt} keeps running there until the next one is ready"
         # Mark the attempt as leaving, so that it does not count toward `attempts_max`.
         job.put(index, msgspec.structs.replace(record, leaving=reason))
@@ -114,7 +117,8 @@ class Handovers(HomeComponent):
 
     @staticmethod
     def _can_overlap(job: Job, index: int) -> bool:
-        record, spec = job.tasks[index], job.spec
+        record = job.tasks[index]
+        spec = job.spec
         allowed = spec.kind is JobKind.SERVICE and spec.on_lost is not OnLost.SINGLE and spec.gang is None
         allowed = (
             allowed and not spec.queueing.licences and not (spec.service is not None and spec.files.has_writable_volume)
@@ -124,7 +128,8 @@ class Handovers(HomeComponent):
     def find_other_nodes(self, fx: Effects, job: Job, node: str) -> list[str]:
         """Return other nodes that have capacity for the job or its whole gang now, or none if there are too few."""
         spec = job.spec
-        required, images = self._job_policy.constraints(spec, fx.now), image_prefixes(spec.image_digest)
+        required = self._job_policy.constraints(spec, fx.now)
+        images = image_prefixes(spec.image_digest)
         required = with_memory_need(spec, map(job.task, islice(job.live, EXCLUDED_MAX)), required)
         count, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
         nodes = self._view.best(spec.request * per_node, required, job.id, images, count=count, avoid=frozenset({node}))

@@ -96,7 +96,9 @@ def _indices(job: Job, after: int) -> Iterator[int]:
 
 
 def _make_row(job: Job, index: int) -> EndedTask:
-    record, spec, task = job.record, job.spec, job.tasks[index]
+    record = job.record
+    spec = job.spec
+    task = job.tasks[index]
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN

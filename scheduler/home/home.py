@@ -211,7 +211,8 @@ class Home(Component):
         self.job_ids.begin_timeline(fx, event)
         if event.first == 1:
             return
-        known, began_s = frozenset(self._jobs), fx.now
+        known = frozenset(self._jobs)
+        began_s = fx.now
 
         def safe_start_s(job: Job) -> float:
             return self.leases.all_expired_at_s(began_s, job.spec.stop_grace_s) if job.id in known else -inf
@@ -451,10 +452,8 @@ class Home(Component):
         job = self._jobs.get(directive.job)
         if job is None or not count:
             return
-        slots, options = (
-            self._allowed(fx, job, leader, directive, count),
-            AdmitOptions(directive.epoch, directive.directive_id, directive.rank),
-        )
+        slots = self._allowed(fx, job, leader, directive, count)
+        options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
         reason = f"placed on {directive.node} by queue leader {leader}{directive.reason}"
         self.ranges.fill(fx, job, directive.node, slots, slots * self._view.alive_count, reason, options)
         self.queue_client.directive_done(job)

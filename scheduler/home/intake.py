@@ -179,7 +179,9 @@ class Intake(Component):
     def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:
         """Run all checks of `on_submit_jobs` without changing anything, and return what `check` would for each job."""
         known = [self.idempotency_keys.find(event) for event in events]
-        owner, incoming, size = events[0].owner if events else "", known.count(None), 0
+        owner = events[0].owner if events else ""
+        incoming = known.count(None)
+        size = 0
         if incoming:
             self._job_policy.check_count(owner, self.backlog.count(owner), incoming)
             self.backlog.check(owner, incoming, 0)

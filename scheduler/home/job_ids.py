@@ -36,7 +36,8 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
 
     A job ID consists of a sequence number and a node number. If `number` is 0, the ledger's latest node number is used.
     """
-    timelines, newest = stored_timelines(rows), last_number(rows)
+    timelines = stored_timelines(rows)
+    newest = last_number(rows)
     number = number or newest
     newest_id = max((job for job in map(int, rows.get(JOBS, ())) if home_number(job) == number), default=0)
     stored = get_meta_number(rows, "sequence") if number == newest else 0

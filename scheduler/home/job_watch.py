@@ -248,7 +248,8 @@ class JobWatches(Component):
         if watch.task_by_task:
             indices = sorted(index for index in completed_tasks(self._jobs, resolved[0]) if index > watch.past)
             ranges = tuple(index_ranges(indices))
-        page, more = ranges[:BATCH_MAX], len(ranges) > BATCH_MAX
+        page = ranges[:BATCH_MAX]
+        more = len(ranges) > BATCH_MAX
         return WatchedJobStatus(
             watch.job,
             True,
@@ -306,7 +307,8 @@ class JobWatches(Component):
         self._notify(fx, job_id, only_changed=True)
 
     def _notify(self, fx: Effects, job_id: int, *, only_changed: bool) -> None:
-        job, watched = self._jobs.get(job_id), self._watched.get(job_id)
+        job = self._jobs.get(job_id)
+        watched = self._watched.get(job_id)
         if job is None or watched is None:
             return
         watched.sent = self._status_fingerprint(job)

@@ -196,13 +196,15 @@ class Job:
         if spec.env is not self.spec.env:
             base = base_of(self.spec.env)
             spec = msgspec.structs.replace(spec, env=tuple(spec.env) if base is None else base.share(spec.env))
-        former, record = self.spec, msgspec.structs.replace(self.record, spec=spec)
+        former = self.spec
+        record = msgspec.structs.replace(self.record, spec=spec)
         positions = {dependency: position for position, dependency in enumerate(spec.queueing.after)}
         stored = (former.queueing.after[position] for position in record.settled)
         settled = tuple(positions[dependency] for dependency in stored if dependency in positions)
         self.record = msgspec.structs.replace(record, settled=settled)
         if (spec.indices(), spec.queueing.corresponding) != (self.indices, former.queueing.corresponding):
-            self.record, self.released_ranges = msgspec.structs.replace(self.record, released=()), ()
+            self.record = msgspec.structs.replace(self.record, released=())
+            self.released_ranges = ()
             self.__post_init__()
             self.resume()
 
@@ -398,7 +400,8 @@ class Job:
         record = self.record
         if record.cancelled or self.pending_reasons:
             return 0
-        pending, spec = self._untried.open_count + len(self._retries), record.spec
+        pending = self._untried.open_count + len(self._retries)
+        spec = record.spec
         if spec.gang is not None:
             return int(pending == spec.gang.size)
         throttle = spec.array.throttle if spec.array else 0
@@ -432,7 +435,8 @@ class Job:
         """Return the positions of the tasks with these indices. Raises UnknownJob if none of them exists."""
         chosen = positions_in(self.indices, tasks)
         if tasks and not chosen:
-            first, last = self.indices[0], self.indices[-1]
+            first = self.indices[0]
+            last = self.indices[-1]
             raise UnknownJob(
                 f"Job {self.id} has no such task. Valid task indices: {first}{f' to {last}' * (last > first)}."
             )
@@ -508,7 +512,8 @@ class Job:
         """Apply a change of the job's per-task holds, so that held tasks do not start and released ones can."""
         self._untried.apply_holds(self.record.holds)
         waiting = [*self._retries, *self._held_retries]
-        self._retries, self._held_retries = [], {}
+        self._retries = []
+        self._held_retries = {}
         for index in waiting:
             self.retry_now(index)
 
@@ -527,7 +532,8 @@ class Job:
 
     def resume(self) -> None:
         """Rebuild the in-memory lists of tasks that wait for a first attempt or a retry, after an agent restart."""
-        is_complete, positions = len(self.tasks) == len(self.indices), map(self.indices.index, self.tasks)
+        is_complete = len(self.tasks) == len(self.indices)
+        positions = map(self.indices.index, self.tasks)
         tried = [(0, len(self.indices) - 1)] if is_complete else [(position, position) for position in positions]
         self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)

@@ -49,8 +49,10 @@ class KnownHomes(Component):
         """Load the node numbers, and register the nodes that were members before the restart as expected."""
         for key, value in rows.get(META, {}).items():
             if key.startswith(HOME):
-                number, home = int(key.removeprefix(HOME)), _decode(value)
-                self._homes[number], self._numbers[home.node] = home, number
+                number = int(key.removeprefix(HOME))
+                home = _decode(value)
+                self._homes[number] = home
+                self._numbers[home.node] = number
                 if not home.gone:
                     self._view.expect(home.node, number)
         self._timers.set(("expected_homes", None), fx.now + EXPECTED_S)
@@ -72,7 +74,8 @@ class KnownHomes(Component):
         """Return the reason why the named home is unavailable, or "" if it is available."""
         if name == self._me:
             return ""
-        status, home = UNAVAILABLE_REASONS.get(self._view.membership(name)), self._view.get(name)
+        status = UNAVAILABLE_REASONS.get(self._view.membership(name))
+        home = self._view.get(name)
         if status is None and home is not None and home.report is not None and home.report.clock_off_s:
             status = f"cannot be contacted: {home.report.trouble}"
         return f"its home node, {name}, {status}" if status is not None else ""
@@ -106,5 +109,6 @@ class KnownHomes(Component):
         return [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]
 
     def _put(self, fx: Effects, number: int, home: KnownHome) -> None:
-        self._homes[number], self._numbers[home.node] = home, number
+        self._homes[number] = home
+        self._numbers[home.node] = number
         fx.put(META, f"{HOME}{number}", msgspec.msgpack.encode(home))

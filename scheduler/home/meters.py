@@ -56,7 +56,8 @@ class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _UNSTARTED = Meter(0.0)
-_encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(Meter).decode
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Meter).decode
 
 
 def _payer(job: Job, attempt: Meter | Result) -> Payer:
@@ -69,7 +70,9 @@ class Meters(Component):
         self, shared: Shared, jobs: Mapping[int, Job], counters: UsageCounters, exclusive: ExclusiveJobs
     ) -> None:
         super().__init__(shared)
-        self._jobs, self._counters, self._exclusive = jobs, counters, exclusive
+        self._jobs = jobs
+        self._counters = counters
+        self._exclusive = exclusive
         self._live: dict[AllocationId, Meter] = {}
         self._started_s: dict[AllocationId, float] = {}
         """The monotonic start time of each attempt that is known to run."""
@@ -161,7 +164,8 @@ class Meters(Component):
             self._close(fx, id_, request)
 
     def _close(self, fx: Effects, id_: AllocationId, request: Resources | None = None) -> Job:
-        job, meter = self._jobs[id_.job], self._live[id_]
+        job = self._jobs[id_.job]
+        meter = self._live[id_]
         meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
         self._set_stored(job, id_, replace(meter, request=request or meter.request))
         fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
@@ -187,10 +191,12 @@ class Meters(Component):
 
     def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
         """Return the result of a live attempt that its home gives up, or None if it is not known to have started."""
-        meter, held_s = self._live.get(id_), self.held_s(now, job, id_)
+        meter = self._live.get(id_)
+        held_s = self.held_s(now, job, id_)
         if meter is None:
             return None
-        condition, stood = job.conditions.get(id_.index, NO_CONDITION), None
+        condition = job.conditions.get(id_.index, NO_CONDITION)
+        stood = None
         if condition.frozen_for or condition.freeze_totals:
             times = (condition.freeze_totals or FreezeTotals()).times + bool(condition.frozen_for)
             stood = FreezeTotals(times, max(0.0, self._wall.unix_s(now) - meter.started_unix_s - held_s))
@@ -237,7 +243,8 @@ class Meters(Component):
     def ended_late(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""
         meter = self._awaited.get(job.id, {}).pop(id_, Meter(0.0, result.held_s))
-        held_s, attempts = result.held_s if result.run_s else meter.counted_s, meter.is_withdrawn and result.run_s > 0
+        held_s = result.held_s if result.run_s else meter.counted_s
+        attempts = meter.is_withdrawn and result.run_s > 0
         self._count(fx, job, id_, meter, held_s, result, attempts=int(attempts), node=node)
         self._forget(fx, id_)
 
@@ -270,7 +277,8 @@ class Meters(Component):
     def _open_intervals(self) -> Iterator[tuple[Job, Payer, UsageTotals]]:
         for id_, meter in self._live.items():
             job = self._jobs[id_.job]
-            length_s, payer = self.held_s(self._wall.now, job, id_) - meter.counted_s, _payer(job, meter)
+            length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
+            payer = _payer(job, meter)
             amount = self._amount(job, id_.index, meter)
             yield job, payer, interval_usage(self._weights_of(payer), job.spec, amount, length_s, None, 0)
 
@@ -285,7 +293,8 @@ class Meters(Component):
         attempts: int,
         node: str = "",
     ) -> Meter:
-        amount, length_s = self._amount(job, id_.index, meter, node), held_s - meter.counted_s
+        amount = self._amount(job, id_.index, meter, node)
+        length_s = held_s - meter.counted_s
         payer = _payer(job, result if result is not None and result.started_unix_s else meter)
         used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
         self._counters.add(fx, job, payer, used)

@@ -158,7 +158,8 @@ class NodeResponses(HomeComponent):
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
         """Record the result of a current attempt, and acknowledge it unless the job belongs to another ledger."""
-        id_, result = ended.id, ended.result
+        id_ = ended.id
+        result = ended.result
         if not self._task_actions.has_issued(id_.job):
             return
         self._ranges.on_allocation_reported(fx, node, id_)

@@ -138,7 +138,8 @@ class QueueClient(Component):
             return 0
         if (directive.epoch, directive.directive_id) <= (job.queue_status.epoch, job.queue_status.directive_id):
             return 0
-        job.queue_status.epoch, job.queue_status.directive_id = directive.epoch, directive.directive_id
+        job.queue_status.epoch = directive.epoch
+        job.queue_status.directive_id = directive.directive_id
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         count = 0 if outdated else min(directive.count, job.placeable)
         if count and not self._select_partition(fx, job, directive.partition):
@@ -172,7 +173,8 @@ class QueueClient(Component):
         job = self._jobs.get(status.job)
         if job is None:
             return
-        job.queue_status.position, job.queue_status.quota = status.position, status.quota
+        job.queue_status.position = status.position
+        job.queue_status.quota = status.quota
         job.queue_status.quota_dimension = status.quota_dimension
         job.queue_status.preempting_nodes = status.preempting_nodes
         job.queue_status.is_uncontested = status.is_uncontested
@@ -197,7 +199,8 @@ class QueueClient(Component):
         """
         if status.epoch < self._epoch:
             return
-        self._epoch, self.waiting = status.epoch, status.waiting
+        self._epoch = status.epoch
+        self.waiting = status.waiting
         if leader == self._leader and status.epoch != self._synced_epoch:
             self._synced_epoch = status.epoch
             self._quotas.resend_all()
@@ -300,7 +303,8 @@ class QueueClient(Component):
             if job is None:
                 self._pending_jobs.acknowledge(leader, job_id)
                 continue
-            queue_status, spec = job.queue_status, job.planning_spec
+            queue_status = job.queue_status
+            spec = job.planning_spec
             demands = self._quotas.demands(job)
             self._record_deferrals(job, fx.now)
             others = tuple(self._option(fx, job, other) for other in other_specs(self._job_policy, job).values())

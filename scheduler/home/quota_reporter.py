@@ -82,7 +82,8 @@ class QuotaReporter(Component):
         if self._settings.empty and not self._demands and not job.spec.queueing.licences:
             return
         unfinished = 0 if job.finished else job.waiting + len(job.live)
-        spec, (resized, counted_s) = job.planning_spec, self._meters.standing(job)
+        spec = job.planning_spec
+        (resized, counted_s) = self._meters.standing(job)
         if counted_s and spec.time_limit_s and has_budgets(self._settings):  # The counted time is already spent.
             spec = replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
         total = self._total(job, job.spec) or (resized and resized + spec.request * (job.slots - len(job.live)))
@@ -162,7 +163,8 @@ class QuotaReporter(Component):
         """Return what a job adds to the limits on unfinished jobs if its account, partition or QOS changes."""
         if not limits_submissions(self._settings) or spec.queueing == job.spec.queueing or job.finished:
             return ()
-        owner, unfinished = job.record.owner, job.waiting + len(job.live)
+        owner = job.record.owner
+        unfinished = job.waiting + len(job.live)
         before, after = (
             quota_usage(self._settings, owner, self._job_policy.with_default_account(owner, job_spec), 0, unfinished)
             for job_spec in (job.spec, spec)
@@ -171,7 +173,8 @@ class QuotaReporter(Component):
 
     def check_growth(self, job: Job, spec: JobSpec) -> None:
         """Raise LimitExceeded if an update would let a job's running tasks exceed a limit."""
-        owner, settings = job.record.owner, self._settings
+        owner = job.record.owner
+        settings = self._settings
         if not job.slots:
             return
         exceeded = {violation[:2] for violation in job_limit_violations(settings, owner, job.spec)}
@@ -212,13 +215,15 @@ class QuotaReporter(Component):
             self._replace((), draws)
 
     def _budget_draws(self, key: UsageKey, used: UsageTotals) -> Draws:
-        settings, draws = self._settings, list[tuple[str, Resources]]()
+        settings = self._settings
+        draws = list[tuple[str, Resources]]()
         decay = key.decay(self._wall.unix_s(self._wall.now), settings.ranking.half_life_s)
         is_lost = key.has_lost_account(settings)
         heir = key.heir(settings) if is_lost else ""
         reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, heir or key.account))
         for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
-            value, is_inherited = quota_setting(settings, name), bool(heir) and name.startswith("account/")
+            value = quota_setting(settings, name)
+            is_inherited = bool(heir) and name.startswith("account/")
             if value is None or not value.minutes_max or (is_lost and is_of_account(name) and not is_inherited):
                 continue
             if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):

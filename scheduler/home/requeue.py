@@ -64,7 +64,8 @@ class Requeues(HomeComponent):
         In a gang with a script, only the script is stopped, and its exit stops the other members. It can then start
         steps during its grace period, and its next attempt cannot overlap with it.
         """
-        record, follows_script = job.tasks[index], job.spec.has_leader and index > 0 and 0 in job.live
+        record = job.tasks[index]
+        follows_script = job.spec.has_leader and index > 0 and 0 in job.live
         if follows_script:
             self.requeue(fx, job, 0, reason, again=again)
         if not record.leaving:

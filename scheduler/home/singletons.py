@@ -61,7 +61,8 @@ class Singletons(Component):
 
     def leave(self, fx: Effects, job: Job) -> None:
         """Remove a finished job, and re-evaluate the next job with the same name."""
-        name, names = _name(job), self._names.get(_name(job), {})
+        name = _name(job)
+        names = self._names.get(_name(job), {})
         names.pop(job.id, None)
         queue = self._queues.get(name)
         if queue is not None:
@@ -80,7 +81,8 @@ class Singletons(Component):
 
         If there is no such reason, the job is permanently cleared to start.
         """
-        name, order = _name(job), _submission_order(job)
+        name = _name(job)
+        order = _submission_order(job)
         queue = self._queues.get(name, ())
         if order not in queue:
             return
@@ -112,7 +114,8 @@ class Singletons(Component):
 
         If the first local singleton with that name must wait for the querying job, return it for re-evaluation.
         """
-        name, order = (query.owner, query.name), (query.submitted_unix_s, query.job)
+        name = (query.owner, query.name)
+        order = (query.submitted_unix_s, query.job)
         fx.send(home, SingletonResponse(query.job, self._find_blocker(name, order, query.job)))
         queue = self._queues.get(name)
         if not queue or queue[0] <= order:

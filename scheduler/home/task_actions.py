@@ -65,7 +65,9 @@ class TaskActions(Component):
         may_keep_running: Callable[[str, AllocationId], bool],
     ) -> None:
         super().__init__(shared)
-        self.shared, self.jobs, self.attempts = shared, jobs, attempts
+        self.shared = shared
+        self.jobs = jobs
+        self.attempts = attempts
         self.batch_grace = BatchGrace(shared)
         self._changed = mark_changed
         self._job_ids = job_ids
@@ -259,7 +261,8 @@ class TaskActions(Component):
 
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
-        old, result = job.task(id_.index), self._meters.without_outage(job, id_, result)
+        old = job.task(id_.index)
+        result = self._meters.without_outage(job, id_, result)
         self.on_exited(fx, job, id_)
         new = with_late_result(old, id_.attempt, node, self._meters.with_terms(job, id_, result))
         if new is not old:
@@ -298,7 +301,9 @@ class HomeComponent(Component):
 
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions.shared)
-        self._task_actions, self._jobs, self._attempts = actions, actions.jobs, actions.attempts
+        self._task_actions = actions
+        self._jobs = actions.jobs
+        self._attempts = actions.attempts
 
 
 def _with_own_outcome(cancelled: TaskRecord) -> TaskRecord:

@@ -91,7 +91,8 @@ def describe_unfit(job: Job, now: float) -> list[str]:
     for name, unfit in job.unfit.items():
         if unfit.excluded:
             by_reason.setdefault(unfit.why, []).append(name)
-    descriptions, more = [], sum(map(len, by_reason.values()))
+    descriptions = []
+    more = sum(map(len, by_reason.values()))
     for name, streak in islice(job.avoided_nodes.items(), DESCRIBED_MAX):
         descriptions.append(f"{name} is avoided after {streak.length} failures in a row: {streak.reason}")
     for reason, names in islice(by_reason.items(), DESCRIBED_MAX):

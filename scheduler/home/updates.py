@@ -221,7 +221,8 @@ class JobUpdates(Component):
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
         """Resend the update to the nodes that have not responded. After the deadline, treat them as having refused."""
-        update, job = self._in_progress.get(job_id), self._jobs.get(job_id)
+        update = self._in_progress.get(job_id)
+        job = self._jobs.get(job_id)
         if update is None:
             return
         for id_, node in list(update.waiting.items()):
@@ -281,7 +282,9 @@ class JobUpdates(Component):
 
     def _roll_back(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         self._revision += 1
-        update.revision, update.spec, update.rolling_back = self._revision, job.spec, True
+        update.revision = self._revision
+        update.spec = job.spec
+        update.rolling_back = True
         update.waiting, update.applied = update.applied, {}
         update.deadline_s = fx.now + TIMEOUT_S
         self._send_pending(fx, job.id, update)

@@ -35,7 +35,8 @@ from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
 RETENTION_DAYS = 400
-_JOB, _DEFINED = "job", "defined"
+_JOB = "job"
+_DEFINED = "defined"
 Payer = Queueing | FormerTerms
 """The account, partition and QOS to which usage is charged."""
 
@@ -187,8 +188,10 @@ class UsageCounters:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
 
     def _key(self, now: float, job: Job, payer: Payer) -> UsageKey:
-        day, settings = int(self._clock.unix_s(now) // DAY_S), self._settings
-        owner, reset_s = job.record.owner, 0
+        day = int(self._clock.unix_s(now) // DAY_S)
+        settings = self._settings
+        owner = job.record.owner
+        reset_s = 0
         if not settings.empty:
             qos = qos_setting(settings, payer.qos)
             reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, payer.account))

@@ -11,7 +11,8 @@ from scheduler.home.jobs import Job, check_range_count
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.ranges import Ranges, intersect_ranges, subtract_ranges, union_ranges
 
-OWNER, OPERATOR = "owner", "operator"
+OWNER = "owner"
+OPERATOR = "operator"
 RESTORED = "restored"
 """The hold on a `single` job whose ledger was restored from another host, which may still be running the job."""
 
@@ -42,10 +43,8 @@ def fields_after_release(job: Job, chosen: Ranges, *, operator: bool) -> dict[st
     if by_operator and not operator:
         raise OperationNotAllowed(f"Job {job.id} is held by an operator, so only an operator can release it.")
     rest = subtract_ranges(everything, part) if record.held else ()
-    owner_holds, operator_holds = (
-        subtract_ranges(record.owner_holds, part),
-        subtract_ranges(record.operator_holds, part),
-    )
+    owner_holds = subtract_ranges(record.owner_holds, part)
+    operator_holds = subtract_ranges(record.operator_holds, part)
     return {
         "held": "",
         "owner_holds": check_range_count(union_ranges(owner_holds, rest if record.held != OPERATOR else ())),

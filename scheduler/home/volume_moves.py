@@ -31,7 +31,8 @@ class VolumeMoves(Component):
         self._timers.handle(volume_moves=self._on_timer)
 
     def on_moved(self, fx: Effects, event: VolumesMoved) -> None:
-        known, moved_from = self._job_policy.volumes, self._moved_from
+        known = self._job_policy.volumes
+        moved_from = self._moved_from
         is_move = any(moved_from.get(key, "") != node for key, node in event.moved_from.items())
         moved_from.update(event.moved_from)
         if is_move or any(known.get(key) != node for key, node in event.nodes.items()):

@@ -72,7 +72,8 @@ def _rerun_of(job: Job) -> int:
 
 
 def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, continues: bool) -> list[Step]:
-    workflow, owner = job.spec.workflow, job.record.owner
+    workflow = job.spec.workflow
+    owner = job.record.owner
     members = [member for member in jobs.values() if member.spec.workflow == workflow] if workflow else [job]
     members = sorted((member for member in members if member.record.owner == owner), key=lambda member: member.id)
     names = {member.id: member.spec.name for member in members}
@@ -89,7 +90,8 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
     positions: dict[str, int] = {}
     steps: list[Step] = []
     for name in TopologicalSorter(needs).static_order():
-        step, repeated = current[name], [dependency for dependency in needs[name] if dependency in positions]
+        step = current[name]
+        repeated = [dependency for dependency in needs[name] if dependency in positions]
         if failed_only and not repeated and not has_failures(jobs, step):
             continue
         if not step.finished:

@@ -73,7 +73,8 @@ def task_spec(spec: JobSpec, index: int) -> JobSpec:
     """Return the spec with the request of one task. Limits are raised to that request where necessary."""
     if (request := task_request(spec, index)) is spec.request:
         return spec
-    cpu_milli, memory_bytes = spec.limit.cpu_milli, spec.limit.memory_bytes
+    cpu_milli = spec.limit.cpu_milli
+    memory_bytes = spec.limit.memory_bytes
     limit = replace(
         spec.limit,
         cpu_milli=cpu_milli and max(cpu_milli, request.cpu_milli),

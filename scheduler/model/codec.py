@@ -42,7 +42,8 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
         raw = _encoder.encode(item)
         if batch and (size + len(raw) > size_max or len(batch) == ITEMS_MAX):
             yield _encoder.encode(batch)
-            batch, size = [], 8
+            batch = []
+            size = 8
         batch.append(msgspec.Raw(raw))
         size += len(raw)
     if batch:

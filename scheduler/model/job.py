@@ -120,7 +120,8 @@ def format_constraint(constraint: Constraint) -> str:
     """Format a constraint in the syntax of `--constraint`."""
     if constraint.others:
         return "|".join(map(format_constraint, constraint.alternatives))
-    label, values = constraint.label, ", ".join(constraint.values)
+    label = constraint.label
+    values = ", ".join(constraint.values)
     match constraint.operator:
         case Operator.IN:
             return f"{label}={values}" if len(constraint.values) == 1 else f"{label} in ({values})"

@@ -105,7 +105,8 @@ def _constraints(spec: JobSpec) -> tuple[Constraint, ...]:
 
 
 def downgrade_constraint(constraint: Constraint) -> Constraint:
-    label, values = constraint.label, constraint.values
+    label = constraint.label
+    values = constraint.values
     match constraint.operator:
         case Operator.STORES:
             return Constraint(label, Operator.IN, (values[0], *(old.VOLUME_PREFIX + value for value in values[1:])))

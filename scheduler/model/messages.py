@@ -114,7 +114,8 @@ class Admitted(Item, frozen=True, tag="admitted"):
     tasks: Tasks
 
 
-NODE_RESTARTED, ANSWERED_BEFORE = "the node restarted", "an attempt as new or newer was answered here"
+NODE_RESTARTED = "the node restarted"
+ANSWERED_BEFORE = "an attempt as new or newer was answered here"
 MAY_HAVE_RUN = (NODE_RESTARTED, ANSWERED_BEFORE)
 """The refusal causes that leave open whether the attempt ran on the node, because the node no longer has its record."""
 OLDER_LEADER = "the request is from an older leader"

@@ -38,7 +38,8 @@ ROOT_VOLUME_CONSTRAINT = Constraint("files", Operator.HAS, ("root-volume",))
 SECRET_ACCESS_CONSTRAINT = Constraint("fofoca")
 """The constraint that kept a job away from the releases that ignore the mode of a secret."""
 VOLUME_PREFIX = "volume:"
-TOPOLOGY_LABEL, SIZES_LABEL = "~topology", "~components"
+TOPOLOGY_LABEL = "~topology"
+SIZES_LABEL = "~components"
 
 _EXTERNAL = re.compile(r"fofoca\.external=([0-9a-f]{6}(?:\.[0-9a-f]{6})*)")
 _READABLE = re.compile(r"fofoca\.readable=([0-9a-f]{16})\.([0-9a-f]+)")
@@ -88,7 +89,8 @@ def _3_secret_access(spec: JobSpec) -> JobSpec:
     spec, groups = _take_labels(spec, _GROUP)
     if not readable and not groups:
         return spec
-    secrets, digest = list(spec.files.secrets), secrets_hash(spec.files.secrets)
+    secrets = list(spec.files.secrets)
+    digest = secrets_hash(spec.files.secrets)
 
     def selected(match: re.Match[str]) -> Iterator[int]:
         # A label with another hash was left behind by an update that replaced the secrets, and had no effect.
@@ -127,7 +129,8 @@ def _6_service_labels(spec: JobSpec) -> JobSpec:
     spec, flags = _take_labels(spec, _FLAG)
     if not aliases and not flags:
         return spec
-    deploy, labels = spec.deploy, [match[0] for match in flags]
+    deploy = spec.deploy
+    labels = [match[0] for match in flags]
     deploy = replace(
         deploy,
         aliases=(*deploy.aliases, *(alias for match in aliases for alias in match[1].split("/"))),
@@ -170,7 +173,8 @@ def upgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
 
 def upgrade_constraint(constraint: Constraint) -> Constraint:
     """Return a constraint of any release in the current form."""
-    label, values = constraint.label, constraint.values
+    label = constraint.label
+    values = constraint.values
     if label == TOPOLOGY_LABEL and len(values) == 2:
         return Constraint(values[0], Operator.DOMAINS, values[1:])
     if label == SIZES_LABEL:

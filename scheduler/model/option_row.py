@@ -21,7 +21,8 @@ class FastPath(enum.IntEnum):
     """Each task of a range may also get a new container from one template, without any setup by the agent."""
 
 
-RANGE, TEMPLATE = FastPath.RANGE, FastPath.TEMPLATE
+RANGE = FastPath.RANGE
+TEMPLATE = FastPath.TEMPLATE
 
 
 class Value(NamedTuple):

@@ -146,7 +146,8 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """
         if self.outlook is None or not (self.outlook.learns_cpu or self.outlook.learns_memory):
             return self.permitted
-        permitted, allocatable = self.permitted, self.allocatable
+        permitted = self.permitted
+        allocatable = self.allocatable
         return Resources(
             allocatable.cpu_milli if self.outlook.learns_cpu else permitted.cpu_milli,
             allocatable.memory_bytes if self.outlook.learns_memory else permitted.memory_bytes,

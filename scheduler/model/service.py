@@ -280,7 +280,8 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         "For a service, use --may-complete or --no-restart instead.",
     )
     for field in ("labels", "apart", "prefer_apart"):
-        maximum, count = RULES_MAX - IMPLICIT_RULES, len(getattr(spec.placement, field))
+        maximum = RULES_MAX - IMPLICIT_RULES
+        count = len(getattr(spec.placement, field))
         require(
             count <= maximum,
             f"placement.{field}",

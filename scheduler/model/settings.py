@@ -22,7 +22,9 @@ from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
 NAMES_MAX = 256
 EVERYONE = "*"
-TASKS, NODES, BILLING = "tasks", "nodes", "billing"
+TASKS = "tasks"
+NODES = "nodes"
+BILLING = "billing"
 DEFAULT_QOS = "normal"
 """The QOS of jobs that have no other. It exists even without a setting."""
 ACCOUNT_DEPTH_MAX = 10
@@ -434,7 +436,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
                 len(value.constraints),
                 "A partition can have at most 8 constraints.",
             )
-            default_s, maximum_s = value.time_limit_default_s or 0, value.time_limit_max_s
+            default_s = value.time_limit_default_s or 0
+            maximum_s = value.time_limit_max_s
             expected = f"The value must not exceed time_limit_max_s, which is {maximum_s}."
             require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
             expected = "Services run without a time limit. Remove time_limit_max, or choose another partition."
@@ -455,7 +458,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
 
 
 def _check_python(policy: Policy) -> None:
-    image, index = policy.python_image, policy.python_index
+    image = policy.python_image
+    index = policy.python_index
     require(re.fullmatch(r"[!-~]{0,256}", image), "python_image", image, "Use an image name, such as python:{version}.")
     expected = "Use an http, https or file URL of at most 1,000 characters. All users can read it."
     require(re.fullmatch(r"((https?|file)://[!-~]{1,990})?", index), "python_index", index, expected)

@@ -54,7 +54,8 @@ class SiteStep(enum.StrEnum):
     RECOVER = "mend"
 
 
-_P, _S = SitePhase, SiteStep
+_P = SitePhase
+_S = SiteStep
 TRANSITIONS: MappingProxyType[tuple[SitePhase, SiteStep], SitePhase] = MappingProxyType(
     {
         (_P.ASLEEP, _S.START): _P.STARTING,

@@ -27,7 +27,8 @@ class SpecConverter:
     def __init__(
         self, convert_spec: Callable[[JobSpec, bool], JobSpec], convert_constraint: Callable[[Constraint], Constraint]
     ) -> None:
-        self._convert_spec, self._convert_constraint = convert_spec, convert_constraint
+        self._convert_spec = convert_spec
+        self._convert_constraint = convert_constraint
 
     def __call__(self, value: T) -> T:
         """Return the converted struct, tuple or list. An unchanged value is returned itself."""

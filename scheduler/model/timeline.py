@@ -167,7 +167,8 @@ def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.
 
     Raises ClockUnset if the clock is wrong by years.
     """
-    rate, first = _rate_for(number), sequence_at(unix_s, number)
+    rate = _rate_for(number)
+    first = sequence_at(unix_s, number)
     if not 0 < first < rate.highest:
         raise ClockUnset(
             f"This host's clock is years {'behind' if first <= 0 else 'ahead'}. The ledger may be missing job IDs that "

@@ -27,7 +27,8 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     """The reserved time of each custom resource, such as GPU milliseconds."""
 
     def __add__(self, other: UsageTotals) -> UsageTotals:
-        mine, theirs = msgspec.structs.astuple(self), msgspec.structs.astuple(other)
+        mine = msgspec.structs.astuple(self)
+        theirs = msgspec.structs.astuple(other)
         extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra if other.extra_ms else mine[-1]
         return UsageTotals(*map(add, mine[:-1], theirs[:-1]), extra_ms=extra)  # type: ignore[misc]
 

@@ -254,7 +254,8 @@ def _check_resources(request: Resources, limit: Resources) -> None:
 
 
 def _check_quota(spec: JobSpec) -> None:
-    period_us, limit_milli = spec.limits.cpu_period_us, spec.limit.cpu_milli
+    period_us = spec.limits.cpu_period_us
+    limit_milli = spec.limit.cpu_milli
     minimum = limits.cpu_limit_milli_min(period_us)
     expected = (
         f"Use 0, or at least {minimum} with a period of {period_us} microseconds. The kernel rejects quotas below 1 ms."
@@ -298,7 +299,8 @@ def _check_life(spec: JobSpec) -> None:
         "in those cases."
     )
     _require(not (spec.life.systemd and spec.has_init), "life.systemd", True, expected)
-    warn_s, limit_s = spec.life.warn_s, spec.time_limit_s
+    warn_s = spec.life.warn_s
+    limit_s = spec.time_limit_s
     # As in Slurm, a script is signaled immediately if its time limit is shorter than `warn_s`, and never if it has no
     # limit.
     in_time = not warn_s or spec.script is not None or (limit_s is not None and warn_s < limit_s)
@@ -306,7 +308,8 @@ def _check_life(spec: JobSpec) -> None:
 
 
 def _check_exclusive_cores(spec: JobSpec) -> None:
-    count, cpu_milli = spec.limits.exclusive_cores, spec.request.cpu_milli
+    count = spec.limits.exclusive_cores
+    cpu_milli = spec.request.cpu_milli
     _require(
         spec.request.get(EXCLUSIVE_CORES) == count,
         "extra",

@@ -35,7 +35,8 @@ DEPARTURE_DISCOUNT = 0.6
 PEAKS_MAX = 2 * STEPS_PER_DAY
 TAIL_FRACTION = 0.02
 """Fraction of the recorded steps that form the tail from which rarer peaks are extrapolated."""
-MARGIN_MIN, MARGIN_MAX = -3.0, 5.0
+MARGIN_MIN = -3.0
+MARGIN_MAX = 5.0
 MARGIN_STEP = 2.0
 """Amount by which an overloaded step widens the margin."""
 LEVEL_ANCHORING = 0.1
@@ -82,7 +83,8 @@ class HourlyLoad:
     __slots__ = ("busy", "steps")
 
     def __init__(self, busy: float = 0.0, steps: int = 0) -> None:
-        self.busy, self.steps = busy, steps
+        self.busy = busy
+        self.steps = steps
 
     def add(self, busy: float) -> None:
         self.steps += 1
@@ -133,7 +135,9 @@ class PeakEstimator:
         return self.steps / STEPS_PER_DAY + self.borrowed_days
 
     def initialize_from(self, profile: DailyProfile) -> None:
-        self.share, self.variance, self.peaks = profile.share, profile.variance, [profile.worst]
+        self.share = profile.share
+        self.variance = profile.variance
+        self.peaks = [profile.worst]
         self.hours = [HourlyLoad(busy, 1) for busy in profile.hours]
         self.borrowed_days = BORROWED_DAYS
         self.busiest = max(profile.hours) * profile.worst
@@ -151,7 +155,8 @@ class PeakEstimator:
         `step_number` counts the intervals since a midnight. `available` is the capacity in cores. `overload_fraction`
         is the fraction of the interval in which demand exceeded capacity, if the caller measured it.
         """
-        total, requested = sum(sample.used for sample in samples), sum(sample.request for sample in samples)
+        total = sum(sample.used for sample in samples)
+        requested = sum(sample.request for sample in samples)
         if not self.share and requested:
             self.share = max(SHARE_MIN, total / requested)
         levels = [self.level(sample.task, sample.relatives, sample.request) for sample in samples]

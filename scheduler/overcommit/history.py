@@ -88,7 +88,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def encode_history(node: NodeOvercommit) -> bytes:
     """Serialize a node's whole usage model. Task keys are converted to strings."""
-    cpu, memory = node.cpu, node.memory
+    cpu = node.cpu
+    memory = node.memory
     tasks = (
         _Task(str(key), level.used, level.busy, _growth(memory.tasks.get(key, Growth())), node.peak_cores.get(key, 0.0))
         for key, level in cpu.levels.tasks.items()
@@ -120,20 +121,19 @@ def encode_history(node: NodeOvercommit) -> bytes:
 
 def restore_history(node: NodeOvercommit, value: bytes) -> None:
     """Load the output of `encode_history` into `node`. Raises msgspec.DecodeError if it is malformed."""
-    history, cpu, memory = _decode_history(value), node.cpu, node.memory
-    cpu.steps, cpu.borrowed_days, cpu.share, cpu.variance = (
-        history.steps,
-        history.lent_days,
-        history.share,
-        history.variance,
-    )
-    cpu.margin, cpu.busiest, cpu.excess_cores, cpu.departure_rate = (
-        history.margin,
-        history.busiest,
-        history.beyond,
-        history.leaving,
-    )
-    cpu.usual_busy, memory.margin = history.usual_busy, history.memory_margin
+    history = _decode_history(value)
+    cpu = node.cpu
+    memory = node.memory
+    cpu.steps = history.steps
+    cpu.borrowed_days = history.lent_days
+    cpu.share = history.share
+    cpu.variance = history.variance
+    cpu.margin = history.margin
+    cpu.busiest = history.busiest
+    cpu.excess_cores = history.beyond
+    cpu.departure_rate = history.leaving
+    cpu.usual_busy = history.usual_busy
+    memory.margin = history.memory_margin
     cpu.hours = [HourlyLoad(busy, steps) for busy, steps in history.hours[:HOURS]]
     cpu.peaks = list(history.peaks)
     cpu.levels.tasks = {task.key: Level(task.used, task.busy) for task in history.tasks}
@@ -161,7 +161,9 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
 
     The summary includes as many groups of similar tasks as fit, the most recent first.
     """
-    day, levels, memory = node.cpu.daily_profile(), node.cpu.levels.relatives, node.memory.relatives
+    day = node.cpu.daily_profile()
+    levels = node.cpu.levels.relatives
+    memory = node.memory.relatives
     hours = tuple(round(busy * 1000) for busy in day.hours)
     if not any(hours):
         return None

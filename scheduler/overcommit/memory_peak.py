@@ -30,7 +30,9 @@ SAMPLES_MIN = 30
 """Number of observed tasks that are needed before their statistics are applied to unknown tasks."""
 SAFETY_SIGMAS = 3.0
 """The safety margin, in standard deviations of the prediction error."""
-MARGIN_STEP, MARGIN_MAX, MARGIN_DECAY = 0.2, 2.0, 1 - 1 / KNOWN_STEPS
+MARGIN_STEP = 0.2
+MARGIN_MAX = 2.0
+MARGIN_DECAY = 1 - 1 / KNOWN_STEPS
 
 
 class PeakPrediction(NamedTuple):
@@ -53,12 +55,15 @@ class Growth:
     __slots__ = ("before", "peak", "request", "steps")
 
     def __init__(self, peak: float = 0.0, before: float = 0.0, steps: int = 0) -> None:
-        self.peak, self.before, self.steps = peak, before, steps
+        self.peak = peak
+        self.before = before
+        self.steps = steps
         self.request = 0.0
 
     def add(self, used: float, request: float) -> None:
         self.steps += 1
-        self.peak, self.request = max(self.peak, used), request
+        self.peak = max(self.peak, used)
+        self.request = request
         if self.steps % STEPS_PER_HOUR == 1:
             self.before = self.peak if self.steps == 1 else (self.before + self.peak) / 2
 
@@ -74,7 +79,8 @@ class GroupPeak:
     __slots__ = ("peak", "steps")
 
     def __init__(self, peak: float = 0.0, steps: int = 0) -> None:
-        self.peak, self.steps = peak, steps
+        self.peak = peak
+        self.steps = steps
 
     def add(self, peak: float, tasks: int) -> None:
         """Record one sampling interval for `tasks` tasks, whose highest memory peak was `peak`."""
@@ -102,7 +108,8 @@ class MemoryEstimator:
         that the total usage exceeded the node's memory, which widens the safety margin.
         """
         self.margin = min(MARGIN_MAX, self.margin + MARGIN_STEP) if overloaded else 1 + (self.margin - 1) * MARGIN_DECAY
-        live, peaks = dict[Hashable, Growth](), dict[int, list[float]]()
+        live = dict[Hashable, Growth]()
+        peaks = dict[int, list[float]]()
         for task, relatives, amount, request in used:
             live[task] = self.tasks.pop(task) if task in self.tasks else Growth()
             live[task].add(amount, request)
@@ -122,10 +129,12 @@ class MemoryEstimator:
 
     def predict(self, task: Hashable, relatives: Relatives, request: float, limit: float) -> PeakPrediction:
         """Return a task's predicted peak, which is at most its memory limit `limit`."""
-        peak, uncertainty = request * self.share, 1.0
+        peak = request * self.share
+        uncertainty = 1.0
         for name in relatives[:1]:
             if name in self.peer_peaks:
-                peak, uncertainty = self.peer_peaks[name] * HEADROOM, 0.5
+                peak = self.peer_peaks[name] * HEADROOM
+                uncertainty = 0.5
             if name in self.relatives:
                 known = self.relatives[name]
                 uncertainty *= max(0.0, 1 - known.steps / KNOWN_STEPS)

@@ -191,8 +191,10 @@ class NodeOvercommit:
 
     def permille(self, allocatable: Resources, committed: Resources) -> tuple[int, int]:
         """Return the CPU and memory overcommit ratios in thousandths, as configured or learned. 1000 means none."""
-        policy, permitted = self.policy, self.permitted(allocatable, committed)
-        cpu, memory = policy.cpu_permille, policy.memory_permille
+        policy = self.policy
+        permitted = self.permitted(allocatable, committed)
+        cpu = policy.cpu_permille
+        memory = policy.memory_permille
         if cpu is None:
             cpu = max(1, permitted.cpu_milli * 1000 // max(1, allocatable.cpu_milli))
         if memory is None:
@@ -203,8 +205,10 @@ class NodeOvercommit:
         """Return the capacity that can be committed again once tasks with total request `amount` have exited."""
         if not self.is_learning:
             return amount
-        peak, policy = self.peak(), self.policy
-        cpu, memory = amount.cpu_milli, amount.memory_bytes
+        peak = self.peak()
+        policy = self.policy
+        cpu = amount.cpu_milli
+        memory = amount.memory_bytes
         if policy.cpu_permille is None and committed.cpu_milli > 0:
             cpu = cpu * min(peak.cpu_milli, committed.cpu_milli) // committed.cpu_milli
         if policy.memory_permille is None and committed.memory_bytes > 0:
@@ -232,7 +236,9 @@ class NodeOvercommit:
         return committed + min(allocatable - peak, max(absorbable, accepted))
 
     def _predict(self, key: Hashable, claim: Claim) -> _Prediction:
-        cpu_milli, memory_bytes, max_bytes = claim.request.cpu_milli, claim.request.memory_bytes, claim.max_bytes
+        cpu_milli = claim.request.cpu_milli
+        memory_bytes = claim.request.memory_bytes
+        max_bytes = claim.max_bytes
         if claim.guaranteed:
             return _Prediction(
                 guaranteed_milli=cpu_milli, memory_bytes=memory_bytes, entitled_bytes=claim.entitled_bytes

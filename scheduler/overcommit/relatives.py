@@ -48,7 +48,8 @@ class Level:
     __slots__ = ("busy", "used")
 
     def __init__(self, used: float = 0.0, busy: float = 0.0) -> None:
-        self.used, self.busy = used, busy
+        self.used = used
+        self.busy = busy
 
     def add(self, used: float, busy: float) -> None:
         self.used, self.busy = self.used * DECAY + used, self.busy * DECAY + busy
@@ -96,7 +97,8 @@ class Levels:
         `busy` is the node's ratio of actual to typical usage. Tasks that are not in `used` are dropped, but still count
         in their groups.
         """
-        live, sums = dict[Hashable, Level](), dict[int, list[float]]()
+        live = dict[Hashable, Level]()
+        sums = dict[int, list[float]]()
         for task, relatives, amount in used:
             live[task] = self.tasks.get(task) or Level()
             live[task].add(amount, busy)

@@ -20,11 +20,14 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 
 STEP_BITS = 3
-SLOT_BITS, RING_BITS = 20, 32
+SLOT_BITS = 20
+RING_BITS = 32
 FRACTION_BITS = 48
 SLOTS_MAX = 1 << SLOT_BITS
 LEVEL_SHIFT = SLOT_BITS + RING_BITS
-SLOT_MASK, RING_MASK, LOW_MASK = SLOTS_MAX - 1, (1 << RING_BITS) - 1, (1 << LEVEL_SHIFT) - 1
+SLOT_MASK = SLOTS_MAX - 1
+RING_MASK = (1 << RING_BITS) - 1
+LOW_MASK = (1 << LEVEL_SHIFT) - 1
 NO_RANK = 1 << 256
 
 Scan = Callable[[Sequence[int], int, int], int]
@@ -78,7 +81,8 @@ class BucketIndex:
         `amount` is its free amount of the indexed resource, `level` is its quantized score, and `ring` is its position
         for breaking ties.
         """
-        bucket, entry = bucket_of(amount), (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
+        bucket = bucket_of(amount)
+        entry = (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
         old = self.entries.get(slot)
         if old is not None:
             if old == (bucket, entry):
@@ -108,7 +112,9 @@ class BucketIndex:
         """
         best = NO_RANK
         lowest = bucket_of(amount)
-        filled, floors, buckets = self._filled >> lowest, self._floors, self._buckets
+        filled = self._filled >> lowest
+        floors = self._floors
+        buckets = self._buckets
         floor = -NO_RANK
         while filled:
             # `_candidate_buckets` is inlined here, because this loop dominates the time of a placement.
@@ -144,7 +150,8 @@ class BucketIndex:
         Each bucket comes with a lower bound on the sort key of a node that fits.
         """
         lowest = bucket_of(amount)
-        filled, floors = self._filled >> lowest, self._floors
+        filled = self._filled >> lowest
+        floors = self._floors
         while filled:
             bit = filled & -filled
             filled ^= bit

@@ -96,7 +96,8 @@ class ClusterView:
     def set_timelines(self, name: str, timelines: tuple[Timeline, ...], boot_epoch: int = 0) -> bool:
         """Record the timelines (spans of job IDs) that a home announced, and return whether they changed."""
         node = self._nodes.setdefault(name, Node(name))
-        changed, node.timelines = node.timelines != timelines, timelines
+        changed = node.timelines != timelines
+        node.timelines = timelines
         self._homes.set(name, node.number, timelines, boot_epoch)
         return changed
 
@@ -196,7 +197,9 @@ class ClusterView:
         node = self._nodes.get(report.node)
         if node is None:
             node = self._nodes[report.node] = Node(report.node)
-        old, largest, number = node.report, node.largest, node.number
+        old = node.report
+        largest = node.largest
+        number = node.number
         if old and not _supersedes(report, old):
             return False
         may_lead = old is None or not old.clock_off_s
@@ -357,7 +360,8 @@ class ClusterView:
     def _invalidate_caches(self) -> None:
         full = len(self._feasible_cache) > FEASIBLE_MAX or len(self._values) > FEASIBLE_MAX // 10
         if full or self._cache_version != self.capacity_version:
-            self._feasible_cache, self._values = {}, {}
+            self._feasible_cache = {}
+            self._values = {}
             self._cache_version = self.capacity_version
 
     def place(

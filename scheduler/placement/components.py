@@ -74,12 +74,14 @@ def earliest_assignment(
     times = {(size, node.name): free_s(size, node) for size in set(members) for node in nodes}
     deadlines = sorted(set(times.values()) - {inf})
     best: tuple[float, list[Node]] = inf, []
-    low, high = 0, len(deadlines)
+    low = 0
+    high = len(deadlines)
     while low < high:
         middle = (low + high) // 2
         able = {key for key, time_s in times.items() if time_s <= deadlines[middle]}
         if chosen := assign_nodes(members, nodes, lambda size, node, able=able: (size, node.name) in able):  # type: ignore[misc]
-            best, high = (deadlines[middle], chosen), middle
+            best = (deadlines[middle], chosen)
+            high = middle
         else:
             low = middle + 1
     return best

@@ -98,9 +98,12 @@ class Diagnosis:
 
     def add_nodes(self, nodes: Iterable[Node]) -> None:
         """Classify the nodes. Under a topology rule, `able` and `fitting` count only the largest allowed domains."""
-        rule, able, fitting = rule_in(self._constraints), Counter[str | None](), Counter[str | None]()
+        rule = rule_in(self._constraints)
+        able = Counter[str | None]()
+        fitting = Counter[str | None]()
         for node in nodes:
-            able_before, fitting_before = self.able, self.fitting
+            able_before = self.able
+            fitting_before = self.fitting
             self.add_node(node)
             if rule.is_mandatory:
                 able[rule.domain_of(node.labels)] += self.able - able_before

@@ -156,7 +156,8 @@ class PlacementEngine:
         if self._unplaceable and not _within(free, self._free[slot]):
             self._unplaceable.clear()
         self._free[slot] = free
-        self._cpu[slot], self._memory[slot] = free.cpu_milli, free.memory_bytes
+        self._cpu[slot] = free.cpu_milli
+        self._memory[slot] = free.memory_bytes
         self._totals[slot] = self._scale.level(free)
         self._changes.append(slot)
 
@@ -222,9 +223,11 @@ class PlacementEngine:
         """Place one task that requests only CPU and memory. This is the fast path for most requests."""
         if self._unplaceable and (request, constraints) in self._unplaceable:
             return {}
-        index, memory = self._index_for((constraints, (), images)).index, request.memory_bytes
+        index = self._index_for((constraints, (), images)).index
+        memory = request.memory_bytes
         assert isinstance(index, GridIndex), "this path requires a grid index"
-        rest, ring = memory * self._scale.memory, mix_bits(seed) if self._drawn else 0
+        rest = memory * self._scale.memory
+        ring = mix_bits(seed) if self._drawn else 0
         slot = index.first_plain(request.cpu_milli, memory, rest, self._bonus_max if images else 0, ring)
         if slot < 0:
             self._mark_unplaceable((request, constraints), NO_NODES)
@@ -240,7 +243,8 @@ class PlacementEngine:
 
         Return the number of tasks for each node.
         """
-        request, placements = query[0], {}
+        request = query[0]
+        placements = {}
         for slot in slots:
             node = self._nodes[slot]
             assert node is not None, "the index returned a removed node"
@@ -305,7 +309,8 @@ class PlacementEngine:
         free = self._capacity_of(node)
         if self._policy.scorer is None and not self._policy.uses_residue:
             return self._level(free, node) - self._bonus(images, node), ring
-        request_shares, scale = self._scale.shares(request), self._scale
+        request_shares = self._scale.shares(request)
+        scale = self._scale
         return -int(self._score(request, request_shares, free, scale.shares(free)) * self._steps), ring
 
     # --- Indexes
@@ -353,7 +358,8 @@ class PlacementEngine:
         return BucketIndex(growth)
 
     def _catch_up(self, candidates: _CandidateIndex) -> None:
-        begin, index = candidates.seen - self._log_offset, candidates.index
+        begin = candidates.seen - self._log_offset
+        index = candidates.index
         changes = {*self._changes[begin:]} if begin >= 0 else set()
         reevaluate = [~change for change in changes if change < 0] if begin >= 0 else range(len(self._nodes))
         self._put(candidates, [slot for slot in reevaluate if self._update_membership(candidates, slot)])
@@ -370,7 +376,8 @@ class PlacementEngine:
         return True
 
     def _put(self, candidates: _CandidateIndex, slots: Collection[int]) -> None:
-        index, free = candidates.index, self._free
+        index = candidates.index
+        free = self._free
         amounts = {slot: free[slot].get(candidates.main) for slot in slots} if candidates.extras else self._cpu
         if isinstance(index, GridIndex):
             index.put(slots, amounts, self._totals, self._rings)
@@ -410,9 +417,13 @@ class PlacementEngine:
 
         The function skips the node names in `avoid` and the slot numbers in `full`.
         """
-        cpu, memory, cpus, memories = request.cpu_milli, request.memory_bytes, self._cpu, self._memory
+        cpu = request.cpu_milli
+        memory = request.memory_bytes
+        cpus = self._cpu
+        memories = self._memory
         if request.extra or avoid is not NO_NODES or min(cpu, memory) <= 0:
-            nodes, free = self._nodes, self._free
+            nodes = self._nodes
+            free = self._free
 
             def is_eligible(slot: int) -> bool:
                 if slot in full or not fits(request, free[slot]):

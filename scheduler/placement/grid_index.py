@@ -26,7 +26,8 @@ STEPS_MAX = 1024
 LINEAR_SCAN_MAX = 100
 MISSING_CACHE_MAX = 1000
 SEARCHED_MAX = 1000
-RECENT_MAX, RECENT_SCAN_MAX = 1000, 60
+RECENT_MAX = 1000
+RECENT_SCAN_MAX = 60
 ROW_BITS = 12
 POSITION_BITS = RING_BITS + SLOT_BITS
 POSITION_MASK = (1 << POSITION_BITS) - 1
@@ -87,14 +88,19 @@ class GridIndex:
         The other arguments are indexed by slot. They give each node's free amount of the indexed resource, its
         fixed-point score, and its ring position for breaking ties.
         """
-        entries, levels, growth, bonus, lowered = self.entries, self._levels, self._growth, self._bonus, self.lowered
+        entries = self.entries
+        levels = self._levels
+        growth = self._growth
+        bonus = self._bonus
+        lowered = self.lowered
         self._recent += slots
         if len(self._recent) > RECENT_MAX:
             self._recent_offset += len(self._recent) - RECENT_SCAN_MAX
             del self._recent[:-RECENT_SCAN_MAX]
         for slot in slots:
             # Inlined, because this runs for every placement, once for each index that contains the node.
-            amount, level = amounts[slot], (totals[slot] >> FRACTION_BITS) + bonus
+            amount = amounts[slot]
+            level = (totals[slot] >> FRACTION_BITS) + bonus
             if lowered:
                 level -= lowered[slot]
             row = amount * growth >> FRACTION_BITS if amount > 0 else 0
@@ -131,22 +137,27 @@ class GridIndex:
         The lowest level (quantized score) wins, and `seed` breaks ties. `rest` is the fixed-point score of the
         requested memory. `bonus` is the most by which a node's level was lowered for having the image.
         """
-        cpus, memories, levels, origin = self._cpus, self._memories, self._levels, seed << SLOT_BITS
-        amount_level, lowered = cpu * self._growth, self._bonus - bonus
-        level, now, need = (
-            (amount_level + rest >> FRACTION_BITS) + lowered,
-            self._recent_offset + len(self._recent),
-            (cpu, memory),
-        )
+        cpus = self._cpus
+        memories = self._memories
+        levels = self._levels
+        origin = seed << SLOT_BITS
+        amount_level = cpu * self._growth
+        lowered = self._bonus - bonus
+        level = (amount_level + rest >> FRACTION_BITS) + lowered
+        now = self._recent_offset + len(self._recent)
+        need = (cpu, memory)
         known, seen = self._searched.get(need, (0, -RECENT_MAX))
         if known > level and now - seen <= RECENT_SCAN_MAX:
             # The same request was searched recently. Below that level, only slots that were updated since can fit.
-            level, slot = known, self._best_of_recent(seen, known, origin, need)
+            level = known
+            slot = self._best_of_recent(seen, known, origin, need)
             if slot >= 0:
                 self._searched[need] = self.entries[slot] // NEXT_LEVEL, now
                 return slot
         begin, end = _span(level, amount_level, rest, lowered)
-        filled, nearest, best = self._filled >> level, NO_RANK, -1
+        filled = self._filled >> level
+        nearest = NO_RANK
+        best = -1
         while filled:
             # `_candidate_spans` is inlined here, because this loop dominates the time of a placement.
             if not filled & 1:
@@ -165,7 +176,8 @@ class GridIndex:
                     if cpus[entry & SLOT_MASK] >= cpu and memories[entry & SLOT_MASK] >= memory:
                         distance = (entry - origin) & POSITION_MASK
                         if distance < nearest:
-                            nearest, best = distance, entry & SLOT_MASK
+                            nearest = distance
+                            best = entry & SLOT_MASK
             if best >= 0:
                 break
             filled >>= 1
@@ -182,7 +194,9 @@ class GridIndex:
 
         `seen` is the update count at that search. Only nodes whose level (quantized score) is below `known` qualify.
         """
-        cpus, memories, (cpu, memory) = self._cpus, self._memories, need
+        cpus = self._cpus
+        memories = self._memories
+        (cpu, memory) = need
         best = known << POSITION_BITS
         recent = self._recent[seen - self._recent_offset :]
         for slot in [slot for slot in recent if cpus[slot] >= cpu and memories[slot] >= memory]:
@@ -209,7 +223,9 @@ class GridIndex:
         The entries form one row of the grid. If all of them lack the same resource, that is cached so that later
         searches can skip the row.
         """
-        cpus, memories, (cpu, memory) = self._cpus, self._memories, need
+        cpus = self._cpus
+        memories = self._memories
+        (cpu, memory) = need
         some_cpu = some_memory = False
         for part in parts:
             for at in part:
@@ -263,7 +279,9 @@ class GridIndex:
         The index must not change during the iteration. `every` is true if every slot with enough CPU and memory is
         eligible.
         """
-        cpus, memories, origin = self._cpus, self._memories, seed << SLOT_BITS
+        cpus = self._cpus
+        memories = self._memories
+        origin = seed << SLOT_BITS
         cpu, memory = need or (0, 0)
         # The search for runners-up directly follows a placement, which has found the first level with a fitting node.
         known, seen = self._searched.get((cpu, memory), (0, 0))
@@ -291,13 +309,15 @@ class GridIndex:
 
         Only the nodes in `entries[start:end]` can fit the request. Levels below `lowest` are skipped.
         """
-        amount_level, lowered = amount * self._growth, self._bonus - bonus
+        amount_level = amount * self._growth
+        lowered = self._bonus - bonus
         level = max(lowest, (amount_level + rest >> FRACTION_BITS) + lowered)
         filled = self._filled >> level << level
         while filled:
             level = (filled & -filled).bit_length() - 1
             filled ^= 1 << level
-            entries, (begin, end) = self._levels[level], _span(level, amount_level, rest, lowered)
+            entries = self._levels[level]
+            (begin, end) = _span(level, amount_level, rest, lowered)
             at = bisect_left(entries, begin)
             until = bisect_left(entries, end, at)
             if at < until:
@@ -311,7 +331,8 @@ class GridIndex:
         Yield (start, middle, end) for each row, where `middle` is the position of `origin` on the tie-breaking ring.
         """
         while at < until:
-            row, begin = entries[at] >> POSITION_BITS, at
+            row = entries[at] >> POSITION_BITS
+            begin = at
             at = bisect_left(entries, (row + 1) << POSITION_BITS, at, until)
             missing = self._missing.get(row) if need is not None else None
             if missing is None or need is None or (need[0] < missing[0] and need[1] < missing[1]):

@@ -24,10 +24,17 @@ from scheduler.placement.affinity import affinity_constraints
 from scheduler.placement.components import component_constraints
 from scheduler.placement.topology import topology_constraints
 
-LIMITS, DISKS, DEVICES, MAXIMUM = "limits", "disks", "devices", "max."
-PULLS, REGISTRY = "pulls", "registry"
-IMAGES, ARGUMENTS, INIT = "images", "arguments", "init"
-SERVICES, INSTANCES = "services", "instances"
+LIMITS = "limits"
+DISKS = "disks"
+DEVICES = "devices"
+MAXIMUM = "max."
+PULLS = "pulls"
+REGISTRY = "registry"
+IMAGES = "images"
+ARGUMENTS = "arguments"
+INIT = "init"
+SERVICES = "services"
+INSTANCES = "instances"
 ACCOUNTING = "qos"
 """These labels and values are true of every node. Releases up to 0.4 required them."""
 PROCESSES = "processes"

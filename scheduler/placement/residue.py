@@ -21,7 +21,8 @@ from operator import itemgetter
 KINDS_MAX = 256
 COMMON = 24
 CELLS = 128
-FIRST_BUILD, REBUILD_INTERVAL_MAX = 64, 65_536
+FIRST_BUILD = 64
+REBUILD_INTERVAL_MAX = 65_536
 
 Size = tuple[int, int]
 Kind = tuple[int, int, float]
@@ -41,7 +42,8 @@ class Residue:
 
         The recorded counts of request sizes are retained.
         """
-        self._cpu, self._memory = max(cpu, 1), max(memory, 1)
+        self._cpu = max(cpu, 1)
+        self._memory = max(memory, 1)
         self._cpu_unit, self._memory_unit = -(-self._cpu // CELLS), -(-self._memory // CELLS)
         self._table: list[list[float]] = []
         if self._counts:

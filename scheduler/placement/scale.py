@@ -57,7 +57,8 @@ class Scale:
         is multiplied by the constructor's `steps`, the number of distinct scores. The result is a fixed-point integer
         with `FRACTION_BITS` fractional bits.
         """
-        cpu, memory = amount.cpu_milli, amount.memory_bytes
+        cpu = amount.cpu_milli
+        memory = amount.memory_bytes
         total = (cpu * self.cpu if cpu > 0 else 0) + (memory * self.memory if memory > 0 else 0)
         for name, count in amount.extra:
             if count > 0:
@@ -72,7 +73,8 @@ class Scale:
 
     def shares(self, amount: Resources) -> tuple[float, ...]:
         """Return an amount as fractions of the largest node: CPU, memory, and then the extra resources by name."""
-        whole, extra = self.whole, dict(amount.extra)
+        whole = self.whole
+        extra = dict(amount.extra)
         return (
             amount.cpu_milli / whole.get("cpu", 1),
             amount.memory_bytes / whole.get("memory", 1),

@@ -40,7 +40,8 @@ ELIGIBLE_CACHE_MAX = 256
 """The number of distinct constraint sets whose matching nodes are cached."""
 
 _BEST_RANK = Rank(-(1 << 62), 0.0, 0.0, 0)
-_free_cpu, _free_memory = attrgetter("cpu_milli"), attrgetter("memory_bytes")
+_free_cpu = attrgetter("cpu_milli")
+_free_memory = attrgetter("memory_bytes")
 
 
 class BackfillPlan:
@@ -170,7 +171,8 @@ class BackfillPlan:
         count = self._feasible_counts.get(key)
         if count is None:
             eligible = self.eligible_nodes(eq_class.constraints).values()
-            able, rule = [node for node in eligible if fits(eq_class.amount, node.largest)], rule_in(key[1])
+            able = [node for node in eligible if fits(eq_class.amount, node.largest)]
+            rule = rule_in(key[1])
             if members := eq_class.members:
                 able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
             count = (
@@ -291,7 +293,8 @@ class BackfillPlan:
         former, reservation.holds = reservation.holds, holds
         names = [name for name in former | holds if former.get(name) != holds.get(name)]
         for name in names:
-            old, new = former.get(name), holds.get(name)
+            old = former.get(name)
+            new = holds.get(name)
             self._replace_hold(name, old, new)
             if old is not None and name in self.free_nodes and (new is None or _is_relaxed(old, new)):
                 self._opened |= reservation.scope.nodes | self.scopes.bits[name]
@@ -353,8 +356,10 @@ class BackfillPlan:
 
     def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:
         """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
-        amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
-        cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
+        amount = queued.eq_class.amount
+        constraints = queued.eq_class.constraints
+        cpu_milli = amount.cpu_milli
+        memory_bytes = amount.memory_bytes
         usable = {}
         for node in self._free_eligible_nodes(constraints):
             free = node.free

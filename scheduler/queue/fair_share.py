@@ -72,7 +72,8 @@ class FairShare:
 
     def on_usage_charges(self, home: str, charges: tuple[Charge, ...]) -> None:
         """Replace all fair-share usage that a home has reported. `charges` lists (account, user, core seconds)."""
-        old, new = self._homes.get(home, {}), dict[Owner, int]()
+        old = self._homes.get(home, {})
+        new = dict[Owner, int]()
         for account, user, charge_s in charges:
             new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS_PER_CORE_S)
         self._homes[home] = new
@@ -86,7 +87,8 @@ class FairShare:
         """Update a home's fair-share usage for only the owners in `charges`: (account, user, core seconds)."""
         known = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
-            charge, owner = round(charge_s * UNITS_PER_CORE_S), (account, user)
+            charge = round(charge_s * UNITS_PER_CORE_S)
+            owner = (account, user)
             self._charge(owner, charge - known.get(owner, 0), owner not in known)
             known[owner] = charge
         self._find_stale()
@@ -172,12 +174,15 @@ class FairShare:
             return 1.0
         if not self._subtrees:
             self._sum_tree()
-        ratio, parent, used = 0.0, None, self._total
+        ratio = 0.0
+        parent = None
+        used = self._total
         for name in reversed(self._path(account)):
             own = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
             own = 1.0 if self._follows_parent(Account, name) else own
             ratio = own if parent is None else ratio * (1 + own) / 2
-            parent, used = name, self._subtrees.get(name, 0)
+            parent = name
+            used = self._subtrees.get(name, 0)
         if self._follows_parent(Association, f"{account}:{user}"):
             return float(2.0 ** -(ratio + (used > 0)))
         own_use = self._users.get(account, {}).get(user, 0)

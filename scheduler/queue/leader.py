@@ -289,7 +289,9 @@ class QueueLeader(Component):
         self._send_pending_status(fx, entry.home, entry.pending)
 
     def _send_pending_status(self, fx: Effects, home: str, pending: PendingJob) -> None:
-        job, position, start_s = pending.job, self.position(pending.job), self._start_s(pending.job)
+        job = pending.job
+        position = self.position(pending.job)
+        start_s = self._start_s(pending.job)
         if entry := self.waitlist.entries.get(job):
             entry.position_sent, entry.limit_sent = position, self.waitlist.limit_of(job)
             entry.start_sent_s = start_s
@@ -457,7 +459,8 @@ class QueueLeader(Component):
 
     @property
     def status(self) -> LeaderStatus:
-        entries, waiting = self.waitlist.entries, self.waitlist.waiting
+        entries = self.waitlist.entries
+        waiting = self.waitlist.waiting
         return LeaderStatus(self.epoch, waiting, next(iter(entries)) if waiting == len(entries) == 1 else 0)
 
     @staticmethod

@@ -133,7 +133,8 @@ class PlacementDirectives(Component):
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
         """Send a placement directive to a job's home at the end of the event, after any pending capacity holds."""
         directive = self._directives[number]
-        directive.home, directive.message = home, message
+        directive.home = home
+        directive.message = message
         self._messages.send(home, number)
 
     def acknowledge(self, home: str, number: int) -> None:

@@ -257,7 +257,8 @@ class PreemptionPlanner(Component):
         must_preempt = {name: key[0] >= 0 for key, name in sorted(candidates)}
         if not queued.eq_class.nodes:
             return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
-        rule, nodes = rule_in(queued.eq_class.constraints), filter(None, map(self._view.get, must_preempt))
+        rule = rule_in(queued.eq_class.constraints)
+        nodes = filter(None, map(self._view.get, must_preempt))
         if queued.eq_class.members:
             return self._choose_for_components(queued, cost_of, list(nodes))
         chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)

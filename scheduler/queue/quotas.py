@@ -81,7 +81,8 @@ class QuotaTracker:
     def on_quota_usage(self, home: str, usage: QuotaUsage, now: float = 0.0) -> None:
         """Record a home's usage of a quota. A report that is older than the stored one is ignored."""
         homes = self._usage.setdefault(usage.quota, {})
-        version, known = (usage.boot_epoch, usage.version), homes.get(home)
+        version = (usage.boot_epoch, usage.version)
+        known = homes.get(home)
         if home in self._unconfirmed:
             self._unconfirmed[home].discard(usage.quota)
         if known is None or known[0] < version:
@@ -107,7 +108,8 @@ class QuotaTracker:
         if units and draws:
             self._in_flight_by_job[job] = (draws, units)
         if former_draws == draws:
-            former_draws, units = (), units - former_units
+            former_draws = ()
+            units = units - former_units
         for name, amount in former_draws:
             self._add(name, amount * -former_units)
         for name, amount in draws if units else ():

@@ -104,7 +104,8 @@ class Waitlist(Component):
 
     def share_s(self, entry: WaitlistEntry) -> float:
         """Return the waiting time that fair share contributes to a job's current rank."""
-        rank_, weights = entry.queued.rank, self.ranking
+        rank_ = entry.queued.rank
+        weights = self.ranking
         if entry.queued.key in self._promoted:
             return self.shares.factor(entry.pending.account, entry.pending.owner) * weights.share_s
         relative_s = rank_.since_s - entry.pending.priority * weights.priority_s - rank_.score
@@ -178,7 +179,8 @@ class Waitlist(Component):
             if entry.queued.eq_class != queued.eq_class:  # The updated job may be schedulable.
                 self._unschedulable.pop(pending.job, None)
             self._recheck_group(entry)
-            entry.pending, entry.queued = pending, queued
+            entry.pending = pending
+            entry.queued = queued
         acknowledged = (
             [number for number in entry.directives if number <= pending.last_directive_id]
             if pending.epoch == epoch

@@ -194,8 +194,10 @@ class ScheduleController(Component):
 
     def on_claimed(self, _fx: Effects, event: RunClaimed) -> None:
         """Record whether etcd has granted this node's claim to a schedule's due run."""
-        claim, previous = event.claim, event.previous
-        ballot, schedule = self._ballots.get(claim.schedule), self.definitions.get(claim.schedule)
+        claim = event.claim
+        previous = event.previous
+        ballot = self._ballots.get(claim.schedule)
+        schedule = self.definitions.get(claim.schedule)
         if ballot is None or schedule is None or ballot.unix_s != claim.unix_s:
             return
         ballot.is_claimed = claim.wins_over(previous)
@@ -233,7 +235,8 @@ class ScheduleController(Component):
         `running` lists the jobs of unfinished earlier runs, to which the schedule's overlap policy applies. The caller
         must first obtain the approval of a majority of the nodes.
         """
-        spec, running = schedule.spec, list(running)
+        spec = schedule.spec
+        running = list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
             known = [job for job_id in running if (job := self._jobs.get(job_id)) is not None]
             pending_job = next((job.id for job in known if job.waiting), 0)
@@ -288,7 +291,8 @@ class ScheduleController(Component):
 
     def _unreachable_run(self, key: str) -> tuple[int, ...]:
         """Return a schedule's latest lost run if its container may still be running on an unreachable host."""
-        schedule, view = self.definitions.get(key), self._view
+        schedule = self.definitions.get(key)
+        view = self._view
         if key not in self._lost_runs or schedule is None:
             return ()
         job, lost_s = self._lost_runs[key]
@@ -317,7 +321,8 @@ class ScheduleController(Component):
         Return False if this node has already voted for another controller or on a later run.
         """
         old = self._votes.get(key)
-        schedule, unix_s = self.definitions.get(key), self._wall.unix_s(fx.now)
+        schedule = self.definitions.get(key)
+        unix_s = self._wall.unix_s(fx.now)
         if old and schedule and is_ahead(old.unix_s, unix_s) and not is_ahead(schedule.done, unix_s):
             # The vote was cast while the clock was ahead. The schedule itself records the times that ran early.
             old = Vote(max(schedule.done, int(unix_s - LATE_S)))
@@ -329,7 +334,8 @@ class ScheduleController(Component):
         return True
 
     def _reconcile(self, fx: Effects, key: str) -> None:
-        schedule, unix_s = self.definitions.get(key), self._wall.unix_s(fx.now)
+        schedule = self.definitions.get(key)
+        unix_s = self._wall.unix_s(fx.now)
         if schedule is None:
             self._ballots.pop(key, None)
             if self._votes.pop(key, None) is not None:
@@ -372,7 +378,8 @@ class ScheduleController(Component):
 
         A run that is too late is recorded as skipped if the schedule does not catch up on missed runs.
         """
-        key, times = schedule.key, ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
+        key = schedule.key
+        times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         if (rewound := rewind(schedule, unix_s)) is not None:
             text = f"continues after a clock correction; it had already reached {format_time(schedule.done)}"
             self.emit_event(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text)
@@ -401,7 +408,8 @@ class ScheduleController(Component):
         This prevents two nodes from starting the same run. The run is recorded as skipped if this node or too many
         others refuse, because it may already have started elsewhere.
         """
-        key, me = schedule.key, self._me
+        key = schedule.key
+        me = self._me
         ballot = self._ballots.get(key)
         if ballot is None or ballot.unix_s != scheduled_time:
             ballot = self._ballots[key] = Ballot(scheduled_time, fx.now, fx.now)

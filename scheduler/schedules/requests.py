@@ -49,7 +49,8 @@ class ScheduleRequests(Component):
 
         Raises InvalidSpec, OperationNotAllowed or Overloaded without changing anything.
         """
-        requested, unix_s = event.schedule, int(event.unix_s)
+        requested = event.schedule
+        unix_s = int(event.unix_s)
         old = self._definitions.get(requested.key)
         validate(replace(requested.spec, name=requested.name))
         require(

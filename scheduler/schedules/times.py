@@ -144,7 +144,9 @@ def _cron(text: str) -> str:
     words = _WORDS.fullmatch(text)
     if words is None:
         return text
-    days, hour, minute = _ADVERBS.get(words[1], words[1]), int(words[2] or 0), int(words[3] or 0)
+    days = _ADVERBS.get(words[1], words[1])
+    hour = int(words[2] or 0)
+    minute = int(words[3] or 0)
     # Earlier releases stored any word that begins like a weekday, and these schedules must still run.
     weekdays = re.sub(r"([a-z]{3})[a-z]*", r"\1", days)
     return _DAYS.get(days, f"{{time}} * * {weekdays}").format(time=f"{minute} {hour}", minute=minute)

@@ -68,7 +68,8 @@ START_BACKOFF_S = 5.0
 PREFETCH_S_MAX = 300.0
 """How long an old instance keeps running because its node does not have the new version's image yet."""
 ROUNDS_MAX = 4
-NO_SERVICES, SOME_SERVICES = VersionedMap(0).digest, b"some"
+NO_SERVICES = VersionedMap(0).digest
+SOME_SERVICES = b"some"
 
 
 @dataclass(slots=True)
@@ -150,7 +151,8 @@ class ServiceController(Component):
 
     def upcoming_images(self, key: str) -> list[str]:
         """Return the image digests of a service's desired version, if this node runs an instance with other images."""
-        service, allocations = self.definitions.get(key), self._executor.individual_allocations()
+        service = self.definitions.get(key)
+        allocations = self._executor.individual_allocations()
         spec = service.spec_of(service.version) if service is not None and service.replicas else None
         local = (
             allocations[id_].allocation.spec for id_ in self._executor.instances.of_service(key) if id_ in allocations
@@ -182,7 +184,8 @@ class ServiceController(Component):
 
     def on_gossip(self, node: str, digest: bytes) -> None:
         """Record the digest of a node's services, which shows whether it has any."""
-        is_first, self._digests[node] = node not in self._digests, digest
+        is_first = node not in self._digests
+        self._digests[node] = digest
         if is_first:
             self._announce_instances(node)
 
@@ -217,7 +220,9 @@ class ServiceController(Component):
                 self._dirty[service.key] = True
                 # Instances stopped for a suspension must not count as a failed or stuck rollout.
                 progress = self.progress(service.key)
-                progress.ready_peak, progress.reached, progress.pause_until_s = 0, 0, 0.0
+                progress.ready_peak = 0
+                progress.reached = 0
+                progress.pause_until_s = 0.0
                 progress.reached_s = fx.now
 
     def on_failover_timer(self, fx: Effects, key: str) -> None:
@@ -250,7 +255,8 @@ class ServiceController(Component):
         """Reconcile every service that changed during the current event."""
         for _ in range(ROUNDS_MAX):
             changes = dict.fromkeys((*self.definitions.changed, *self.table.changed), True)
-            keys, self._dirty = {**self._dirty, **changes}, {}
+            keys = {**self._dirty, **changes}
+            self._dirty = {}
             self.definitions.changed.clear()
             self.table.changed.clear()
             for key, has_changed in keys.items():
@@ -282,14 +288,16 @@ class ServiceController(Component):
         if request.spec.service is None or not request.spec.files.volumes:
             return False
         key = service_key(request.owner, request.spec.service.name)
-        service, allocations = self.definitions.get(key), self._executor.individual_allocations()
+        service = self.definitions.get(key)
+        allocations = self._executor.individual_allocations()
         return (service is None or service.replicas <= 1) and any(
             share_files(request.spec, allocations[id_].allocation.spec)
             for id_ in self._executor.instances.of_service(key)
         )
 
     def _reconcile(self, fx: Effects, key: str) -> None:
-        definitions, service = self.definitions, self.definitions.get(key)
+        definitions = self.definitions
+        service = self.definitions.get(key)
         self.quotas.update_service(key, service if service is not None and service.keeper == self._me else None)
 
         def is_gone(allocation: Allocation) -> bool:
@@ -390,23 +398,29 @@ class ServiceController(Component):
         return True
 
     def _advance_rollout(self, fx: Effects, service: Service) -> None:
-        key, progress = service.key, self.progress(service.key)
+        key = service.key
+        progress = self.progress(service.key)
         if self._subtract_finished(fx, service, progress) or self._record_peak(fx, service):
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
         instances = self.moves.advance(fx, service, instances)
         if progress.version != service.version:
-            progress.version, progress.ready_peak, progress.vacated_nodes = service.version, 0, []
-            progress.reached, progress.reached_s = 0, fx.now
+            progress.version = service.version
+            progress.ready_peak = 0
+            progress.vacated_nodes = []
+            progress.reached = 0
+            progress.reached_s = fx.now
         progress.ready_peak = max(progress.ready_peak, sum(instance.ready for instance in instances))
         placed = sum(instance.waits_s is None and not instance.leaving for instance in instances)
         progress.placed_peak = min(max(progress.placed_peak, placed), service.replicas if service.version else 0)
-        shares_files, stop_first = bool(conflicting_versions(service, instances)), stops_first(service, instances)
+        shares_files = bool(conflicting_versions(service, instances))
+        stop_first = stops_first(service, instances)
         in_place = shares_files or stop_first
         instances = self._mark_unusable_nodes(fx, service, instances, in_place=in_place)
         reached = sum(instance.ready and instance.version == service.version for instance in instances)
         if reached > progress.reached:
-            progress.reached, progress.reached_s = reached, fx.now
+            progress.reached = reached
+            progress.reached_s = fx.now
         goal = RolloutGoal(
             version=service.version,
             replicas=_replicas_now(service, in_place=shares_files),
@@ -450,7 +464,8 @@ class ServiceController(Component):
         self, service: Service, goal: RolloutGoal, instances: list[RolloutInstance], waited_s: float
     ) -> RolloutStep:
         """Return the next step, but do not stop an instance early while its node is fetching the new image."""
-        step, spec = next_step(goal, instances), service.spec_of(service.version)
+        step = next_step(goal, instances)
+        spec = service.spec_of(service.version)
         if not step.stop or spec is None or waited_s >= PREFETCH_S_MAX:
             return step
         wanted = image_prefixes(spec.image_digest)
@@ -545,10 +560,8 @@ class ServiceController(Component):
                     fx, SubmitJob(service.owner, job_spec, unix_s, is_replacement=is_replacement)
                 )
             except SchedulerError as error:
-                progress.activity, progress.pause_until_s = (
-                    f"cannot start an instance: {error}",
-                    fx.now + START_BACKOFF_S,
-                )
+                progress.activity = f"cannot start an instance: {error}"
+                progress.pause_until_s = fx.now + START_BACKOFF_S
                 return
             progress.jobs[job_id] = None
             job = self._jobs.get(job_id)

@@ -178,7 +178,10 @@ class Definitions(ObjectTable[Any], Generic[V]):
 
     def _check_quota(self, owner: str) -> None:
         owners = Counter(definition.owner for definition in self.all())
-        owned, total, limit, noun = owners[owner], owners.total(), self._kind.count_max, self._kind.name
+        owned = owners[owner]
+        total = owners.total()
+        limit = self._kind.count_max
+        noun = self._kind.name
         if total >= limit:
             raise Overloaded(
                 f"The cluster has reached its limit of {limit:,} {noun}. Remove some {noun}, or ask an operator to."

@@ -23,7 +23,8 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import requirements
 
-RACK, NODE = "rack", "node"
+RACK = "rack"
+NODE = "node"
 QUEUE_WAIT_S = 2.0
 """How long a queued instance delays the next one for the sake of a spread that is only preferred."""
 PORT_CHECK_INTERVAL_S = 5.0
@@ -51,7 +52,8 @@ def instance_spec(
     """
     spec = service.spec_of(version)
     assert spec is not None
-    published, placement = spec.networking.publish, spec.placement
+    published = spec.networking.publish
+    placement = spec.placement
     service_label = f"service={service.born}"
     # Each instance is a separate job, so a limit of one per node needs a rule between jobs.
     is_alone = placement.per_node == 1 or spec.deploy.is_global

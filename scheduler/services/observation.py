@@ -130,9 +130,14 @@ class ServiceObserver(Component):
     def _rollout_instance(self, job: Job, ready: set[int], now: float) -> RolloutInstance:
         assert job.spec.service is not None
         task = job.task(0)
-        is_ready, waits_s, unschedulable, behind, reason = job.id in ready, None, False, False, ""
+        is_ready = job.id in ready
+        waits_s = None
+        unschedulable = False
+        behind = False
+        reason = ""
         if not is_ready and job.waiting and not task.tries:
-            waits_s, explained = now - job.since_s, self._jobs.explain(job.id)
+            waits_s = now - job.since_s
+            explained = self._jobs.explain(job.id)
             behind = explained.position > 0 and not job.queue_status.is_uncontested
             reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
@@ -187,7 +192,8 @@ class ServiceObserver(Component):
     def _instance_view(self, job: Job, announced: Iterable[tuple[str, Instance]], now: float) -> InstanceView:
         assert job.spec.service is not None
         healthy_jobs = {instance.id.job for _, instance in announced if instance.is_healthy}
-        seen, task = self._rollout_instance(job, healthy_jobs, now), job.task(0)
+        seen = self._rollout_instance(job, healthy_jobs, now)
+        task = job.task(0)
         endpoint = job.endpoints.get(0)
         addresses = endpoint.addresses if endpoint is not None else ()
         times = f"{task.tries} time{'s' * (task.tries != 1)}"
@@ -218,7 +224,8 @@ class ServiceObserver(Component):
     @staticmethod
     def _describe_status(job: Job) -> str:
         """Describe the current activity or last failure of an instance that has been placed."""
-        condition, failure = job.conditions.get(0, NO_CONDITION), job.last_failure
+        condition = job.conditions.get(0, NO_CONDITION)
+        failure = job.last_failure
         if condition.frozen:
             return "paused"
         if failure is not None:

@@ -57,7 +57,8 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
 
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
     """Return whether deploying a project's `spec` would replace a service that is not part of that project."""
-    service_project, project = project_of(service), spec.project
+    service_project = project_of(service)
+    project = spec.project
     return (
         bool(project)
         and service_project != project
@@ -170,7 +171,8 @@ def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
 
 
 def _unmarked(spec: JobSpec) -> JobSpec:
-    deploy, files = replace(spec.deploy, may_complete=False), replace(spec.files, external_volumes=())
+    deploy = replace(spec.deploy, may_complete=False)
+    files = replace(spec.files, external_volumes=())
     return replace(spec, project="", deploy=deploy, files=files.without_secret_sources())
 
 
@@ -184,7 +186,8 @@ def untagged(image: str) -> str:
 
 def _is_similar(old: JobSpec, new: JobSpec) -> bool:
     """Return whether `new` looks like an edit of `old`, because more than half of their identifying traits match."""
-    old_traits, new_traits = _traits(old), _traits(new)
+    old_traits = _traits(old)
+    new_traits = _traits(new)
     return 2 * len(old_traits & new_traits) > len(old_traits | new_traits)
 
 

@@ -163,7 +163,8 @@ class ServiceRequests(Component):
 
     def view(self, key: str, now: float) -> ServiceView:
         """Return the status of a service as seen from this node. Raises UnknownService if it does not exist."""
-        service, controller = self._definitions.require(key), self._controller
+        service = self._definitions.require(key)
+        controller = self._controller
         progress = controller.progress(key)
         instances = tuple(controller.observer.views(service, controller.local_jobs(key), now))
         announced = [instance for _, instance in controller.table.of_service(key) if instance.born == service.born]
@@ -361,7 +362,8 @@ class ServiceRequests(Component):
         existing = self.view(old.key, now).instances
         planned = tuple(replace(instance, action=actions.get(instance.job, "stop")) for instance in existing)
         starts = max(0, replaced - len(others))
-        before, after = old.spec_of(old.version), new.spec_of(new.version)
+        before = old.spec_of(old.version)
+        after = new.spec_of(new.version)
         changes = tuple(
             name for name in JobSpec.__struct_fields__ if getattr(before, name, None) != getattr(after, name, None)
         )

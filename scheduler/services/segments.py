@@ -14,7 +14,8 @@ def is_restricted(spec: JobSpec) -> bool:
 
 
 def are_separated(first: JobSpec, second: JobSpec) -> bool:
-    one, other = first.networking, second.networking
+    one = first.networking
+    other = second.networking
     if not set(one.segments).isdisjoint(other.segments):
         return False
     if first.project and first.project == second.project:

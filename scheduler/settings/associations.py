@@ -57,7 +57,8 @@ def account_path(settings: ClusterSettings, name: str) -> dict[str, Account]:
     """
     path: dict[str, Account] = {}
     while name not in path and len(path) < ACCOUNT_DEPTH_MAX and (account := settings.get(Account, name)) is not None:
-        path[name], name = account, account.parent
+        path[name] = account
+        name = account.parent
     return path
 
 
@@ -78,7 +79,8 @@ def _accounts_with_members(settings: ClusterSettings) -> frozenset[str]:
 
 def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
     """Return whether a user may submit jobs to an account. One without members is open, unless it is closed."""
-    account, user = settings.get(Account, name), settings.get(User, owner)
+    account = settings.get(Account, name)
+    user = settings.get(User, owner)
     if account is None:
         return False
     if owner in account.users or settings.get(Association, f"{name}:{owner}") is not None:

@@ -49,7 +49,8 @@ class ExclusiveJobs:
         if not spec.queueing.exclusive or self._settings.empty:
             return AS_REQUESTED
         sizes = self._nodes_by_size(spec)
-        largest, oversized = NOTHING, list[str]()
+        largest = NOTHING
+        oversized = list[str]()
         for size, names in sizes.items():
             both = _maximum(largest, size)
             violations = exceeded_quotas(self._settings, owner, spec, _total(spec, both))
@@ -75,7 +76,8 @@ class ExclusiveJobs:
     def _nodes_by_size(self, spec: JobSpec) -> dict[Resources, list[str]]:
         """Return the names of the nodes that could run the job, grouped by size with the smallest first."""
         if self._version != self._view.capacity_version or len(self._sizes) > CACHED_MAX:
-            self._version, self._sizes = self._view.capacity_version, {}
+            self._version = self._view.capacity_version
+            self._sizes = {}
         key = spec.request, requirements(spec)
         if key not in self._sizes:
             sizes: dict[Resources, list[str]] = {}

@@ -267,7 +267,8 @@ class JobPolicy:
         )
 
     def _partition(self, spec: JobSpec) -> tuple[str, Partition | None]:
-        partitions, requested = dict(self.settings.of_kind(Partition)), spec.queueing.partition
+        partitions = dict(self.settings.of_kind(Partition))
+        requested = spec.queueing.partition
         if not requested or (requested == ALL_NODES and not partitions):
             is_service = spec.kind is JobKind.SERVICE
             defaults = [name for name, partition in partitions.items() if partition.default_for_services and is_service]
@@ -581,7 +582,8 @@ def _check_time_limit(limit_s: float | None, name: str, partition: Partition) ->
 
 def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
     """Return the spec with enough cores for its memory, as in Slurm. Raises InvalidSpec if it has too much per node."""
-    request, per_node = spec.request, spec.gang.tasks_per_node if spec.gang is not None else 1
+    request = spec.request
+    per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
     if (maximum := partition.memory_per_node_bytes_max) and request.memory_bytes * per_node > maximum:
         expected = f"Partition {name} allows at most {format_size(maximum)} per node."
         raise InvalidSpec("memory_bytes", request.memory_bytes, expected)

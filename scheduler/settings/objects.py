@@ -40,7 +40,8 @@ class ObjectTable(Component, Generic[E]):
 
     def __init__(self, shared: Shared, name: str, entry_type: type[E], entries: VersionedMap[E]) -> None:
         super().__init__(shared)
-        self.name, self.map = name, entries
+        self.name = name
+        self.map = entries
         self.changed: dict[str, None] = {}
         self._entry_type = entry_type
         self._decode = msgspec.msgpack.Decoder(entry_type).decode

@@ -13,7 +13,9 @@ from scheduler.model.job_warning import JobWarning, WarningCode
 
 def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[JobWarning]]:
     """Return the spec with its effective priority clamped to `priority_max`, and a warning for each changed value."""
-    nice, priority, warnings = spec.queueing.nice, spec.priority, list[JobWarning]()
+    nice = spec.queueing.nice
+    priority = spec.priority
+    warnings = list[JobWarning]()
     if nice < 0:
         warnings.append(_clamped_warning("nice", nice, 0))
         nice = 0

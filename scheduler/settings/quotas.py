@@ -48,7 +48,10 @@ from scheduler.settings.associations import association_path, charged_account, q
 from scheduler.settings.billing import billing_milli
 from scheduler.settings.store import ClusterSettings, derived
 
-JOBS, USER_JOBS, SUBMITTED, USER_SUBMITTED = "jobs", "user-jobs", "submitted", "user-submitted"
+JOBS = "jobs"
+USER_JOBS = "user-jobs"
+SUBMITTED = "submitted"
+USER_SUBMITTED = "user-submitted"
 MINUTES = "-minutes"
 """The suffix of a budget's dimension. Its amounts are seconds times millicores, MiB, billing thousandths or a count."""
 RUN = "-run"
@@ -108,7 +111,8 @@ def limit_tag(quota: str, dimension: str) -> str:
 
 
 def job_shape(owner: str, spec: JobSpec, total: Resources | None = None) -> JobShape:
-    queueing, gang = spec.queueing, spec.gang
+    queueing = spec.queueing
+    gang = spec.gang
     licences = tuple(sorted(queueing.licences.items())) if queueing.licences else ()
     nodes, size, is_script = (gang.nodes, gang.size, spec.has_leader) if gang is not None else (1, 0, False)
     names = owner, queueing.account, queueing.qos, queueing.partition
@@ -188,7 +192,8 @@ def budget_scale(resource: str) -> float:
 @derived
 def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, partition: str = "") -> dict[str, Limits]:
     """Return the limits of each quota that a user's jobs in an account and a QOS count against, except licences."""
-    account, qos = charged_account(settings, owner, account), qos or DEFAULT_QOS
+    account = charged_account(settings, owner, account)
+    qos = qos or DEFAULT_QOS
     names = [f"user/{owner}", *_qos_quotas(qos, owner, account)]
     if account:
         names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
@@ -230,7 +235,8 @@ def _enforced_quotas(
     settings: ClusterSettings, owner: str, account: str, qos: str, partition: str
 ) -> dict[str, Limits]:
     """Return `quotas_of` without the limits that the QOS replaces."""
-    quotas, name = quotas_of(settings, owner, account, qos, partition), f"qos/{qos or DEFAULT_QOS}"
+    quotas = quotas_of(settings, owner, account, qos, partition)
+    name = f"qos/{qos or DEFAULT_QOS}"
     replaced = {*quotas.get(name, ()), *({USER_JOBS, USER_SUBMITTED} & set(quotas.get(f"{name}:{owner}", ())))}
     return {
         quota: {
@@ -298,7 +304,8 @@ def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, cop
     """Return (quota, amount) for each limit on unfinished jobs that `copies` of a new job must fit in."""
     if not limits_submissions(settings) or spec.service is not None:
         return ()
-    shape, tasks = job_shape(owner, spec), copies * len(spec.indices())
+    shape = job_shape(owner, spec)
+    tasks = copies * len(spec.indices())
     return _draws(_enforced_quotas(settings, *shape[:4]), shape, _submitted_amounts(shape, tasks), 0)
 
 
@@ -317,7 +324,8 @@ def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) ->
 
 
 def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
-    resources, run_s = _resource_amounts(settings, shape, tasks), shape.time_limit_s or UNTIMED_S
+    resources = _resource_amounts(settings, shape, tasks)
+    run_s = shape.time_limit_s or UNTIMED_S
     run_s *= usage_factor(settings, shape.qos)
     budgets = {
         name + suffix: ceil(run_s * (amount >> 20 if name == "memory" else amount))
@@ -421,7 +429,8 @@ def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, floa
 
 def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
     """Raise LimitExceeded if a job is smaller or larger than its partition allows."""
-    partition, name = settings.get(Partition, spec.queueing.partition), f"partition/{spec.queueing.partition}"
+    partition = settings.get(Partition, spec.queueing.partition)
+    name = f"partition/{spec.queueing.partition}"
     if partition is None or not (partition.job_resources_min or partition.job_resources_max):
         return
     needs = _job_amounts(settings, job_shape(owner, spec))
@@ -504,7 +513,8 @@ def _describe_excess(name: str, dimension: str, need: float, maximum: float) -> 
     if name.startswith("licence/"):
         requested = f"{need} {name.partition('/')[2]} licence{'s' * (need != 1)}"
         return f"the job requests {requested}, but the cluster has {f'only {maximum}' if maximum else 'none'}"
-    requested, allowed = _format_quota_amount(dimension, need), _format_number(dimension, maximum)
+    requested = _format_quota_amount(dimension, need)
+    allowed = _format_number(dimension, maximum)
     return f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
 
 
@@ -536,7 +546,8 @@ def _format_number(dimension: str, amount: float) -> str:
 
 
 def _format_quota_amount(dimension: str, amount: float) -> str:
-    number, dimension = _format_number(dimension, amount), dimension.removeprefix("job-").removeprefix("user-")
+    number = _format_number(dimension, amount)
+    dimension = dimension.removeprefix("job-").removeprefix("user-")
     if noun := {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}.get(dimension):
         return f"{number} {noun}{'s' * (amount != 1)}"
     if dimension.endswith(MINUTES):

@@ -44,9 +44,15 @@ class Component:
     """Base class of the scheduler's components. Each component owns its state and its timer handlers."""
 
     def __init__(self, shared: Shared) -> None:
-        self._config, self._view, self._timers = shared.config, shared.view, shared.timers
-        self._job_policy, self._settings, self._wall = shared.job_policy, shared.settings, shared.wall
-        self._me, self._number, self._boot_epoch = shared.view.me, shared.number, shared.boot_epoch
+        self._config = shared.config
+        self._view = shared.view
+        self._timers = shared.timers
+        self._job_policy = shared.job_policy
+        self._settings = shared.settings
+        self._wall = shared.wall
+        self._me = shared.view.me
+        self._number = shared.number
+        self._boot_epoch = shared.boot_epoch
         self._cluster_version = shared.version
 
     def _retransmitter(

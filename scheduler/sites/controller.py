@@ -106,7 +106,8 @@ class SiteController(Component):
                 record.woken_unix_s,
                 self._steps.initial_revision(fx),
             )
-            state.needs, state.cron_job = record.needs, record.cron_job
+            state.needs = record.needs
+            state.cron_job = record.cron_job
             self._needs.add_sample(state)
             self._sites.put(state)
             state.running_version, state.next_version, state.desired_since_s = (
@@ -154,7 +155,8 @@ class SiteController(Component):
         Raises OperationNotAllowed if another user owns the site, Overloaded if a limit is reached, and InvalidSpec
         if its job is invalid.
         """
-        site, unix_s = event.site, self._wall.unix_s(fx.now)
+        site = event.site
+        unix_s = self._wall.unix_s(fx.now)
         state = self._sites.get(site.key)
         known = state is not None
         if state is None:
@@ -166,7 +168,8 @@ class SiteController(Component):
         else:
             site = with_claims(site, state.site, unix_s)
             if site.spec != state.site.spec and (refusal := self._refusal(site, state, unix_s)):
-                site, event = site.with_container_of(state.site), replace(event, stale_reason=refusal)
+                site = site.with_container_of(state.site)
+                event = replace(event, stale_reason=refusal)
         wake = event.wake or site.always_on
         asleep = self._steps.can_wake(fx, state, site)
         if wake and asleep:
@@ -176,7 +179,8 @@ class SiteController(Component):
         changed = state.site != site or not known
         if changed and known:
             self._sites.drop_hosts(state.site)
-        state.site, state.used_s = site, fx.now
+        state.site = site
+        state.used_s = fx.now
         state.update_error = f"it stays what it was: {event.stale_reason}" if event.stale_reason else ""
         if changed:
             before = state.desired_version
@@ -253,7 +257,8 @@ class SiteController(Component):
         state = self._sites.require(event.key)
         state.site = replace(state.site, spec=event.spec)
         self._sites.put(state)
-        state.running_version, state.rejected_version = OUTDATED, 0
+        state.running_version = OUTDATED
+        state.rejected_version = 0
         if state.phase is SitePhase.FROZEN:
             self._steps.stop(fx, state)
         elif state.phase is SitePhase.AWAKE:
@@ -267,7 +272,8 @@ class SiteController(Component):
         for state in self._sites.values():
             if (spec := convert(state.site.spec)) is state.site.spec:
                 continue
-            former, state.site = state.desired_version, replace(state.site, spec=spec)
+            former = state.desired_version
+            state.site = replace(state.site, spec=spec)
             self._sites.put(state)
             versions = (state.running_version, state.next_version, state.rejected_version)
             state.running_version, state.next_version, state.rejected_version = (
@@ -375,7 +381,8 @@ class SiteController(Component):
         key = self._sites.by_job.get(job_id)
         if key is None:
             return
-        state, job = self._sites[key], self._jobs.get(job_id)
+        state = self._sites[key]
+        job = self._jobs.get(job_id)
         if job_id in state.retired:
             if job is None or phase_of(job.task(0)) not in BOUND_PHASES:  # it must not be restarted
                 self.on_retire_timer(fx, (key, job_id))
@@ -523,7 +530,8 @@ class SiteController(Component):
                 self._steps.step(fx, state, SiteStep.LOSE)
             self._steps.write(fx, state)
             return
-        state.job, state.probed = 0, ()
+        state.job = 0
+        state.probed = ()
         if state.phase is SitePhase.STARTING:
             state.reason = job.task(0).reason if job is not None else "its job no longer exists"
         self._steps.step(fx, state, SiteStep.ENDED)

@@ -39,10 +39,8 @@ def with_claims(desired: Site, existing: Site | None, unix_s: float) -> Site:
     A claim is a number that decides whose sites serve a contested hostname. The lowest claim wins.
     """
     site = desired.with_known_hosts(existing) if existing is not None else desired
-    before, declared = (
-        _claims_by_host(existing.hosts, existing.since) if existing is not None else {},
-        _claims_by_host(desired.hosts, desired.since),
-    )
+    before = _claims_by_host(existing.hosts, existing.since) if existing is not None else {}
+    declared = _claims_by_host(desired.hosts, desired.since)
     claims = tuple(_effective_claim(before.get(host), declared.get(host), unix_s) for host in site.hosts)
     return replace(site, since=claims if any(claims) else ())
 

@@ -17,7 +17,8 @@ from scheduler.model.resources import Resources
 from scheduler.model.site import Site, SiteUse
 from scheduler.sites.site_state import SiteState
 
-APPLICATIONS_MAX, SAMPLES_MAX = 1_000, 50
+APPLICATIONS_MAX = 1_000
+SAMPLES_MAX = 50
 INITIAL_FRACTION = 0.2
 """Fraction of its maximum memory that the first site of an application is assumed to use.
 
@@ -38,7 +39,8 @@ class LearnedSiteNeeds:
 
     def learn(self, state: SiteState, use: SiteUse, awake_s: float) -> None:
         """Record the usage of a container that was frozen after `awake_s` seconds awake."""
-        cpu_ns, state.cpu_ns = max(0, use.cpu_ns - state.cpu_ns), use.cpu_ns
+        cpu_ns = max(0, use.cpu_ns - state.cpu_ns)
+        state.cpu_ns = use.cpu_ns
         state.needs = Resources(round(cpu_ns / max(1.0, awake_s) / 1e6), use.memory_bytes)
         self.add_sample(state)
 
@@ -56,7 +58,8 @@ class LearnedSiteNeeds:
         The estimate is the site's last usage in `state` if its application is unchanged, or else the typical usage of
         the application. The declared memory request becomes the default limit.
         """
-        spec, last_usage = site.container, state.needs if site.application == state.site.application else None
+        spec = site.container
+        last_usage = state.needs if site.application == state.site.application else None
         declared = spec.request
         needs = (
             last_usage
@@ -77,5 +80,6 @@ class LearnedSiteNeeds:
         if not samples:
             return None
         index = int(len(samples) * QUANTILE)
-        cpu, memory = sorted(sample.cpu_milli for sample in samples), sorted(sample.memory_bytes for sample in samples)
+        cpu = sorted(sample.cpu_milli for sample in samples)
+        memory = sorted(sample.memory_bytes for sample in samples)
         return Resources(cpu[index], memory[index])

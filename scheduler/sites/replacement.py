@@ -123,18 +123,21 @@ class SiteReplacement(Component):
     def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
         """Cancel a replacement container that did not become healthy. The site retains its running definition."""
         if state.next_version != state.running_version:
-            state.rejected_version, state.reason = (
-                state.next_version,
-                f"it stays what it was because the new container is unhealthy: {reason}",
-            )
+            state.rejected_version = state.next_version
+            state.reason = f"it stays what it was because the new container is unhealthy: {reason}"
             state.notify_changed(fx)
         self.cancel_successor(fx, state)
 
     def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
         """Switch a site to its replacement container, which has become ready, and drain the old container."""
-        old, state.job, state.attempt, state.next_job = state.job, state.next_job, id_.attempt, 0
+        old = state.job
+        state.job = state.next_job
+        state.attempt = id_.attempt
+        state.next_job = 0
         state.unfreezable = state.moving = False
-        state.running_version, state.replaced_s, state.reason = state.next_version, fx.now, ""
+        state.running_version = state.next_version
+        state.replaced_s = fx.now
+        state.reason = ""
         if old:
             state.retired += (old,)
             self.drain(fx, state, old, self._config.site_drain_s if state.has_direct_clients else SITE_LINGER_S)
@@ -159,8 +162,12 @@ class SiteReplacement(Component):
 
         Return whether there is a replacement.
         """
-        state.job, state.attempt, state.ignored_failures, state.next_job = state.next_job, 0, 0, 0
-        state.running_version, state.moving = state.next_version, False
+        state.job = state.next_job
+        state.attempt = 0
+        state.ignored_failures = 0
+        state.next_job = 0
+        state.running_version = state.next_version
+        state.moving = False
         return bool(state.job)
 
     def cancel_successor(self, fx: Effects, state: SiteState) -> None:

@@ -11,7 +11,9 @@ FAILURES_REPORTED = 2
 
 
 def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> SiteView:
-    site, awake, broken = state.site, state.phase is SitePhase.AWAKE, state.phase is SitePhase.BROKEN
+    site = state.site
+    awake = state.phase is SitePhase.AWAKE
+    broken = state.phase is SitePhase.BROKEN
     job = jobs.get(state.job)
     application, port = running_application(job, site)
     node, address, port = location_of(job if awake else None, port)

@@ -50,14 +50,12 @@ class SiteSteps(Component):
         """Submit the site's job. If this raises an error, nothing has changed."""
         self._sites.check_wake_limit(site)
         state.job = self._replacement.submit(fx, state, site)
-        state.attempt, state.ignored_failures, state.cpu_ns, state.unfreezable, state.wake_pending, state.reason = (
-            0,
-            0,
-            0,
-            False,
-            False,
-            "",
-        )
+        state.attempt = 0
+        state.ignored_failures = 0
+        state.cpu_ns = 0
+        state.unfreezable = False
+        state.wake_pending = False
+        state.reason = ""
         state.woken_unix_s, state.running_version, state.rejected_version, state.moving = (
             self._wall.unix_s(fx.now),
             definition_hash(site),
@@ -149,7 +147,9 @@ class SiteSteps(Component):
         state.broken_until_s = fx.now + min(pause_s, BACKOFF_S_MAX)
         state.reason = reason
         self.step(fx, state, SiteStep.BREAK)
-        job, state.job, state.probed = state.job, 0, ()
+        job = state.job
+        state.job = 0
+        state.probed = ()
         self._sites.by_job.pop(job, None)
         self._jobs.cancel_unfinished(fx, job)
         self._replacement.cancel_successor(fx, state)

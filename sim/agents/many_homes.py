@@ -159,7 +159,8 @@ class ManyHomes(Machines):
     # --- Clients
 
     def _submit(self, job: int) -> None:
-        work, faster = self.workload, self.setting.faster
+        work = self.workload
+        faster = self.setting.faster
         while True:
             self._submit_one(job)
             if self.setting.kill_every and (job + 1) % self.setting.kill_every == 0:
@@ -179,7 +180,8 @@ class ManyHomes(Machines):
 
     def _submit_one(self, job: int) -> None:
         self._report_progress(job)
-        work, faster = self.workload, self.setting.faster
+        work = self.workload
+        faster = self.setting.faster
         home = next((home for home in self._submission_order(job) if home.agent is not None), None)
         if home is None:
             self.kernel.after(self.setting.notice_s, self._submit_one, job)
@@ -217,7 +219,8 @@ class ManyHomes(Machines):
 
     def _fail(self, host: Host) -> None:
         for job in {self._numbers[id_.job] for id_ in host.running}:
-            self._waits_for[job], self.starts[job] = self._tasks[job], None
+            self._waits_for[job] = self._tasks[job]
+            self.starts[job] = None
         for id_ in host.running:
             self._record_run(host, id_)
         self.lose(host)

@@ -399,7 +399,8 @@ class Checkers:
     def frozen(self, node: str, allocation: Allocation, job: int) -> None:
         """Check a container that is frozen for `job`. It keeps its memory and releases its CPU."""
         self.frozen_ever += 1
-        id_, spec = allocation.id, allocation.spec
+        id_ = allocation.id
+        spec = allocation.spec
         row = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if row is None or _held.decode(row).frozen_for is None:
             self.report_violation(
@@ -436,7 +437,8 @@ class Checkers:
             self.report_violation("nodes never exceed their capacity", f"{node} {error}")
 
     def _starting_single(self, id_: AllocationId) -> None:
-        home, world = self._homes.get(id_.job), self._world
+        home = self._homes.get(id_.job)
+        world = self._world
         isolated = [host for host in world.isolated_hosts if host.name != home]
         attempts = [Attempt(id_.attempt, world.kernel.now)]
         for host in (*world.hosts.values(), *isolated, *world.failovers.isolated.values()):
@@ -544,7 +546,8 @@ class Checkers:
                 )
 
     def _is_outdated(self, allocation: Allocation) -> bool:
-        id_, home = allocation.id, self._world.hosts[allocation.home]
+        id_ = allocation.id
+        home = self._world.hosts[allocation.home]
         raw = home.disk[TASKS].get(f"{id_.job}.{id_.index}")
         if raw is None or home.lost:
             return False

@@ -46,7 +46,8 @@ class CommitLog:
     def lose_power(self, disk: Tables, rng: random.Random) -> int:
         """Undo a random number of the most recent unsynced commits, and return that number."""
         surviving = rng.randint(0, len(self._unsynced))
-        lost, self._unsynced = self._unsynced[surviving:], []
+        lost = self._unsynced[surviving:]
+        self._unsynced = []
         for table, key, before in (change for commit in reversed(lost) for change in reversed(commit)):
             if before is None:
                 disk[table].pop(key, None)

@@ -82,8 +82,12 @@ class _IsolatedWorld:
             *host.containers,
             *(work.allocation(index).id for work in ranges for index in work.indices()),
         }
-        self.kernel, self.config, self.plan = world.kernel, world.config, world.plan
-        self.note, self.note_message, self.count = world.note, world.note_message, world.count
+        self.kernel = world.kernel
+        self.config = world.config
+        self.plan = world.plan
+        self.note = world.note
+        self.note_message = world.note_message
+        self.count = world.count
         self.hosts: defaultdict[str, Host] = defaultdict(lambda: host)
         self.network = self.members = self.checks = self
 

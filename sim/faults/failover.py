@@ -34,7 +34,8 @@ class Failovers:
 
     def claim_run(self, host: Host, claim: RunClaim) -> None:
         """Store a claim if it wins. The response is delayed, and is sometimes lost."""
-        previous, rng = self._run_claims.get(claim.schedule), self._world.kernel.random("claim", self._world.count())
+        previous = self._run_claims.get(claim.schedule)
+        rng = self._world.kernel.random("claim", self._world.count())
         if claim.wins_over(previous):
             self._run_claims[claim.schedule] = claim
         if rng.random() >= self._world.plan.link.loss:
@@ -88,7 +89,8 @@ class Failovers:
 
     def _take_over(self, lost: Host) -> None:
         """Start an agent with the lost home's name, number and records, but without capacity."""
-        world, name = self._world, lost.name
+        world = self._world
+        name = lost.name
         if world.hosts[name] is not lost or not lost.replaced:
             return
         world.note(name, "another host takes over this home")
@@ -102,7 +104,8 @@ class Failovers:
         failover_host.start()
 
     def _fail_back(self, name: str) -> None:
-        world, host = self._world, self.isolated.pop(name, None)
+        world = self._world
+        host = self.isolated.pop(name, None)
         if host is None:
             return
         failover_host = world.hosts[name]
@@ -114,6 +117,7 @@ class Failovers:
             host.ledger.take_over(failover_host.ledger)
             world.hosts[name] = host
             world.members.joined(host)
-        host.replaced, host.up = False, True
+        host.replaced = False
+        host.up = True
         world.set_host(name, up=True)
         host.start()

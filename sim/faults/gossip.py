@@ -53,7 +53,8 @@ class GossipMembers:
         """Do nothing. False failure reports cannot be injected into real gossip."""
 
     def _observe(self, node: SimNode, effect: object) -> None:
-        host, hosts = self._world.hosts[node.name], self._world.hosts
+        host = self._world.hosts[node.name]
+        hosts = self._world.hosts
         event = event_of(node, effect, lambda name: hosts[name].number)
         if isinstance(event, MemberUp):
             event = msgspec.structs.replace(event, timelines=hosts[event.node].timelines())

@@ -308,7 +308,8 @@ class Host:
 
     def _flush_container_events(self, generation: int) -> None:
         if generation == self._generation:
-            events, self._pending_events = tuple(self._pending_events), []
+            events = tuple(self._pending_events)
+            self._pending_events = []
             self._is_batching = bool(events)
             if events:
                 self.world.kernel.after(EVENT_BATCH_S, self._flush_container_events, generation)
@@ -526,7 +527,8 @@ class Host:
 
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]:
         """Draw the run time and the result of an attempt that starts now."""
-        rng, plan = self.world.kernel.random("run", str(allocation.id)), self.world.plan
+        rng = self.world.kernel.random("run", str(allocation.id))
+        plan = self.world.plan
         short = allocation.spec.argv == SHORT and rng.random() < 0.97
         run_s = rng.expovariate(1 / (SHORT_RUN_S if short else plan.run_mean_s))
         code = rng.choice((1, 137)) if plan.features.failing_exits and rng.random() < 0.2 else 0
@@ -557,7 +559,8 @@ class Host:
 
         A stopping container is not frozen.
         """
-        container, reason = self.containers.get(action.id), ""
+        container = self.containers.get(action.id)
+        reason = ""
         if container is None or not container.running or container.stopping:
             reason = "the container is not running"
         elif not container.frozen and fails:

@@ -26,7 +26,8 @@ class FaultInjector:
         self._world.note(
             "world", f"{fault.kind} of {', '.join(fault.nodes)} for {fault.lasts_s} s, at step {fault.steps}"
         )
-        host, after = self._world.hosts[fault.nodes[0]], self._kernel.after
+        host = self._world.hosts[fault.nodes[0]]
+        after = self._kernel.after
         match fault.kind:
             case "partition":
                 self._partition(fault.nodes)

@@ -90,7 +90,8 @@ class HostLedger:
             peers_unavailable=True,
         )
         if self._number != host.number:
-            self._newest, self._number = 0, host.number
+            self._newest = 0
+            self._number = host.number
         self._copied = False
         name = f"{host.name}-{host.boot_epoch}"
         if evidence.new_timeline_reason():
@@ -114,7 +115,8 @@ class HostLedger:
 
     def take_over(self, other: HostLedger) -> None:
         """Adopt a home's records from another host, except for the host-local tables."""
-        self._newest, self._number = other._newest, other._number
+        self._newest = other._newest
+        self._number = other._number
         for table, rows in other._host.disk.items():
             if table not in HOST_LOCAL_TABLES:
                 self._host.disk[table] = dict(rows)
@@ -131,7 +133,8 @@ class HostLedger:
         """
         newest, rows = backup
         if whole:
-            self._newest, self._copied = newest, True
+            self._newest = newest
+            self._copied = True
             rows = {**rows, ALLOCATIONS: {key: row for key, row in rows[ALLOCATIONS].items() if _has_ended(row)}}
         else:  # The change counter reveals that the ledger is stale.
             rows = {**rows, META: {**rows[META], MAY_LACK_COMMITS: b"{}"}}

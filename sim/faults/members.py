@@ -14,7 +14,8 @@ from scheduler.model.gossip import to_gossip_event
 from sim.faults.host import Host
 from sim.faults.interfaces import WorldView
 
-ALIVE, FORGOTTEN = "alive", "forgotten"
+ALIVE = "alive"
+FORGOTTEN = "forgotten"
 FORGET_S = 900.0
 """A node that failed or left is forgotten after this time, as in real gossip.
 
@@ -47,7 +48,8 @@ class Members:
     def joined(self, host: Host) -> None:
         """Start polling on behalf of a new host. Polling stops when another host takes over its name."""
         rng = self._world.kernel.random("looks", host.name)
-        interval_s, timeout_s = rng.uniform(0.1, 0.5), rng.uniform(0.5, 3.0)
+        interval_s = rng.uniform(0.1, 0.5)
+        timeout_s = rng.uniform(0.5, 3.0)
         self._world.kernel.after(interval_s, self._poll, host, interval_s, timeout_s)
 
     def endpoint(self, name: str) -> str:
@@ -89,7 +91,9 @@ class Members:
         seen = self._observed_state(host, other)
         if seen == ALIVE:
             if view.verdict != ALIVE or view.boot_epoch != other.boot_epoch:
-                view.verdict, view.boot_epoch, view.suspected_s = ALIVE, other.boot_epoch, None
+                view.verdict = ALIVE
+                view.boot_epoch = other.boot_epoch
+                view.suspected_s = None
                 host.post(MemberUp(other.name, other.number, other.boot_epoch, other.timelines()))
             view.suspected_s = None
             self._deliver_published(host, other, view)

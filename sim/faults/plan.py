@@ -24,7 +24,8 @@ from scheduler.placement.requirements import FREEZE, LIMITS
 from sim.network import Link
 
 MIB = 1 << 20
-LICENCE, LICENCES = "tool", 3
+LICENCE = "tool"
+LICENCES = 3
 PARTITIONS = {"high": 10, "higher": 20}
 """The partitions and their tiers in simulations with preemption."""
 PREEMPTED_MAX = 2
@@ -168,7 +169,9 @@ def draw_plan(
     """Generate a plan from a seed. Arguments that are given override the random choices."""
     rng = random.Random(f"world {seed}")
     # Always draw these values, so that passing the drawn values explicitly reproduces the same plan.
-    drawn_nodes, drawn_jobs, homes_share = rng.choice((1, 2, 3, 3, 4, 5, 5, 7)), rng.choice((3, 10, 25)), rng.random()
+    drawn_nodes = rng.choice((1, 2, 3, 3, 4, 5, 5, 7))
+    drawn_jobs = rng.choice((3, 10, 25))
+    homes_share = rng.random()
     count = nodes or drawn_nodes
     names = tuple(f"n{number}" for number in range(1, count + 1))
     drawn = FaultKinds(
@@ -194,7 +197,8 @@ def draw_plan(
     has_ledger_faults = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
     allows_etcd = not (has_ledger_faults or drawn.namesakes or drawn.disk_losses)
     drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
-    volumes_rng, ranges_rng = random.Random(f"volumes {seed}"), random.Random(f"ranges {seed}")
+    volumes_rng = random.Random(f"volumes {seed}")
+    ranges_rng = random.Random(f"ranges {seed}")
     drawn = replace(drawn, volumes=volumes_rng.random() < 0.3, ranges=ranges_rng.random() < 0.25)
     features = features or _with_rules(random.Random(f"rules {seed}"), drawn)
     chosen = names[: homes or 1 + int(homes_share * count)]
@@ -239,7 +243,8 @@ def _with_rules(rng: random.Random, features: FaultKinds) -> FaultKinds:
 
 def rule_settings(plan: Plan) -> dict[str, User | Reservation]:
     """Return the limits and the reservation of a plan. Every generated job fits within the limits on its own."""
-    rng, settings = random.Random(f"rule settings {plan.seed}"), dict[str, User | Reservation]()
+    rng = random.Random(f"rule settings {plan.seed}")
+    settings = dict[str, User | Reservation]()
     user = rng.choice((User(running_jobs_max=2), User(running_jobs_max=4), User(tasks_max=8), User(cpu_milli_max=7200)))
     start_unix_s = UNIX_ZERO_S + rng.uniform(5.0, plan.fault_phase_s / 2)
     if plan.features.limits:
@@ -256,15 +261,18 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
 
     The arrays are submitted just before a fault, and each gets a worker failure.
     """
-    requests, faults = list(plan.requests), list(plan.faults)
+    requests = list(plan.requests)
+    faults = list(plan.faults)
     specs = ((at, request.spec) for at, request in enumerate(requests) if request.spec is not None)
     batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
     for at, spec in rng.sample(batch, min(len(batch), 3)):
-        step, throttle = rng.choice((1, 1, 3)), rng.choice((0, 3)) if plan.features.throttles else 0
+        step = rng.choice((1, 1, 3))
+        throttle = rng.choice((0, 3)) if plan.features.throttles else 0
         array = ArrayRange(0, step * rng.choice((ARRAY_TASKS_MIN, 120)), step, throttle)
         at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random()) if plan.faults else requests[at].at_s
         short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
-        later_s, requests[at] = at_s - requests[at].at_s, replace(requests[at], spec=short, at_s=at_s)
+        later_s = at_s - requests[at].at_s
+        requests[at] = replace(requests[at], spec=short, at_s=at_s)
         requests = [
             replace(request, at_s=request.at_s + later_s) if request.of == at else request for request in requests
         ]
@@ -353,7 +361,9 @@ def _ledger_faults(
     )
     faults = []
     for _ in range(rng.randint(1, 4) if kinds else 0):
-        kind, at_s, lasts_s = rng.choice(kinds), rng.uniform(2.0, fault_phase_s), rng.choice((0.2, 2.0, 8.0))
+        kind = rng.choice(kinds)
+        at_s = rng.uniform(2.0, fault_phase_s)
+        lasts_s = rng.choice((0.2, 2.0, 8.0))
         nodes = tuple(rng.sample(names, 2 if kind == "number clash" else 1))
         faults.append(Fault(at_s, kind, nodes, lasts_s, steps=rng.choice((0, 1))))
     return tuple(faults)

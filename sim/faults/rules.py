@@ -70,7 +70,8 @@ class RuleCheckers(Checkers):
 
     def _is_current(self, allocation: Allocation) -> bool:
         """Return whether an attempt still counts. A cancelled one releases its quota before its container exits."""
-        id_, home = allocation.id, self._world.hosts.get(allocation.home)
+        id_ = allocation.id
+        home = self._world.hosts.get(allocation.home)
         job = home.agent._parts.home.jobs.get(id_.job) if home is not None and home.agent is not None else None
         if job is None or job.finished:
             return False

@@ -29,7 +29,11 @@ class SimulatedStore:
         unix_s: Callable[[], float],
     ) -> None:
         self.replica = Replica()
-        self._kernel, self._peers, self._send, self._post, self._unix_s = kernel, peers, send, post, unix_s
+        self._kernel = kernel
+        self._peers = peers
+        self._send = send
+        self._post = post
+        self._unix_s = unix_s
         self._digests = PeerDigests()
         self._is_repairing = self._is_stopped = False
 

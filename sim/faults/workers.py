@@ -19,7 +19,9 @@ from sim.kernel import Handle
 
 POLL_S = 0.1
 TaskOutcome = Result | str
-LASTING, UNTOUCHED, UNKNOWN = "lasting", "untouched", "unknown"
+LASTING = "lasting"
+UNTOUCHED = "untouched"
+UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
@@ -56,7 +58,8 @@ class WorkerHost(Protocol):
 
 class Workers:
     def __init__(self, host: WorkerHost) -> None:
-        self._host, self._kernel = host, host.world.kernel
+        self._host = host
+        self._kernel = host.world.kernel
         self.ranges: dict[RangeId, _Range] = {}
 
     def start(self, work: TaskRange) -> None:
@@ -64,7 +67,8 @@ class Workers:
             work, deque(work.indices()), self._kernel.now + work.duration_s, work.slots
         )
         if self._host.images_unavailable:
-            range_.cause, range_.until_s = "no reachable node has the image", 0.0
+            range_.cause = "no reachable node has the image"
+            range_.until_s = 0.0
         for _ in range(work.slots):
             self._start_next(range_)
         self._kernel.after(POLL_S, self._poll, range_, self._host.boot_epoch)
@@ -150,7 +154,8 @@ class Workers:
 
     @staticmethod
     def _take_progress(range_: _Range) -> RangeProgressed:
-        entries, range_.reported = range_.journal[range_.reported :], len(range_.journal)
+        entries = range_.journal[range_.reported :]
+        range_.reported = len(range_.journal)
         ended = tuple((index, outcome) for index, outcome in entries if isinstance(outcome, Result))
         others = (
             tuple(index for index, outcome in entries if outcome == kind) for kind in (LASTING, UNTOUCHED, UNKNOWN)

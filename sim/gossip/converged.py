@@ -40,7 +40,8 @@ class _SharedStore(StateStore):
         if name in self._copied or common is None:
             return
         local = self._owners[name] = type(common)(common.boot_epoch)
-        local.entries, local.digest = common.entries.copy(), common.digest
+        local.entries = common.entries.copy()
+        local.digest = common.digest
         self._copied.add(name)
 
 
@@ -48,7 +49,9 @@ class _ClusterTemplate:
     """The membership table and state of an outside observer, used as a template for each node's own table."""
 
     def __init__(self, cores: Sequence[Core]) -> None:
-        self.table, self.state, self.digests = MemberTable(""), StateStore(), Buckets()
+        self.table = MemberTable("")
+        self.state = StateStore()
+        self.digests = Buckets()
         for core in cores:
             self.table.put(MemberEntry(core.alive, Status.ALIVE, core.now_s))
             self.state.merge(core.identity.name, core.identity.boot_epoch, core.store.entries(core.identity.name))
@@ -60,7 +63,8 @@ class _ClusterTemplate:
 
     def table_of(self, core: Core) -> MemberTable:
         """Return a node's membership table, with its own copies of the rows and without the node itself."""
-        local, table = self.table._entries[core.identity.name], MemberTable(core.identity.name)
+        local = self.table._entries[core.identity.name]
+        table = MemberTable(core.identity.name)
         rows = [_copy(row) for row in self.rows]
         table._entries = _index(self.names, rows, local.position)
         table._by_session = _index(self.sessions, rows, local.position)
@@ -101,6 +105,11 @@ def _index(keys: Sequence[Key], rows: Sequence[MemberEntry], without: int) -> di
 
 def _copy(row: MemberEntry) -> MemberEntry:
     copy = MemberEntry.__new__(MemberEntry)
-    copy.alive, copy.status, copy.since_s = row.alive, row.status, row.since_s
-    copy.short_id, copy.ring_key, copy.suspicion, copy.digest = row.short_id, row.ring_key, None, row.digest
+    copy.alive = row.alive
+    copy.status = row.status
+    copy.since_s = row.since_s
+    copy.short_id = row.short_id
+    copy.ring_key = row.ring_key
+    copy.suspicion = None
+    copy.digest = row.digest
     return copy

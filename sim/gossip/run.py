@@ -272,7 +272,8 @@ def _measure_idle(run: _Run, rest_s: float) -> None:
 
 
 def _partition(run: _Run, partition_s: float) -> None:
-    kernel, world = run.kernel, run.world
+    kernel = run.kernel
+    world = run.world
     addresses = [node.address for node in world.nodes.values()]
     half = len(addresses) // 2
     run.is_partitioned = True

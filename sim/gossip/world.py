@@ -224,6 +224,8 @@ def event_of(node: SimNode, effect: object, number_of: Callable[[str], int]) -> 
         return to_gossip_event(effect.name, effect.key, effect.value)
     if not isinstance(effect, MemberChanged) or effect.member.name == node.name:
         return None
-    change, member, number = effect, effect.member, number_of(effect.member.name)
+    change = effect
+    member = effect.member
+    number = number_of(effect.member.name)
     member_up = MemberUp(member.name, number, member.boot_epoch) if change.new is Status.ALIVE else None
     return to_member_event(member.name, change.new.name if change.new is not None else "FORGOTTEN", member_up)

@@ -81,7 +81,8 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def specs(self, count: int | None = None) -> list[NodeSpec]:
         """Return the specs of `count` nodes of this type. The default is the type's own count."""
-        cpu_milli, memory_mib = self.cpu_milli, self.memory_bytes // MIB
+        cpu_milli = self.cpu_milli
+        memory_mib = self.memory_bytes // MIB
         number = self.count if count is None else count
         names = [*self.names[:number], *(f"{self.name}-{index}" for index in range(len(self.names) + 1, number + 1))]
         return [NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model) for name in names]

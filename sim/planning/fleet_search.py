@@ -116,7 +116,8 @@ class FleetSearch:
     # --- Steps
 
     def _grow(self, fleet: Fleet) -> Fleet | None:
-        best, stalled = self.scores[self._nothing], 0
+        best = self.scores[self._nothing]
+        stalled = 0
         for _ in range(DOUBLINGS_MAX):
             score = self.score(fleet)
             if score.met:

@@ -39,7 +39,8 @@ def needs_larger_nodes(source: BatchTrace, types: Sequence[NodeType]) -> bool:
 
 def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
-    work, gpus = source.workload, any(node_type.gpus for node_type in types)
+    work = source.workload
+    gpus = any(node_type.gpus for node_type in types)
     for job in oversized_jobs(source, types):
         details = work.details_of(job)
         if details.nodes == 1 or (details.gpus and not gpus):  # Other jobs can be split.

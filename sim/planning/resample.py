@@ -44,7 +44,8 @@ def _blocks(times: Sequence[float], seed: int) -> Iterator[tuple[int, int, float
     """Yield (start index, end index, time shift) for each drawn block, in the new chronological order."""
     if not times:
         return
-    first, span_s = times[0], times[-1] - times[0]
+    first = times[0]
+    span_s = times[-1] - times[0]
     block_s = DAY_S if span_s >= BLOCKS_MIN * DAY_S else (span_s / BLOCKS_MIN or 1.0)
     # A job that is submitted a whole number of days after the first one starts a day of its own.
     count = int(span_s // DAY_S) + 1 if block_s == DAY_S else max(1, ceil(span_s / block_s))

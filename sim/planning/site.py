@@ -59,7 +59,8 @@ def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings)
 def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Alternative]:
     """Yield a scenario in which a third of the nodes is down on the first Tuesday, or else on the second day."""
     begin_s = source.begin_unix_s
-    first, last = int(begin_s // DAY_S), int((begin_s + source.workload.submit_s[-1]) // DAY_S)
+    first = int(begin_s // DAY_S)
+    last = int((begin_s + source.workload.submit_s[-1]) // DAY_S)
     days = range(first + 1, last + 1) or range(first, first + 1)
     day = next((day for day in days if _weekday(day) == TUESDAY), days[0])
     down_s = max(0.0, day * DAY_S - begin_s)

@@ -181,7 +181,8 @@ class _Search:
         def fleet(count: int) -> Fleet:
             return (*base[:type_index], count, *base[type_index + 1 :])
 
-        low, high = -1, max(1, start)
+        low = -1
+        high = max(1, start)
         while not self.is_large_enough(fleet(high)):
             low, high = high, high * 2
             if high > NODES_MAX or fleet(low) in self.saturated or self.price(fleet(low)) >= price_max:

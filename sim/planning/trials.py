@@ -32,7 +32,8 @@ class BatchInputs:
 
     def __init__(self, source: BatchTrace, settings: Settings = ()) -> None:
         self.workload = source.workload
-        self._source, self._settings = source, settings
+        self._source = source
+        self._settings = settings
         self._inputs: dict[int, Workload] = {0: source.workload}
 
     @property

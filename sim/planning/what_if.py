@@ -152,7 +152,8 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
-    now, then = _Forecast(live, Changes(), horizon_s), _Forecast(live, changes, horizon_s)
+    now = _Forecast(live, Changes(), horizon_s)
+    then = _Forecast(live, changes, horizon_s)
     complete = [copy.run(watch) for copy in (now, then)]
     until_s = max(now.kernel.now, then.kernel.now)
     for copy in (now, then) if all(complete) else ():
@@ -214,7 +215,8 @@ def added_nodes(live: Live, changes: Changes) -> Iterator[NodeSnapshot]:
         assert model.report is not None
         gpus = (("gpu", kind.gpus),) if kind.gpus else ()
         extra = _without_whole(model.report.allocatable).extra if kind.name in existing else gpus
-        capacity, labels = Resources(kind.cpu_milli, kind.memory_bytes, extra), tuple(sorted(kind.labels.items()))
+        capacity = Resources(kind.cpu_milli, kind.memory_bytes, extra)
+        labels = tuple(sorted(kind.labels.items()))
         for index in range(1, number + 1):
             name = f"{kind.name}-new-{index}"
             while name in names:
@@ -227,7 +229,9 @@ def added_nodes(live: Live, changes: Changes) -> Iterator[NodeSnapshot]:
 class _Forecast(Machines):
     def __init__(self, live: Live, changes: Changes, horizon_s: float) -> None:
         self.unix_began_s = live.taken_unix_s
-        self._live, self._changes, self._horizon_s = live, changes, horizon_s
+        self._live = live
+        self._changes = changes
+        self._horizon_s = horizon_s
         self._nodes = {node.node: node for node in live.nodes}
         self._jobs = {job.record.id: (home, job) for home, job in live.jobs()}
         self._placed: dict[tuple[int, int], list[tuple[float, str]]] = {}
@@ -292,7 +296,8 @@ class _Forecast(Machines):
         ends = {held.id: held.ends_in_s for node in self._live.nodes for held in node.held}
         remaining: dict[AllocationId, float] = {}
         for home, job in self._jobs.values():
-            disk, record = self.hosts[home].disk, job.record
+            disk = self.hosts[home].disk
+            record = job.record
             disk[JOBS][str(record.id)] = _encode(record)
             for state, first, last in job.ended:
                 for index in record.spec.indices():
@@ -476,7 +481,8 @@ class _LoadMeter:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._held, self._tasks = Resources(), 0
+        self._held = Resources()
+        self._tasks = 0
         self._cpu_area = self._memory_area = self._now_s = 0.0
         self._settled: tuple[Resources, int] = (Resources(), 0)
 
@@ -492,8 +498,10 @@ class _LoadMeter:
 
     def summary(self, now_s: float) -> CommittedLoad:
         self._advance_to(now_s)
-        capacity, (held, tasks) = self._host.capacity, self._settled
-        cpu, memory = max(1, capacity.cpu_milli), max(1, capacity.memory_bytes)
+        capacity = self._host.capacity
+        (held, tasks) = self._settled
+        cpu = max(1, capacity.cpu_milli)
+        memory = max(1, capacity.memory_bytes)
         span_s = now_s or 1.0
         means = self._cpu_area / span_s / cpu, self._memory_area / span_s / memory
         return CommittedLoad(self._host.name, held.cpu_milli / cpu, held.memory_bytes / memory, *means, tasks)

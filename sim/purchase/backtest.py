@@ -23,7 +23,8 @@ from sim.replay.workload import DAY_S, Workload
 from sim.results.validation import NEGLIGIBLE_S
 
 COVERAGE = 0.9
-PERIODS_MIN, PERIOD_S = 8, 28 * DAY_S
+PERIODS_MIN = 8
+PERIOD_S = 28 * DAY_S
 ERRORS_MIN, ERRORS_MAX = 4, 12
 """The number of recent periods from which an interval is computed. Older ones may have had other rules."""
 PERIOD_JOBS_MIN = 10
@@ -99,10 +100,12 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
     if sum(is_known) < JOBS_MIN:
         return Backtest((), ())
     count = 2 * max(PERIODS_MIN // 2, round(covered_s(work) / PERIOD_S / 2))
-    first_s, span_s = work.submit_s[0], work.submit_s[-1] - work.submit_s[0]
+    first_s = work.submit_s[0]
+    span_s = work.submit_s[-1] - work.submit_s[0]
     history: dict[str, list[float]] = {name: [] for name in starts_s}
     levels: list[float] = []
-    predictions, unchanged = [], []
+    predictions = []
+    unchanged = []
     for index, period in enumerate(split(work, [first_s + span_s * index / count for index in range(count)])):
         jobs = [job for job in period if is_known[job]]
         if len(jobs) < PERIOD_JOBS_MIN:
@@ -123,7 +126,8 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
 
 
 def _predict(errors: Errors, simulated_s: float, recorded_s: float) -> Prediction:
-    (low_s, high_s), offset_s = errors.interval(simulated_s), errors.offset_s
+    (low_s, high_s) = errors.interval(simulated_s)
+    offset_s = errors.offset_s
     ratio = (errors.correct(simulated_s, 0.5) + offset_s) / (recorded_s + offset_s)
     is_covered = low_s - 1 <= recorded_s <= high_s + 1  # Traces record whole seconds.
     return Prediction(is_covered, (high_s + offset_s) / (low_s + offset_s), max(ratio, 1 / ratio))

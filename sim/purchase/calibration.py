@@ -23,13 +23,17 @@ from sim.replay.job_shapes import Host
 from sim.replay.workload import Workload
 from sim.results.validation import NEGLIGIBLE_S, Validation, compare_waits
 
-PLAIN, CAPACITY, CALIBRATED = "plain", "capacity", "calibrated"
+PLAIN = "plain"
+CAPACITY = "capacity"
+CALIBRATED = "calibrated"
 DELAY_MIN_S = 300.0
 """Shorter delays are the normal latency of a scheduler."""
 USER_JOBS_MIN = 30
 """A user with fewer jobs in the first half draws from the delays of all users."""
 JOBS_MIN = 200
-FACTOR_MIN, FACTOR_MAX, FACTOR_STEP = 0.4, 1.6, 1.12
+FACTOR_MIN = 0.4
+FACTOR_MAX = 1.6
+FACTOR_STEP = 1.12
 BISECTIONS = 4
 CLOSE_ENOUGH = 1.1
 MOSTLY = 0.5
@@ -48,7 +52,9 @@ class WaitModel(NamedTuple):
         """Replay a scenario with the corrections, and return the start time of each job."""
         if self.capacity == 1 and not self.delays_s:
             return _starts(scenario)
-        work, rng, factor = scenario.source.workload, Random("delays"), self.capacity
+        work = scenario.source.workload
+        rng = Random("delays")
+        factor = self.capacity
         ready_s = work.submit_s
         if self.delays_s:
             pools = (self.delays_by_user.get(user, self.delays_s) for user in work.users)
@@ -120,7 +126,8 @@ def calibrate(
 
     progress("calibrating on the first half of the trace")
     unfitted = [WaitModel(CAPACITY), WaitModel(CALIBRATED, 1.0, frequent, [delays_s[job] for job in known])]
-    models, starts_s = [WaitModel()], {PLAIN: plain_starts}
+    models = [WaitModel()]
+    starts_s = {PLAIN: plain_starts}
     for model, (capacity, starts) in zip(unfitted, parallel_map(fit_and_replay, unfitted), strict=True):
         models.append(model._replace(capacity=capacity))
         starts_s[model.name] = starts
@@ -139,7 +146,10 @@ def _fit_capacity(model: WaitModel, scenario: Scenario) -> float:
     The search steps outward from 1 before it bisects, because replays of a heavily overloaded cluster are slow.
     """
     errors: dict[float, float] = {}
-    low, high, factor, bisections = 0.0, inf, 1.0, 0
+    low = 0.0
+    high = inf
+    factor = 1.0
+    bisections = 0
     while FACTOR_MIN <= factor <= FACTOR_MAX and bisections <= BISECTIONS:
         result = compare_waits(scenario.source.workload, model._replace(capacity=factor).starts(scenario))
         errors[factor] = result.error

@@ -29,7 +29,10 @@ from sim.replay.jobs import AGENTS, Schedule
 from sim.results.measures import mean
 from sim.results.validation import NEGLIGIBLE_S
 
-LIMITS, RESERVATIONS, FRAGMENTATION, UNEXPLAINED = "limits", "reservations", "fragmentation", "unexplained"
+LIMITS = "limits"
+RESERVATIONS = "reservations"
+FRAGMENTATION = "fragmentation"
+UNEXPLAINED = "unexplained"
 CAUSES = CPU, MEMORY, GPUS, LIMITS, RESERVATIONS, FRAGMENTATION, UNEXPLAINED
 SAMPLES = 500
 OVERCOMMIT = 1.25
@@ -66,7 +69,8 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     work = scenario.source.workload
     if work.estimate_s != work.run_s:
         yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
-    types, safe = scenario.cluster.types, f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
+    types = scenario.cluster.types
+    safe = f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
     cpu = tuple(replace(node_type, cpu=f"{int(node_type.cpu_milli * OVERCOMMIT)}m") for node_type in types)
     yield f"Overcommit CPU by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(cpu))
     if scenario.source.knows_memory:
@@ -189,7 +193,8 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
             continue
         free[job][:] = [left - change * need for left, need in zip(free[job], amounts, strict=True)]
         for owner in owners:
-            (count, used), peak = running.get(owner, (0, 0)), peaks.get(owner, (0, 0))
+            (count, used) = running.get(owner, (0, 0))
+            peak = peaks.get(owner, (0, 0))
             now = running[owner] = count + change, used + change * amounts[0]
             peaks[owner] = max(peak[0], now[0]), max(peak[1], now[1])
     shortages: Counter[str] = Counter()
@@ -206,7 +211,8 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
 
 def _samples(submit_s: Sequence[float], waits: Mapping[int, float]) -> list[tuple[float, int]]:
     """Return (time, job) at equal steps of the summed waiting time, in chronological order."""
-    samples, step_s = [], sum(waits.values()) / SAMPLES
+    samples = []
+    step_s = sum(waits.values()) / SAMPLES
     next_s = step_s / 2
     for job, wait_s in waits.items():
         while next_s < wait_s:
@@ -224,7 +230,8 @@ class _Sweep:
     """Follows the free resources of every node through a finished schedule."""
 
     def __init__(self, scenario: Scenario, schedule: Schedule, placed: dict[int, tuple[str, ...]]) -> None:
-        self._work, self._placed = schedule.workload, placed
+        self._work = schedule.workload
+        self._placed = placed
         self._queue = scenario.resolver() if scenario.policy == AGENTS else None
         self._pool = Host("pool", scenario.processors)
         hosts = scenario.hosts if self._queue else [self._pool]

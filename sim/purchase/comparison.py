@@ -40,7 +40,8 @@ def compare_history(
     today: Scenario, changed: Cluster, progress: Callable[[str], None] = lambda _text: None
 ) -> HistoryComparison:
     """Replay the scenario on both clusters. Calibrated models are added unless the plain replay is accurate."""
-    work, then = today.source.workload, today.with_size(changed)
+    work = today.source.workload
+    then = today.with_size(changed)
     progress("replaying the history")
     starts = today.replay().starts_s
     validation = compare_waits(work, starts)

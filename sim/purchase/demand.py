@@ -22,7 +22,8 @@ from sim.replay.workload import DAY_S, Job, Workload
 from sim.traces.batch_trace import NOT_STARTED, BatchTrace
 
 CPU, MEMORY, GPUS = RESOURCES = "cpu", "memory", "gpus"
-BATCH, SERVICES = "batch", "services"
+BATCH = "batch"
+SERVICES = "services"
 UNSERVED_MAX = 1_000_000
 RISEN_FACTOR = 1.25
 
@@ -64,7 +65,8 @@ class Demand:
         """The mean amounts of each resource in the whole history and in its last period."""
         queue = scenario.resolver() if scenario.policy == AGENTS else None
         for job, run_s in enumerate(work.run_s if span_s >= DAY_S else ()):
-            details, partition = work.details_of(job), ""
+            details = work.details_of(job)
+            partition = ""
             if queue is not None:
                 resolved = queue.resolve(0.0, work.needs[job], work.estimate_s[job], details)
                 if isinstance(resolved, str):
@@ -126,7 +128,8 @@ def service_loads(scenario: Scenario, unplaced: Sequence[Resources]) -> Iterator
     """Yield the share of each resource that services request, including the replicas for which no node has room."""
     assert scenario.cluster is not None
     placed = sum((replica.request for replica in scenario.services), Resources())
-    wanted, capacity = sum(unplaced, placed), placed
+    wanted = sum(unplaced, placed)
+    capacity = placed
     for spec in scenario.cluster.specs:
         capacity += Resources(spec.cpu_milli, spec.memory_mib * MIB, ((GPU, spec.gpus),))
     for resource, demand, total in (
@@ -159,9 +162,11 @@ def with_unserved(source: BatchTrace) -> Workload:
     if (count := sum(job.count_of_jobs for job in unserved)) > UNSERVED_MAX:
         remedy = f"A plan can add at most {UNSERVED_MAX:,}. Remove the largest pending arrays from the history."
         raise BadValue("trace", f"a history with {count:,} jobs that never started", remedy)
-    used_share, typical_s = sum(ran.run_s) / sum(ran.estimate_s), median(ran.run_s)
+    used_share = sum(ran.run_s) / sum(ran.estimate_s)
+    typical_s = median(ran.run_s)
     users = {ran.details_of(job).user: number for job, number in enumerate(ran.users)}
-    work, knows_memory = ran.select(range(len(ran))), source.knows_memory
+    work = ran.select(range(len(ran)))
+    knows_memory = source.knows_memory
     end_s = max(ran.submit_s[-1], *(job.submit_s for job in unserved))
     for job in unserved:
         run_s = ceil(job.limit_s * used_share) or typical_s

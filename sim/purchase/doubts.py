@@ -73,7 +73,8 @@ def confidence_doubts(confidence: float, periods: int) -> Iterator[Doubt]:
 
 def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterator[Doubt]:
     """Yield the doubts that do not depend on a target, given the start times of the plain replay."""
-    work, unknown = scenario.source.workload, unknown_jobs(scenario.source)
+    work = scenario.source.workload
+    unknown = unknown_jobs(scenario.source)
     if unknown > UNKNOWN_JOBS_MAX * (unknown + len(work)):
         reason = f"{unknown:,} of {unknown + len(work):,} jobs never started, and the history lacks their requests."
         yield Doubt(reason, ["job_requests"])
@@ -93,10 +94,12 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
 
 def _share_beyond_capacity(scenario: Scenario) -> float:
     """Return the share of the recorded core time for which the cluster has no cores."""
-    work, changes = scenario.source.workload, []
+    work = scenario.source.workload
+    changes = []
     for job, wait_s in enumerate(work.recorded_waits_s):
         if wait_s is not None:
-            start_s, cores = work.submit_s[job] + wait_s, work.details_of(job).cpu_milli / 1000 or work.needs[job]
+            start_s = work.submit_s[job] + wait_s
+            cores = work.details_of(job).cpu_milli / 1000 or work.needs[job]
             changes += [(start_s, cores), (start_s + work.run_s[job], -cores)]
     capacity = scenario.processors
     used = total = beyond = 0.0
@@ -148,13 +151,15 @@ def limit_finding(work: Workload, rules: HiddenRules, metrics: Sequence[WaitTarg
 
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
     """Yield a doubt if a replay contradicts the waits of jobs that never started. `demand` includes those jobs."""
-    work, ran = demand.source.workload, recorded.source.workload
+    work = demand.source.workload
+    ran = recorded.source.workload
     if len(work) == len(ran) or not work.recorded_waits_s:
         return
     replay = cache(demand.replay)
     for metric in metrics:
         waits_s, of_ran_s = (_of_jobs(workload, workload.recorded_waits_s, metric) for workload in (work, ran))
-        count, bound_s = len(waits_s) - len(of_ran_s), max(NEGLIGIBLE_S, metric.target.bound)
+        count = len(waits_s) - len(of_ran_s)
+        bound_s = max(NEGLIGIBLE_S, metric.target.bound)
         if count and metric.statistic(waits_s) < bound_s and _core_s(work) > (1 + ESTIMATED_MAX) * _core_s(ran):
             simulated_s = _paired_waits(work, replay().starts_s, metric)[1]
             if metric.statistic(simulated_s) > ROUGH_FACTOR * bound_s:
@@ -211,7 +216,8 @@ def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:
 
     A replay gives each job its recorded cores, so it would run several such jobs on a larger node.
     """
-    members, sizes = partition_members(today), {host.name: host.processors for host in today.hosts}
+    members = partition_members(today)
+    sizes = {host.name: host.processors for host in today.hosts}
     for offer in bought:
         for name in sorted(today.source.whole_nodes):
             existing = {sizes[node] for node in members.get(name, sizes)}

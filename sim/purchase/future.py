@@ -36,7 +36,8 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     share = months / request.months
     growth = {account: growth_factor(request.growth, account, share) - 1 for account in request.growth}
     retired = retired_nodes(today, request.retire) if request.retire and share >= 1 else set()
-    factor, counts = (1 + request.service_growth) ** share, Counter(replica.service for replica in today.services)
+    factor = (1 + request.service_growth) ** share
+    counts = Counter(replica.service for replica in today.services)
     # A service with one replica gets a larger one, because a second replica would double even a slow growth.
     requests = [
         replica.request
@@ -66,7 +67,8 @@ def _released(scenario: Scenario, replicas: Sequence[Replica]) -> Scenario:
     """Return the scenario without some replicas, whose nodes regain their resources."""
     if not replicas:
         return scenario
-    kinds, sizes = _kinds(scenario), dict[str, Resources]()
+    kinds = _kinds(scenario)
+    sizes = dict[str, Resources]()
     for replica in (replica for replica in replicas if replica.node in kinds):
         sizes[replica.node] = sizes.get(replica.node, _size(kinds[replica.node])) + replica.request
     remaining = Counter(scenario.services) - Counter(replicas)
@@ -78,10 +80,8 @@ def displaced_by_failures(scenario: Scenario, down_share: float, confidence: flo
 
     If more are likely to be down at once, the others are the largest ones.
     """
-    free, hosted = (
-        {name: _size(kind) for name, kind in _kinds(scenario).items()},
-        defaultdict[str, list[Resources]](list),
-    )
+    free = {name: _size(kind) for name, kind in _kinds(scenario).items()}
+    hosted = defaultdict[str, list[Resources]](list)
     for replica in scenario.services:
         hosted[replica.node].append(replica.request)
     totals = {name: sum(hosted[name], size) for name, size in free.items()}
@@ -134,7 +134,9 @@ def _best_fit(
     by_size: dict[Resources, list[str]] = {}  # Most nodes are alike, so this avoids a pass over all of them.
     for name in reversed(list(free)):
         by_size.setdefault(free[name], []).append(name)
-    placed, unplaced, left = [], [], {}
+    placed = []
+    unplaced = []
+    left = {}
     for request in requests:
         request = replace(request, extra=tuple(pair for pair in request.extra if pair[0] == GPU))
         candidates = (size for size in by_size if fits(request, size))
@@ -157,7 +159,8 @@ def _kinds(scenario: Scenario) -> dict[str, NodeType]:
 
 
 def _with_sizes(scenario: Scenario, sizes: Mapping[str, Resources]) -> Scenario:
-    kinds, others = _kinds(scenario), _without_nodes(scenario, set(sizes))
+    kinds = _kinds(scenario)
+    others = _without_nodes(scenario, set(sizes))
     assert others.cluster is not None
     resized = (_resized(kinds[name], name, size) for name, size in sizes.items())
     return others._replace(cluster=Cluster((*others.cluster.types, *resized)))

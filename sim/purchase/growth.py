@@ -12,7 +12,8 @@ from sim.replay.workload import DAY_S, Workload
 
 EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
-PATTERN_DAYS_MIN, SIGNIFICANT_SIGMAS = 4, 4.0
+PATTERN_DAYS_MIN = 4
+SIGNIFICANT_SIGMAS = 4.0
 SHIFT_S = 3_600.0
 """How far a copy on the same day can be from its original. Simultaneous copies would be an artificial burst."""
 
@@ -29,7 +30,8 @@ def pattern_share(work: Workload) -> float:
     excess that is not significant counts as none, because growth would multiply days that were busy by chance.
     """
     first_s = work.submit_s[0]
-    totals, squares = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S), 0.0
+    totals = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S)
+    squares = 0.0
     for job, (submit_s, need, run_s) in enumerate(zip(work.submit_s, work.needs, work.run_s, strict=True)):
         if (day := int((submit_s - first_s) // DAY_S)) < len(totals) and not work.details_of(job).carried:
             totals[day] += need * run_s
@@ -54,7 +56,8 @@ def grow(
         return work
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - first_s
-    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work)
+    days = int(span_s // DAY_S) + 1
+    same_day_share = pattern_share(work)
     ranks: Counter[str] = Counter()
     jobs: list[tuple[float, int]] = []
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
@@ -76,5 +79,6 @@ def grow(
             jobs.append((first_s + (moved_s if days > 1 else rng.uniform(0, span_s)), job))
     jobs.sort()
     grown = work.select([job for _, job in jobs])
-    grown.submit_s, grown.recorded_waits_s = [at_s for at_s, _ in jobs], []
+    grown.submit_s = [at_s for at_s, _ in jobs]
+    grown.recorded_waits_s = []
     return grown

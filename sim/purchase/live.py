@@ -23,7 +23,8 @@ from sim.replay.workload import DAY_S, Details
 from sim.text_files import Findings
 from sim.traces.batch_trace import GAVE_UP_S, Unserved
 
-TREND_DAYS_MIN, TREND_DAYS_MAX = 14, 365
+TREND_DAYS_MIN = 14
+TREND_DAYS_MAX = 365
 MONTH_DAYS = 365.25 / 12
 
 
@@ -70,7 +71,8 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
     destinations = {move.task: move.now for move in moved}
     replicas = []
     for _, job in live.jobs():
-        record, spec = job.record, job.record.spec
+        record = job.record
+        spec = job.record.spec
         if spec.kind is JobKind.SERVICE:
             running = [(f"{record.id}.{index}", task.node) for index, task in job.tasks if task.state is State.RUNNING]
             nodes = [destinations.get(name, node) for name, node in running]
@@ -90,13 +92,16 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
             gave_up = _unserved(task.submitted_unix_s - begin_unix_s, task.time_limit_s, request, task.gang, details, 1)
             yield gave_up._replace(waited_s=waited_s)
     for _, job in live.jobs():
-        record, spec, queueing = job.record, job.record.spec, job.record.spec.queueing
+        record = job.record
+        spec = job.record.spec
+        queueing = job.record.spec.queueing
         is_held = record.held or record.owner_holds or record.operator_holds or queueing.hold or queueing.after
         is_later = queueing.begin_unix_s > live.taken_unix_s
         if spec.kind is JobKind.BATCH and not (is_held or is_later) and (count := pending_tasks(job)) > 0:
             details = Details(record.owner, queueing.account, queueing.partition, qos=queueing.qos)
             details = details._replace(nodes=spec.gang.nodes if spec.gang else 1)
-            submit_s, ranks = record.submitted_unix_s - begin_unix_s, count if spec.gang else 1
+            submit_s = record.submitted_unix_s - begin_unix_s
+            ranks = count if spec.gang else 1
             yield _unserved(submit_s, spec.time_limit_s, spec.request, ranks, details, count // ranks)
 
 

@@ -9,7 +9,10 @@ from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.purchase.demand import GPUS, Load
 from sim.purchase.offers import Offer
 
-CHEAPER, RECOMMENDED, SAFER, SPREADSHEET = "cheaper", "recommended", "safer", "spreadsheet"
+CHEAPER = "cheaper"
+RECOMMENDED = "recommended"
+SAFER = "safer"
+SPREADSHEET = "spreadsheet"
 STEP = 0.1
 """The share of the total cores by which the cheaper and the safer option differ from the recommendation."""
 GRID = 0.05

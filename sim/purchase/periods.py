@@ -22,7 +22,8 @@ SAMPLED_PERIODS_MIN = 5
 PERIODS_WANTED = 3
 PERIOD_JOBS_MAX = 25_000
 """A busy cluster has shorter periods, which still contain enough jobs."""
-QUIET_DEMAND, QUIET_SPAN = 0.01, 0.2
+QUIET_DEMAND = 0.01
+QUIET_SPAN = 0.2
 ROUNDING = 1e-9
 
 
@@ -53,13 +54,16 @@ def periods_of(work: Workload) -> Periods:
     if skipped := _quiet_start(work):
         return periods_of(work.select(range(skipped, len(work))))
     span_s = covered_s(work)
-    first_s, days = work.submit_s[0] if len(work) else 0.0, floor(span_s / DAY_S + ROUNDING)
+    first_s = work.submit_s[0] if len(work) else 0.0
+    days = floor(span_s / DAY_S + ROUNDING)
     if days < 2:
         return Periods(first_s, span_s, 0, 1)
-    parts, weeks = 1, span_s / DAY_S / WEEK_DAYS
+    parts = 1
+    weeks = span_s / DAY_S / WEEK_DAYS
     if days >= 2 * WEEK_DAYS - 1:
         length = max(1, min(WEEKS_MAX, floor(weeks / PERIODS_WANTED), floor(weeks * PERIOD_JOBS_MAX / len(work))))
-        days, parts = length * WEEK_DAYS, round(weeks / length)
+        days = length * WEEK_DAYS
+        parts = round(weeks / length)
     return Periods(first_s, span_s, days, parts)
 
 
@@ -92,7 +96,8 @@ def _quiet_start(work: Workload) -> int:
     if not demands:
         return 0
     count = bisect_left(demands, QUIET_DEMAND * demands[-1])
-    quiet_s, span_s = work.submit_s[count] - work.submit_s[0], work.submit_s[-1] - work.submit_s[0]
+    quiet_s = work.submit_s[count] - work.submit_s[0]
+    span_s = work.submit_s[-1] - work.submit_s[0]
     return count if quiet_s > max(2 * WEEK_DAYS * DAY_S, QUIET_SPAN * span_s) else 0
 
 

@@ -395,7 +395,9 @@ class _Planner(Study):
         return results, robust
 
     def _basis(self, fleet: Fleet) -> Basis:
-        work, hosts, services = self.today.source.workload, self.today.hosts, self.today.services
+        work = self.today.source.workload
+        hosts = self.today.hosts
+        services = self.today.services
         bought = self.forecaster.bought(self.future, fleet)[0].with_workload(work)
         left_out = bought.resolver().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
         assert self.today.cluster is not None
@@ -412,7 +414,8 @@ class _Planner(Study):
         )  # fmt: skip
 
     def _all_warnings(self) -> list[str]:
-        warnings, not_started = list(self.warnings), self.evidence.not_started
+        warnings = list(self.warnings)
+        not_started = self.evidence.not_started
         if not_started:
             warnings.append(
                 f"{not_started} of {len(self.recorded.source.workload)} jobs cannot run on today's cluster as it was "
@@ -421,7 +424,8 @@ class _Planner(Study):
         return warnings
 
     def _assumptions(self) -> list[str]:
-        request, notes = self.request, []
+        request = self.request
+        notes = []
         if self.future.requests or (self.today.services and self.failures):
             notes.append("Service replicas can run on any node that has room for their requests.")
         if self.today.services:

@@ -20,10 +20,14 @@ from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
 from sim.records import Record
 from sim.results.validation import NEGLIGIBLE_S, Validation
 
-BUY, BUY_NOTHING, LOW_CONFIDENCE, TARGETS_MISSED, CANNOT_TELL = (
-    "buy", "buy_nothing", "low_confidence", "targets_missed", "cannot_tell",
-)  # fmt: skip
-NONE, OVERLOAD, BURSTS = "none", "overload", "bursts"
+BUY = "buy"
+BUY_NOTHING = "buy_nothing"
+LOW_CONFIDENCE = "low_confidence"
+TARGETS_MISSED = "targets_missed"
+CANNOT_TELL = "cannot_tell"
+NONE = "none"
+OVERLOAD = "overload"
+BURSTS = "bursts"
 HIGH_LOAD = 0.8
 """From this load, queues form even if jobs arrive evenly."""
 

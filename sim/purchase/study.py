@@ -31,7 +31,8 @@ from sim.replay.jobs import AGENTS
 
 JOB_REPLAYS = 600_000
 """The default effort of a search, as the number of jobs in all draws times the number of purchases."""
-REPLAYS_MIN, REPLAYS_MAX = 12, 400
+REPLAYS_MIN = 12
+REPLAYS_MAX = 400
 FAST_JOBS_MIN = 200
 """Traces of this length are replayed with `FastQueue`, unless the request is exact."""
 THOROUGH_JOBS_MAX = 20_000

@@ -113,7 +113,9 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         reasons = [doubt.reason for doubt in plan.doubts]
         headline = _finding(plan) or "Cannot tell whether a purchase would help."
         return [headline, *reasons, *remedies, *override, *_cautions(plan)]
-    best, request, lines = plan.recommendation, plan.request, _headline(plan)
+    best = plan.recommendation
+    request = plan.request
+    lines = _headline(plan)
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.cost > best.price:
@@ -210,7 +212,8 @@ def _busy_periods(plan: PurchasePlan) -> list[str]:
 
 
 def _headline(plan: PurchasePlan) -> list[str]:
-    best, request = plan.recommendation, plan.request
+    best = plan.recommendation
+    request = plan.request
     within = " within the budget" * (request.budget is not None)
     if plan.verdict == LOW_CONFIDENCE:
         cost = f" for {money(best.price)}" * bool(best.add)
@@ -413,7 +416,9 @@ def _month(plan: PurchasePlan, month: int) -> str:
 
 
 def _without_purchase(plan: PurchasePlan) -> list[str]:
-    lines, first, last = [], plan.first_miss_month, max(plan.by_month)
+    lines = []
+    first = plan.first_miss_month
+    last = max(plan.by_month)
     if first is not None:
         when = f"first misses the targets {_month(plan, first)}" if first else "already misses the targets"
         lines.append(f"Over all periods together, today's cluster {when}.")

@@ -47,7 +47,8 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
         return ""
     if not len(source.workload):
         return f"Node type {offer.node.name} can hold no service replica and was not tried." if requests else ""
-    work, shapes = source.workload, Scenario(source, alone).queue().shapes
+    work = source.workload
+    shapes = Scenario(source, alone).queue().shapes
     partitions = {"", *offer.partitions}
     jobs = [
         job for job, _ in enumerate(work.ids) if not offer.partitions or work.details_of(job).partition in partitions

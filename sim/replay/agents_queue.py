@@ -206,7 +206,8 @@ class AgentsQueue(JobResolver):
         """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""
         if self._has_reservations or resolved.held:
             return False
-        request, nodes = resolved.spec.request, resolved.nodes
+        request = resolved.spec.request
+        nodes = resolved.nodes
         places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
         if len(places) < nodes:
             return False

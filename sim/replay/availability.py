@@ -41,7 +41,10 @@ class Releases:
         """Record that `amount` will be released at `time_s`."""
         lasts = self._lasts
         if not lasts:
-            self._times, self._amounts, self._lasts, self._sums = [[time_s]], [[amount]], [time_s], [amount]
+            self._times = [[time_s]]
+            self._amounts = [[amount]]
+            self._lasts = [time_s]
+            self._sums = [amount]
             self.next_s = time_s
             return
         block = bisect_left(lasts, time_s)
@@ -83,7 +86,8 @@ class Releases:
         """Remove all releases that are due at or before `now_s`, and return their total amount."""
         total = 0
         while self.next_s <= now_s:
-            times, amounts = self._times[0], self._amounts[0]
+            times = self._times[0]
+            amounts = self._amounts[0]
             due = bisect_right(times, now_s)
             part = sum(amounts[:due])
             total += part
@@ -121,7 +125,8 @@ class Releases:
 
     def _split(self, block: int) -> None:
         half = BLOCK_MAX // 2
-        times, amounts = self._times[block], self._amounts[block]
+        times = self._times[block]
+        amounts = self._amounts[block]
         self._times[block : block + 1] = [times[:half], times[half:]]
         self._amounts[block : block + 1] = [amounts[:half], amounts[half:]]
         self._lasts[block : block + 1] = [times[half - 1], times[-1]]
@@ -161,8 +166,10 @@ class Profile:
         """
         if end_s <= start_s:
             return
-        free, times = self._free, self._times
-        first, last = self._split_at(start_s), self._split_at(end_s)
+        free = self._free
+        times = self._times
+        first = self._split_at(start_s)
+        last = self._split_at(end_s)
         free[first:last] = [available - amount for available in free[first:last]]
         for edge in (last, first):
             if 0 < edge < len(free) and free[edge] == free[edge - 1]:
@@ -175,7 +182,8 @@ class Profile:
         that holds a reservation at `before_s` can thus search for a better one without releasing it. If there is no
         such gap, return `before_s`, which defaults to infinity.
         """
-        times, free = self._times, self._free
+        times = self._times
+        free = self._free
         count = len(times)
         index = 0
         while index < count:

@@ -15,7 +15,8 @@ from scheduler.queue.fair_share import Charge, Owner
 
 class Charges:
     def __init__(self, half_life_s: float, begin_unix_s: float) -> None:
-        self._half_life_s, self._begin_unix_s = half_life_s, begin_unix_s
+        self._half_life_s = half_life_s
+        self._begin_unix_s = begin_unix_s
         self._day = int(begin_unix_s // DAY_S)
         self._earlier: dict[Owner, float] = {}
         self._today: dict[Owner, float] = {}
@@ -54,7 +55,8 @@ class Charges:
             self._earlier[owner] = self._earlier.get(owner, 0.0) + core_s
         self._earlier = {owner: core_s * decay for owner, core_s in self._earlier.items()}
         self._changed = dict.fromkeys(self._earlier)
-        self._today, self._day = {}, day
+        self._today = {}
+        self._day = day
 
     def _decay_factor(self, age_s: float) -> float:
         return float(0.5 ** (age_s / self._half_life_s))

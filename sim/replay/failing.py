@@ -71,7 +71,8 @@ class _Run:
     def __init__(
         self, workload: Workload, processors: int, outages: Iterable[Outage], policy: str, clairvoyant: bool
     ) -> None:
-        self._work, self._policy = workload, policy
+        self._work = workload
+        self._policy = policy
         # A job that outlasted its estimate would hold processors that the planner assigns to other jobs.
         planned_s = workload.run_s if clairvoyant else map(max, workload.estimate_s, workload.run_s)
         self._planned_s = list(planned_s)
@@ -93,7 +94,8 @@ class _Run:
 
     def play(self, watch: Watch) -> bool:
         """Run the replay. Return False if `watch` stopped it early."""
-        jobs, submit_s = len(self._work), self._work.submit_s
+        jobs = len(self._work)
+        submit_s = self._work.submit_s
         while self._submitted < jobs or self._running or self._waiting:
             submit_at_s = submit_s[self._submitted] if self._submitted < jobs else inf
             end_at_s = self._next_end_s()
@@ -177,13 +179,16 @@ class _Run:
             if victim is not None:
                 self._vacate(victim)
                 del self._running[victim]
-                self._waiting[victim], self.starts[victim] = None, None
+                self._waiting[victim] = None
+                self.starts[victim] = None
         if self._nodes.change(node, sign):
             self._rebuild_planner()
 
     def _rebuild_planner(self) -> None:
         """Create a new planner, submit the running jobs and all waiting jobs that fit, and then let it start jobs."""
-        now_s, up, needs = self.now_s, self._nodes.up, self._work.needs
+        now_s = self.now_s
+        up = self._nodes.up
+        needs = self._work.needs
         self._planner = planner = PLANNERS[self._policy](max(1, up))
         for start in self._running.values():
             planner.submitted(now_s, start.job, needs[start.job], start.planned_end_s - now_s)

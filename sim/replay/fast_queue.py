@@ -137,8 +137,10 @@ class FastQueue(JobResolver):
         partitions = ["", *(name for name, _ in settings.of_kind(Partition))]
         self._names = [host.name for host in hosts]
         self._nodes = PackedNodes(hosts, {name: self.shapes.hosts_in(name) for name in partitions})
-        self._shares, self._charges = FairShare(settings), Charges(settings.ranking.half_life_s, rules.begin_unix_s)
-        self._share_s, self._next_share_s = settings.ranking.share_s, -inf
+        self._shares = FairShare(settings)
+        self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
+        self._share_s = settings.ranking.share_s
+        self._next_share_s = -inf
         self._known = cache.for_rules(rules)
         self._classes: dict[_JobKey, _JobClass | None] = {}
         self._shapes: dict[tuple[Resources, int, str], _Shape] = {}
@@ -367,7 +369,8 @@ class FastQueue(JobResolver):
 
         Return True if a head has started, so that its successor must be planned first.
         """
-        free, candidates = self._nodes.free, {shape for shape in joined if shape.entries}
+        free = self._nodes.free
+        candidates = {shape for shape in joined if shape.entries}
         for node_free in {free[index] & ~self._nodes.index_mask for index in grown}:
             candidates.update([s for s in self._queued_shapes if (node_free - s.amount) & s.mask == s.mask])
         heap = [shape.entries[0] for shape in candidates]
@@ -403,7 +406,9 @@ class FastQueue(JobResolver):
         The result is empty if only a shorter job would fit, and None if no job of this shape fits.
         """
         shape = kind.shape
-        free, amount, mask = self._nodes.free, shape.amount, shape.mask
+        free = self._nodes.free
+        amount = shape.amount
+        mask = shape.mask
         all_held = NO_NODES
         for reservation in ahead:
             all_held = all_held | reservation.held if all_held else reservation.held

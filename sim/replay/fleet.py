@@ -98,7 +98,8 @@ class ScoredFleet:
         self._mark_changed(number)
 
     def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
-        self._nodes[number].cpu_milli, self._nodes[number].memory_mib = cpu_milli, memory_mib
+        self._nodes[number].cpu_milli = cpu_milli
+        self._nodes[number].memory_mib = memory_mib
         self._mark_changed(number)
 
     def has_gpus_for(self, number: int, demand: Demand) -> bool:

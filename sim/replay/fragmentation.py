@@ -38,7 +38,8 @@ class Fragmentation:
         self._one: list[list[float]] = [[0.0] * (WHOLE_MILLI + 1)]
         self._many: list[list[float]] = [[0.0] * (DEVICES_MAX + 1)]
         for level in self._levels:
-            one, many = [0.0] * (WHOLE_MILLI + 1), [0.0] * (DEVICES_MAX + 1)
+            one = [0.0] * (WHOLE_MILLI + 1)
+            many = [0.0] * (DEVICES_MAX + 1)
             for kind in kinds:
                 if kind.cpu_milli <= level and kind.gpus == 1:
                     one[kind.gpu_milli] += kind.weight / total

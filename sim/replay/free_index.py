@@ -86,7 +86,8 @@ class FreeIndex:
         group = self._group_of[node]
         old_cpu, old_memory = self._free[node]
         group.take(node, old_cpu, old_memory)
-        new_cpu, new_memory = old_cpu + cpu, old_memory + memory
+        new_cpu = old_cpu + cpu
+        new_memory = old_memory + memory
         self._free[node] = (new_cpu, new_memory)
         group.put(node, new_cpu, new_memory)
 
@@ -110,7 +111,8 @@ class FreeIndex:
 
     def _tightest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         """Scan buckets from the fullest that could fit, until no remaining bucket can contain a tighter fit."""
-        free, whole_memory = self._free, group.memory
+        free = self._free
+        whole_memory = group.memory
         memory_part = memory * group.cpu
         min_key = needed = cpu * whole_memory + memory_part
         first = bucket_of(cpu)
@@ -138,7 +140,8 @@ class FreeIndex:
 
     def _emptiest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         needed = cpu * group.memory + memory * group.cpu
-        free, first = self._free, bucket_of(cpu)
+        free = self._free
+        first = bucket_of(cpu)
         best: tuple[int, int] | None = None
         for bucket_index in range(group.filled.bit_length() - 1, first - 1, -1):
             for key, node in reversed(group.buckets[bucket_index]):

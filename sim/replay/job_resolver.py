@@ -96,7 +96,9 @@ class JobResolver:
         return known
 
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
-        spec, owner, settings = self.shapes.job(need, estimate_s, details), details.user, self.policy.settings
+        spec = self.shapes.job(need, estimate_s, details)
+        owner = details.user
+        settings = self.policy.settings
         if spec is None and self.shapes.needs_unequal_shares(need, details):
             return UNEQUAL_SHARES
         if spec is None:
@@ -110,7 +112,8 @@ class JobResolver:
         if violation := next(describe_exceeded_quotas(settings, owner, spec), ""):
             return violation
         nodes = spec.gang.nodes if spec.gang is not None else 1
-        draws, held = quota_demands(settings, owner, spec), quota_usage(settings, owner, spec, nodes, 0)
+        draws = quota_demands(settings, owner, spec)
+        held = quota_usage(settings, owner, spec, nodes, 0)
         account = charged_account(settings, owner, spec.queueing.account)
         for reason, _ in self.policy.pending_reasons(spec, now_s):  # A replay never opens a closed partition.
             return reason.text

@@ -126,10 +126,15 @@ def _play(
     watch: Watch,
 ) -> tuple[float, int, bool]:
     """Run the event loop. It is a single function for speed, because it handles millions of events."""
-    submit_s, run_s, needs = workload.submit_s, workload.run_s, workload.needs
+    submit_s = workload.submit_s
+    run_s = workload.run_s
+    needs = workload.needs
     estimate_s = run_s if clairvoyant else workload.estimate_s
     ends: list[tuple[float, int, int]] = []
-    submitted, started_count, events, jobs = 0, 0, 0, len(workload)
+    submitted = 0
+    started_count = 0
+    events = 0
+    jobs = len(workload)
     next_submit_s = submit_s[0] if jobs else inf
     next_end_s = now_s = inf
     while True:

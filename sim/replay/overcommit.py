@@ -185,7 +185,9 @@ class _Task:
     )
 
     def __init__(self, number: int, demand: Demand, leave_s: float) -> None:
-        self.number, self.demand, self.leave_s = number, demand, leave_s
+        self.number = number
+        self.demand = demand
+        self.leave_s = leave_s
         self.placement: Placement | None = None
         self.cpu = self.memory = self.begun_s = self.stopped_s = 0.0
         self.steps: Iterator[Step] = iter(())
@@ -204,8 +206,10 @@ class _Meter:
     __slots__ = ("areas", "kills", "now_s", "values")
 
     def __init__(self, now_s: float) -> None:
-        self.areas, self.values = [0.0] * 5, [0.0] * 5
-        self.now_s, self.kills = now_s, 0
+        self.areas = [0.0] * 5
+        self.values = [0.0] * 5
+        self.now_s = now_s
+        self.kills = 0
 
     def advance_to(self, now_s: float) -> None:
         passed_s = now_s - self.now_s
@@ -219,7 +223,10 @@ class _Run:
         self, specs: Sequence[NodeSpec], demands: list[Demand], policy: str, ratios: Ratios, usage: Usage, seed: int
     ) -> None:
         check_ratios(ratios)
-        self.specs, self.policy, self.ratios, self.usage = specs, policy, ratios, usage
+        self.specs = specs
+        self.policy = policy
+        self.ratios = ratios
+        self.usage = usage
         cpu, memory = (1.0 if isinstance(ratio, str) else ratio for ratio in ratios)
         permitted_specs = [
             spec._replace(cpu_milli=int(spec.cpu_milli * cpu), memory_mib=int(spec.memory_mib * memory))
@@ -237,7 +244,8 @@ class _Run:
         self.gossip = UsageGossip(self.limits) if AUTO in ratios else None
         self.evicted = 0
         self.on_node: list[dict[int, _Task]] = [{} for _ in specs]
-        self.cpu_used, self.memory_used = [0.0] * len(specs), [0.0] * len(specs)
+        self.cpu_used = [0.0] * len(specs)
+        self.memory_used = [0.0] * len(specs)
         self.short = [0.0] * len(specs)
         self.tasks = self.refused = self.oom_kills = self.outages = self.lost = self.restarted = 0
         self.memory_peak = 0.0
@@ -265,7 +273,8 @@ class _Run:
 
     def fill(self, source: Recordings, until_s: float, watch: Watch) -> bool:
         """Start new tasks at every step until the next task does not fit. Return False if `watch` stopped the run."""
-        number, (demand, life_s) = 0, source.task(0)
+        number = 0
+        (demand, life_s) = source.task(0)
         every_s = until_s / POINTS
         while self.now_s < until_s:
             lost = self.oom_kills + self.evicted
@@ -466,12 +475,14 @@ class _Run:
         self._update_free_capacity(node)
         self.cpu_used[node] += cpu - task.cpu
         self.memory_used[node] += memory - task.memory
-        meter, whole = self.node_meters[node], self.meter
+        meter = self.node_meters[node]
+        whole = self.meter
         meter.advance_to(self.now_s)
         whole.advance_to(self.now_s)
         whole.values[1] += cpu - task.cpu
         whole.values[3] += memory - task.memory
-        task.cpu, task.memory = cpu, memory
+        task.cpu = cpu
+        task.memory = memory
         meter.values[1] = min(self.cpu_used[node], self.specs[node].cpu_milli)
         meter.values[3] = self.memory_used[node]
         short = max(0.0, self.cpu_used[node] - self.specs[node].cpu_milli)
@@ -547,7 +558,8 @@ class _Run:
 
     def _point(self) -> Point:
         committed, used, memory_committed, memory_used, short = self.meter.values
-        cpu, memory = self._cpu, self._memory
+        cpu = self._cpu
+        memory = self._memory
         return Point(self.now_s, committed / cpu, (used - short) / cpu, memory_committed / memory, memory_used / memory)
 
     def result(self, complete: bool) -> OvercommitResult:
@@ -582,7 +594,8 @@ class _Run:
         )
 
     def _node_use(self, number: int, span_s: float) -> NodeUse:
-        spec, meter = self.specs[number], self.node_meters[number]
+        spec = self.specs[number]
+        meter = self.node_meters[number]
         meter.advance_to(self.now_s)
         wholes = (spec.cpu_milli, spec.cpu_milli, spec.memory_mib, spec.memory_mib, 1)
         shares = [

@@ -71,7 +71,9 @@ class Percentile:
     base = 0.0
 
     def __init__(self, percent: float) -> None:
-        self._percent, self._recent, self._predictions = percent, _UsageHistory(), dict[int, float]()
+        self._percent = percent
+        self._recent = _UsageHistory()
+        self._predictions = dict[int, float]()
 
     def learn(self, used: Mapping[int, float]) -> None:
         old = self._recent.record(used)
@@ -88,11 +90,14 @@ class Sigmas:
 
     def __init__(self, count: float) -> None:
         self.base = 0.0
-        self._count, self._recent, self._old = count, _UsageHistory(), set[int]()
+        self._count = count
+        self._recent = _UsageHistory()
+        self._old = set[int]()
 
     def learn(self, used: Mapping[int, float]) -> None:
         old = self._recent.record(used)
-        self._old, self.base = set(old), 0.0
+        self._old = set(old)
+        self.base = 0.0
         if old:
             common = min(map(len, old.values()))
             sums = [sum(last[-back] for last in old.values()) for back in range(1, common + 1)]
@@ -173,7 +178,8 @@ class NodeLimits:
         self._allocatable = Resources(spec.cpu_milli, spec.memory_mib * MIB)
         permission = OvercommitPolicy(_permille(cpu), _permille(memory), memory_permille_max=MEMORY_PERMILLE_MAX)
         self.agent = NodeOvercommit(permission)
-        self._cpu, self._memory = _tally(cpu), _tally(memory)
+        self._cpu = _tally(cpu)
+        self._memory = _tally(memory)
         self._committed = Resources()
         self._learns = AUTO in (cpu, memory)
 
@@ -202,7 +208,8 @@ class NodeLimits:
 
     def free(self) -> Free:
         free = self.agent.permitted(self._allocatable, self._committed) - self._committed
-        cpu, memory = free.cpu_milli, free.memory_bytes // MIB
+        cpu = free.cpu_milli
+        memory = free.memory_bytes // MIB
         if self._cpu is not None:
             cpu = int(self._allocatable.cpu_milli - self._cpu.peak)
         if self._memory is not None:

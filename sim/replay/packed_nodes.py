@@ -40,7 +40,8 @@ class PackedNodes:
         self._guards: dict[str, int] = {}
         self._units: dict[str, int] = {}
         for name, width in bits.items():
-            self._units[name], self._guards[name] = 1 << position, 1 << position + width + 1
+            self._units[name] = 1 << position
+            self._guards[name] = 1 << position + width + 1
             position += width + 2
         self._flags = {name: 1 << position + number for number, name in enumerate(partitions)}
         for name, width in bits.items():

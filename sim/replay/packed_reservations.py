@@ -41,7 +41,8 @@ class PackedReservation:
 
     def plan(self, now_s: float, run_s: float, ahead: Sequence[PackedReservation]) -> frozenset[int]:
         """Plan the start around the better-ranked reservations `ahead`. Return the nodes whose holds were relaxed."""
-        was_held, was_s = self.held, self.shadow_s
+        was_held = self.held
+        was_s = self.shadow_s
         self.is_stale = False
         self.run_s = run_s
         self._ahead = ahead

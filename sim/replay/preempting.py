@@ -62,7 +62,8 @@ class InstantPreemption(PreemptionPlanner):
         preempted: Mapping[int, int],
     ) -> None:
         super().__init__(shared, plan, orders)
-        self._running, self._preempted = running, preempted
+        self._running = running
+        self._preempted = preempted
         self._preemptible_at: deque[float] = deque()
         self._ready: dict[str, list[_Victim]] = {}
         self._begun: list[tuple[int, dict[str, list[_Victim]]]] = []

@@ -56,7 +56,8 @@ class MeasuredVisit(Visit):
     relatives: Relatives = ()
 
     def with_usage(self, used: tuple[float, float], relatives: Relatives = ()) -> Self:
-        self.used, self.relatives = used, relatives
+        self.used = used
+        self.relatives = relatives
         return self
 
     def _replace(self, **changes: Any) -> Self:
@@ -139,7 +140,8 @@ def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, s
     rng = random.Random(f"arrivals {seed}")
     order = list(range(len(pods)))
     rng.shuffle(order)
-    total, count = 0, 0
+    total = 0
+    count = 0
     while count < len(order) and total < wanted:
         total += sizes[order[count]]
         count += 1
@@ -203,7 +205,10 @@ class _Run:
         self, specs: Sequence[NodeSpec], demands: Sequence[Demand], policy: str, seed: int, timed: bool = False
     ) -> None:
         self.fleet: Fleet = make_fleet(specs, list(demands), policy, seed)
-        self.specs, self.policy, self.seed, self.timed = specs, policy, seed, timed
+        self.specs = specs
+        self.policy = policy
+        self.seed = seed
+        self.timed = timed
         self.tasks: list[Landed] = []
         self._demands = demands
         self.has_gpus = any(spec.gpus for spec in specs)

@@ -113,7 +113,10 @@ class Model:
         for name, value, high in (("mean", mean, SHARE_MAX), ("swing", swing, 1.0), ("noise", noise, 2.0)):
             if not 0 <= value <= high:
                 raise BadValue(f"usage {name}", value, f"Use a value from 0 to {high:g}.")
-        self.mean, self.swing, self.noise, self.seed = mean, swing, noise, seed
+        self.mean = mean
+        self.swing = swing
+        self.noise = noise
+        self.seed = seed
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
         rng = random.Random(f"usage {self.seed} {task}")

@@ -130,10 +130,15 @@ def peak_processors(ran: Iterable[tuple[float, float, int]]) -> int:
 # The log2 of the job size has a two-stage uniform distribution. The log of the run time is a mixture of two gamma
 # distributions, weighted by size. The log of the interarrival time is gamma distributed and scaled by the time of day.
 
-SERIAL_SHARE, POWER_OF_TWO_SHARE = 0.244, 0.576
-SIZE_LOW, SIZE_MIDDLE_BELOW_HIGH, SIZE_LOW_SHARE = 0.8, 2.5, 0.86
-SHORT_RUN, LONG_RUN = (4.2, 0.94), (312.0, 0.03)
-SHORT_SHARE_PER_PROCESSOR, SHORT_SHARE = -0.0054, 0.78
+SERIAL_SHARE = 0.244
+POWER_OF_TWO_SHARE = 0.576
+SIZE_LOW = 0.8
+SIZE_MIDDLE_BELOW_HIGH = 2.5
+SIZE_LOW_SHARE = 0.86
+SHORT_RUN = (4.2, 0.94)
+LONG_RUN = (312.0, 0.03)
+SHORT_SHARE_PER_PROCESSOR = -0.0054
+SHORT_SHARE = 0.78
 LOG_RUN_MAX = 12.0
 GAP = (10.2303, 0.4871)
 DAY_PEAK = (8.1737, 3.9631)
@@ -194,14 +199,17 @@ def arrivals(rng: random.Random, jobs: int) -> list[float]:
     """Generate arrival times. Gaps are drawn at a constant rate and stretched during the quiet hours of the day."""
     weights = day_weights()
     bucket_s = DAY_S / BUCKETS_PER_DAY
-    times, bucket, left = [], DAY_START, bucket_s
+    times = []
+    bucket = DAY_START
+    left = bucket_s
     now = 0.0
     for _ in range(jobs):
         gap = math.exp(rng.gammavariate(*GAP))
         while gap > left * weights[bucket]:
             gap -= left * weights[bucket]
             now += left
-            bucket, left = (bucket + 1) % BUCKETS_PER_DAY, bucket_s
+            bucket = (bucket + 1) % BUCKETS_PER_DAY
+            left = bucket_s
         passed = gap / weights[bucket]
         now += passed
         left -= passed
@@ -261,7 +269,9 @@ def services(
     _check("day_swing", day_swing, 0 <= day_swing <= 1, "Use a value from 0 to 1.")
     rng = random.Random(f"services {seed}")
     sums = list(accumulate(weight for _, _, weight in SHAPES))
-    peak, now, generated = per_second * (1 + day_swing), 0.0, 0
+    peak = per_second * (1 + day_swing)
+    now = 0.0
+    generated = 0
     while generated < count:
         now += rng.expovariate(peak)
         rate = per_second * (1 + day_swing * math.sin(2 * math.pi * now / DAY_S))

@@ -63,7 +63,8 @@ class _Pool:
     """The free processors, as sorted half-open ranges."""
 
     def __init__(self, processors: int) -> None:
-        self._lows, self._highs = [0], [processors]
+        self._lows = [0]
+        self._highs = [processors]
 
     def take(self, need: int) -> ProcessorRanges:
         pieces: ProcessorRanges = []
@@ -97,10 +98,12 @@ class _Pool:
 def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: int) -> Grid | None:
     if not assignments:
         return None
-    start_s, end_s = min(assignment[0] for assignment in assignments), max(assignment[1] for assignment in assignments)
+    start_s = min(assignment[0] for assignment in assignments)
+    end_s = max(assignment[1] for assignment in assignments)
     if end_s <= start_s:
         return None
-    rows, width_s = min(count, ROWS_MAX), (end_s - start_s) / COLUMNS
+    rows = min(count, ROWS_MAX)
+    width_s = (end_s - start_s) / COLUMNS
     edges = [-(-row * count // rows) for row in range(rows + 1)]
     areas = [[0.0] * COLUMNS for _ in range(rows)]
     for from_s, to_s, pieces in assignments:
@@ -117,7 +120,8 @@ def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: in
 
 def _columns(from_s: float, to_s: float, width_s: float) -> list[tuple[int, float]]:
     """Return the columns that a time interval overlaps, with the covered fraction of each."""
-    first, last = int(from_s / width_s), min(COLUMNS - 1, int(to_s / width_s))
+    first = int(from_s / width_s)
+    last = min(COLUMNS - 1, int(to_s / width_s))
     return [
         (column, (min(to_s, (column + 1) * width_s) - max(from_s, column * width_s)) / width_s)
         for column in range(min(first, last), last + 1)

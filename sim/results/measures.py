@@ -79,7 +79,8 @@ def bounded_slowdown(wait_s: float, run_s: float) -> float:
 
 def outcomes(schedule: Schedule) -> Iterator[Outcome]:
     """Yield the finished jobs in submission order."""
-    work, starts_s = schedule.workload, schedule.starts_s
+    work = schedule.workload
+    starts_s = schedule.starts_s
     until_s = inf if schedule.complete else schedule.until_s
     columns = (work.ids, work.users, work.needs, work.submit_s, starts_s, work.run_s, work.estimate_s)
     for outcome in map(Outcome._make, zip(*columns, strict=True)):
@@ -96,7 +97,8 @@ def summarise(schedule: Schedule) -> Summary:
     span_s = max(map(add, starts, runs)) - min(submits) if ended else 0
     used_core_s = fsum(map(mul, needs, runs)) - _rounded_up_core_s(schedule)
     users, fairness = _fairness(owners, slowdowns)
-    waits_sorted, slowdowns_sorted = sorted(waits), sorted(slowdowns)
+    waits_sorted = sorted(waits)
+    slowdowns_sorted = sorted(slowdowns)
     return Summary(
         policy=schedule.policy,
         clairvoyant=schedule.clairvoyant,
@@ -122,7 +124,8 @@ def summarise(schedule: Schedule) -> Summary:
 
 def _rounded_up_core_s(schedule: Schedule) -> float:
     """Return the excess in the processor counts of finished jobs, if the policy allocated fractions of cores."""
-    work, until_s = schedule.workload, inf if schedule.complete else schedule.until_s
+    work = schedule.workload
+    until_s = inf if schedule.complete else schedule.until_s
     if not schedule.policy.startswith(AGENTS):
         return 0.0
     jobs = zip(work.details, work.needs, schedule.starts_s, work.run_s, strict=False)
@@ -190,14 +193,17 @@ def timeline(schedule: Schedule, steps_max: int = 800) -> list[OccupancyStep]:
     if not changes:
         return []
     changes.sort()
-    first, last = changes[0][0], changes[-1][0]
+    first = changes[0][0]
+    last = changes[-1][0]
     width = (last - first) / steps_max or 1.0
     areas = [[0.0, 0.0] for _ in range(steps_max)]
     busy = waiting = 0
     now = first
     for time_s, need, waits in changes:
         _accumulate(areas, now - first, time_s - first, width, busy, waiting)
-        now, busy, waiting = time_s, busy + need, waiting + waits
+        now = time_s
+        busy = busy + need
+        waiting = waiting + waits
     return [
         OccupancyStep(first + index * width, round(used / width), round(queue / width))
         for index, (used, queue) in enumerate(areas)

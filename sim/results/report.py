@@ -271,7 +271,8 @@ def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     """Return a Gantt chart of the processor allocations around the job with the longest wait."""
     worst = max(range(len(jobs)), key=lambda index: jobs[index].wait_s)
     near = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
-    start, end = min(job.submit_s for job in near), max(job.end_s for job in near)
+    start = min(job.submit_s for job in near)
+    end = max(job.end_s for job in near)
     shown = sorted(
         (job for job in jobs if job.start_s < end and job.end_s > start), key=lambda job: (job.start_s, job.id)
     )[: 4 * CHART_JOBS]

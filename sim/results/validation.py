@@ -9,8 +9,12 @@ from sim.replay.jobs import Schedule
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait, mean, percentile
 
-GOOD, ROUGH, UNRELIABLE, UNKNOWN = "good", "rough", "unreliable", "unknown"
-GOOD_FACTOR, ROUGH_FACTOR = 1.5, 3.0
+GOOD = "good"
+ROUGH = "rough"
+UNRELIABLE = "unreliable"
+UNKNOWN = "unknown"
+GOOD_FACTOR = 1.5
+ROUGH_FACTOR = 3.0
 NEGLIGIBLE_S = 60.0
 """Shorter mean waits count as equal, because they consist mostly of the delays of a real scheduler's cycle."""
 PARTITIONS_SHOWN = 8
@@ -59,7 +63,8 @@ class Validation(NamedTuple):
         """Describe the overall result and its consequence in complete sentences."""
         if not self.jobs:
             return MEANINGS[UNKNOWN]
-        recorded, replayed = format_wait(self.recorded_mean_wait_s), format_wait(self.replayed_mean_wait_s)
+        recorded = format_wait(self.recorded_mean_wait_s)
+        replayed = format_wait(self.replayed_mean_wait_s)
         bias = (
             "" if self.verdict == GOOD else f" The replay is too {'optimistic' if self.ratio < 1 else 'pessimistic'}."
         )
@@ -94,5 +99,6 @@ def compare_waits(work: Workload, starts_s: Sequence[float | None]) -> Validatio
 
 
 def _summarise(pairs: list[tuple[float, float]]) -> Validation:
-    recorded, replayed = sorted(pair[0] for pair in pairs), sorted(pair[1] for pair in pairs)
+    recorded = sorted(pair[0] for pair in pairs)
+    replayed = sorted(pair[1] for pair in pairs)
     return Validation(len(pairs), mean(recorded), mean(replayed), percentile(recorded, 95), percentile(replayed, 95))

@@ -37,7 +37,8 @@ def waits_of(schedule: Schedule) -> Groups:
 
 def _finished(schedule: Schedule) -> Iterable[tuple[int, float]]:
     """Return the index and the start time of each finished job."""
-    run_s, until_s = schedule.workload.run_s, inf if schedule.complete else schedule.until_s
+    run_s = schedule.workload.run_s
+    until_s = inf if schedule.complete else schedule.until_s
     return ((job, at) for job, at in enumerate(schedule.starts_s) if at is not None and at + run_s[job] <= until_s)
 
 
@@ -98,7 +99,8 @@ def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, An
 
 def describe_change(now: Groups, then: Groups) -> str:
     """Describe the effect of a change on the mean wait, overall and for the most affected partition."""
-    all_now, all_then = now[ALL], then[ALL]
+    all_now = now[ALL]
+    all_then = then[ALL]
     if not all_then.jobs:
         return "No job would run."
     sentence = f"On average, jobs would wait {_compare_waits(all_now, all_then)}"
@@ -116,7 +118,8 @@ def describe_change(now: Groups, then: Groups) -> str:
 
 
 def _compare_waits(now: Waits, then: Waits) -> str:
-    before, after = format_wait(now.mean_s), format_wait(then.mean_s)
+    before = format_wait(now.mean_s)
+    after = format_wait(then.mean_s)
     if before == after:
         return f"as long as now ({before})"
     return (

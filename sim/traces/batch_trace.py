@@ -131,7 +131,8 @@ def mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
     latest: dict[object, int] = {}
     for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
         assert isinstance(row.key, tuple)
-        earlier, latest[row.key[0]] = latest.get(row.key[0], index), index
+        earlier = latest.get(row.key[0], index)
+        latest[row.key[0]] = index
         before = rows[earlier]
         if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
             rows[earlier] = before._replace(details=before.details._replace(requeued=True))

@@ -69,8 +69,10 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
         return base
     if base is TASKS:
         return replace(base, gpus=TraceColumn("gpus"))
-    memory, gpus = TraceColumn("job_memory_bytes", unit="bytes"), TraceColumn("job_gpus")
-    cpu, partition = TraceColumn("cpu_milli", unit="millicores"), TraceColumn("partition")
+    memory = TraceColumn("job_memory_bytes", unit="bytes")
+    gpus = TraceColumn("job_gpus")
+    cpu = TraceColumn("cpu_milli", unit="millicores")
+    partition = TraceColumn("partition")
     qos = TraceColumn("qos")  # Optional, like the partition.
     return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 

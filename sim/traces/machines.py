@@ -37,7 +37,9 @@ def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
 
     Invalid files are counted in the findings. Raises BadTrace if no file contains a machine.
     """
-    findings, machines, samples = Findings(directory), list[Machine](), 0
+    findings = Findings(directory)
+    machines = list[Machine]()
+    samples = 0
     paths = sorted(path for path in Path(directory).rglob("*") if path.is_file() and not path.name.startswith("."))
     if len(paths) > MACHINES_MAX:
         raise BadTrace(
@@ -100,7 +102,8 @@ def _bitbrains(findings: Findings) -> Machine | None:
         rows = table.read(parse_row)
     if not rows:
         raise BadTrace(findings.path, "the file has no rows below its header")
-    cores, memory_kib = median(row[0] for row in rows), median(row[2] for row in rows)
+    cores = median(row[0] for row in rows)
+    memory_kib = median(row[2] for row in rows)
     if not cores or not memory_kib:
         return None
     demand = Demand(round(cores * CORE_MILLI), ceil(memory_kib / 1024))

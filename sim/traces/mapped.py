@@ -298,25 +298,25 @@ class _FieldReaders:
             return _reader(name, column, columns_by_name[str(column.column)], findings, separator)
 
         self.findings = findings
-        self.arrive, self.leave, self.duration, self.time = (
-            reader_for("arrive"),
-            reader_for("leave"),
-            reader_for("duration"),
-            reader_for("time"),
-        )
-        self.cpu, self.memory, self.gpus = reader_for("cpu"), reader_for("memory"), reader_for("gpus")
-        self.cpu_used, self.memory_used = reader_for("cpu_used"), reader_for("memory_used")
+        self.arrive = reader_for("arrive")
+        self.leave = reader_for("leave")
+        self.duration = reader_for("duration")
+        self.time = reader_for("time")
+        self.cpu = reader_for("cpu")
+        self.memory = reader_for("memory")
+        self.gpus = reader_for("gpus")
+        self.cpu_used = reader_for("cpu_used")
+        self.memory_used = reader_for("memory_used")
         self.units = {
             name: trace_column.unit for name in ("cpu_used", "memory_used") if (trace_column := getattr(mapping, name))
         }
-        self.submit, self.start, self.run, self.estimate = (
-            reader_for("submit"),
-            reader_for("start"),
-            reader_for("run"),
-            reader_for("estimate"),
-        )
+        self.submit = reader_for("submit")
+        self.start = reader_for("start")
+        self.run = reader_for("run")
+        self.estimate = reader_for("estimate")
         self.end = reader_for("end")
-        self.processors, self.nodes = reader_for("processors"), reader_for("nodes")
+        self.processors = reader_for("processors")
+        self.nodes = reader_for("nodes")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
         groups = mapping.account, mapping.partition, mapping.qos
         self.account, self.partition, self.qos = (
@@ -332,7 +332,8 @@ class _FieldReaders:
         """Convert the rows that pass the `keep` filter. The others are counted in the findings."""
         if self._keep is None:
             return table.read(convert)
-        index, texts = self._keep[0], frozenset(map(normalize_category, self._keep[1].values))
+        index = self._keep[0]
+        texts = frozenset(map(normalize_category, self._keep[1].values))
         skipped = matched = 0
 
         def parse_row(row: Row) -> Result | None:
@@ -354,7 +355,8 @@ class _FieldReaders:
 
     def demand(self, row: Row) -> Demand:
         assert self.cpu is not None
-        cpu, memory = self.cpu(row), self.memory(row) if self.memory else 0
+        cpu = self.cpu(row)
+        memory = self.memory(row) if self.memory else 0
         for name, amount in (("cpu", cpu), ("memory", memory)):
             if amount > AMOUNT_MAX:
                 raise ValueError(f"{name}: the value is empty" if amount == inf else f"{name}: {amount:g} is too large")
@@ -396,7 +398,8 @@ class _FieldReaders:
         for name, read, requested in (
             ("cpu_used", self.cpu_used, demand.cpu_milli), ("memory_used", self.memory_used, demand.memory_mib)
         ):  # fmt: skip
-            amount, unit = read(row) if read else inf, self.units.get(name, "")
+            amount = read(row) if read else inf
+            unit = self.units.get(name, "")
             if unit == CORE_S:
                 amount = amount / lasted_s if 0 < lasted_s < inf else inf
             shares.append(1.0 if amount == inf else amount if unit == OF_REQUEST else amount / max(1, requested))
@@ -523,11 +526,11 @@ class _EventParser:
     def __init__(self, values: _FieldReaders, event: Events) -> None:
         assert values.time is not None
         assert values.event is not None
-        self._values, self._time, self._event_column = values, values.time, values.event
-        self._arrive, self._leave = (
-            frozenset(map(normalize_category, event.arrive)),
-            frozenset(map(normalize_category, event.leave)),
-        )
+        self._values = values
+        self._time = values.time
+        self._event_column = values.event
+        self._arrive = frozenset(map(normalize_category, event.arrive))
+        self._leave = frozenset(map(normalize_category, event.leave))
         self._begun: dict[tuple[str, ...], tuple[float, Demand]] = {}
 
     def parse_row(self, row: Row) -> Visit | None:
@@ -569,8 +572,10 @@ class _JobParser:
     def __init__(self, values: _FieldReaders, mapping: Mapping, names: Sequence[str]) -> None:
         assert values.submit is not None
         assert values.processors is not None
-        self._submit, self._processors = values.submit, values.processors
-        self._values, self._mapping = values, mapping
+        self._submit = values.submit
+        self._processors = values.processors
+        self._values = values
+        self._mapping = mapping
         self._numbered = any(normalize_name(name) in JOB_IDS for name in names)
         self.unserved: dict[Hashable, Unserved] = {}
         self._users: dict[str, int] = {}
@@ -578,7 +583,8 @@ class _JobParser:
 
     def parse_row(self, row: Row) -> JobRow | None:
         values = self._values
-        submit_s, requested = self._submit(row), self._processors(row)
+        submit_s = self._submit(row)
+        requested = self._processors(row)
         start_s = values.start(row) if values.start else inf
         run_s = values.run(row) if values.run else self._duration_s(row, start_s)
         if not isfinite(submit_s):

@@ -123,7 +123,8 @@ class _PodParser:
         return Visit(arrive_s, leave_s, demand)
 
     def _demand(self, cpu: str, memory: str, gpus: str, share: str, spec: str) -> Demand:
-        count, milli = _amount("num_gpu", gpus, self._findings), _amount("gpu_milli", share, self._findings)
+        count = _amount("num_gpu", gpus, self._findings)
+        milli = _amount("gpu_milli", share, self._findings)
         if count and not share.strip():
             self._assume("tasks without gpu_milli use whole GPUs")
             milli = WHOLE_MILLI

@@ -238,8 +238,10 @@ class _Reader:
                 self._note_unserved(row, need)
             self._findings.leave_out("no processors" if run_s > 0 else self._reason_for_no_run_time(row, run_s))
             return None
-        limit_s, submit_s = self._limit_s(self._cell(row, "limit")), self._time_s(self._cell(row, "submit"))
-        start_s, eligible_s = self._optional_time_s(row, "start"), self._optional_time_s(row, "eligible")
+        limit_s = self._limit_s(self._cell(row, "limit"))
+        submit_s = self._time_s(self._cell(row, "submit"))
+        start_s = self._optional_time_s(row, "start")
+        eligible_s = self._optional_time_s(row, "eligible")
         details = self._details(row, need)
         self.core_s[details.partition] += need * run_s
         if columns["asked"] != columns["need"] and 0 < 2 * self._cpus(row[columns["asked"]].strip()) < need:
@@ -293,9 +295,12 @@ class _Reader:
         )
         if submit_s is None or self._has_started(row) or (eligible_s is None and self._columns["eligible"] >= 0):
             return
-        ready_s, left_s = max(submit_s, eligible_s or 0), end_s or start_s  # Before 22.05, a cancellation set Start.
+        # Before 22.05, a cancellation set Start.
+        ready_s = max(submit_s, eligible_s or 0)
+        left_s = end_s or start_s
         if left_s is None or left_s - ready_s >= GAVE_UP_S:
-            limit_s, count = self._limit_s(self._cell(row, "limit")), _element_count(self._cell(row, "name"))
+            limit_s = self._limit_s(self._cell(row, "limit"))
+            count = _element_count(self._cell(row, "name"))
             job = Unserved(ready_s, limit_s, need, self._details(row, need), count, left_s and left_s - ready_s)
             self.unserved[self._job_key(row), submit_s] = job
 
@@ -401,13 +406,16 @@ def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
     If the time decreases while job IDs increase, within an hour that can be repeated, all later jobs are shifted by one
     hour.
     """
-    before, late_s, repeated = None, 0, -1.0
+    before = None
+    late_s = 0
+    repeated = -1.0
     for job in jobs:
         if before is not None and before.id < job.id and before.submit_s > job.submit_s:
             hour = job.submit_s // HOUR_S
             if hour == before.submit_s // HOUR_S != repeated and _can_be_dst_end(job.submit_s):
                 findings.assume(f"the clock was set back by an hour before job {job.id} was submitted")
-                late_s, repeated = late_s + HOUR_S, hour
+                late_s = late_s + HOUR_S
+                repeated = hour
         before = job
         yield job._replace(submit_s=job.submit_s + late_s) if late_s else job
 

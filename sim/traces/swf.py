@@ -36,7 +36,8 @@ TYPICAL_MEMORY_KIB_MAX = 256 << 20
 """A higher median request per processor shows that the file uses another unit, as some published logs do."""
 LINES_MAX = 10_000_000
 LINES_PER_WRITE = 10_000
-COMPLETED, CANCELLED = 1, 5
+COMPLETED = 1
+CANCELLED = 5
 FOFOCA_HEADER = [";", "Computer:", "fofoca"]
 """A header line that identifies the output of `fofoca job history`.
 
@@ -81,7 +82,8 @@ class _Reader:
 
     def read(self, lines: Iterable[str]) -> None:
         """Parse all lines. This is the hot loop, so unusual lines are handled by `_parse_slow`."""
-        take, append = self.take, self.workload.append
+        take = self.take
+        append = self.workload.append
         number = 0
         for number, line in enumerate(islice(lines, LINES_MAX + 1), 1):
             fields = line.split()

@@ -55,7 +55,8 @@ def run(command: str, variables: dict[str, str] | None = None, **constants: obje
 @contextmanager
 def shared_lab(runtime: str, nodes: int) -> Iterator[dict[str, str]]:
     name = f"{LAB}{runtime[0]}"
-    command, variables = [BIN / "fofoca", "lab"], environment(FOFOCA_LAB=name)
+    command = [BIN / "fofoca", "lab"]
+    variables = environment(FOFOCA_LAB=name)
     options = ["--nodes", str(nodes), "--cpu", "16", "--memory", "8G", "--runtime", runtime]
     subprocess.run([*command, "up", *options], env=variables, check=True, timeout=TIMEOUT_S)
     try:

@@ -70,7 +70,8 @@ def exchange(caller, callee):
 def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
     rng = random.Random(seed)
     nodes = [Node("a", "b"), Node("b", "a")]
-    requests, responses = [], []
+    requests = []
+    responses = []
     for step in range(1, 1000):
         node, other = rng.sample(nodes, 2)
         match rng.choices(["container", "request", "deliver", "respond", "restart", "forget"], [8, 8, 8, 8, 1, 1])[0]:
@@ -86,7 +87,8 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
                 caller.book.on_response(caller.peer, request, response)
             case "restart":
                 node.restart(step * 1000, rng.choice([node.book.peers, {}]))
-                requests, responses = [], []
+                requests = []
+                responses = []
             case "forget":
                 node.book.forget(other.name)
                 node.meet()
@@ -97,7 +99,8 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
 
 
 def test_node_whose_clock_was_set_back_succeeds_at_its_second_request():
-    one, other = Node("a", "b"), Node("b", "a")
+    one = Node("a", "b")
+    other = Node("b", "a")
     one.restart(1000, {})
     assert exchange(one, other)
     one.restart(0, {})
@@ -105,7 +108,8 @@ def test_node_whose_clock_was_set_back_succeeds_at_its_second_request():
 
 
 def test_only_a_long_running_container_is_introduced_and_only_once():
-    one, other = Node("a", "b"), Node("b", "a")
+    one = Node("a", "b")
+    other = Node("b", "a")
     one.replace_container(2, "ana")
     assert [one.book.next_introduction(now_s) for now_s in (1.0, 3.0)] == [None, "b"]
     exchange(one, other)

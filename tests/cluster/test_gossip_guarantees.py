@@ -209,7 +209,8 @@ def test_loop_lag_degrades_local_health_and_acks_restore_it() -> None:
 def test_refuted_suspicion_never_causes_failure() -> None:
     world = make_world(8)
     run(world, 2)
-    target, accuser = world.nodes["n3"], world.nodes["n1"]
+    target = world.nodes["n3"]
+    accuser = world.nodes["n1"]
     log = record(world)
     for _ in range(15):
         identity = target.machine.identity
@@ -309,7 +310,8 @@ def test_failed_member_is_forgotten_and_not_resurrected_by_anti_entropy() -> Non
 def test_removal_of_failed_member_spreads_and_member_can_rejoin() -> None:
     world = make_world(8, config=GossipConfig(forget_left_after_s=30.0))
     run(world, 2)
-    node, remover = world.nodes["n3"], world.nodes["n1"]
+    node = world.nodes["n3"]
+    remover = world.nodes["n1"]
     remover.call(lambda now: remover.machine.remove(now, "n3"))
     run(world, 2)
     assert states(world, "n3") == {Status.ALIVE}
@@ -345,7 +347,8 @@ def test_idle_cluster_wakes_only_for_probes(count: int, monkeypatch: pytest.Monk
     for node in world.nodes.values():
         node.set_state("tag", node.name.encode())
     run(world, 10)
-    wakes, handle_timer = [0], Gossip.handle_timer
+    wakes = [0]
+    handle_timer = Gossip.handle_timer
 
     def counted(machine: Gossip, now: float) -> list[Effect]:
         wakes[0] += 1
@@ -460,7 +463,8 @@ def test_fully_restarted_cluster_reforms_from_known_peers() -> None:
 def test_unreachable_seed_is_retried_indefinitely() -> None:
     kernel = Kernel(1)
     world = GossipWorld(kernel, Network(kernel))
-    first, second = world.add("n0"), world.add("n1")
+    first = world.add("n0")
+    second = world.add("n1")
     second.boot([first.address])
     run(world, 3600)
     first.boot(())
@@ -498,7 +502,8 @@ def test_noise_and_packets_with_wrong_key_change_nothing() -> None:
     run(world, 2)
     node = world.nodes["n0"]
     rng = random.Random(1)
-    digest, members = node.machine.digest, node.machine.members()
+    digest = node.machine.digest
+    members = node.machine.members()
     stranger = Gossip(GossipConfig(), Identity("n9", ("10.0.0.99", 1), 1), KeyRing(bytes([9]) * 32), rng)
     effects = stranger.start(0.0)
     effects += stranger.adopt(0.0, [node.machine.alive_message])
@@ -516,7 +521,8 @@ def test_noise_and_packets_with_wrong_key_change_nothing() -> None:
 def test_reply_to_different_request_is_rejected() -> None:
     world = make_world(3)
     run(world, 2)
-    one, two = world.nodes["n0"].machine, world.nodes["n1"].machine
+    one = world.nodes["n0"].machine
+    two = world.nodes["n1"].machine
     for port in (1, 2):
         one._anti_entropy._open(("10.0.0.9", port), "")
     first, second = (effect for effect in one._take_effects() if isinstance(effect, OpenStream))
@@ -543,7 +549,8 @@ def test_use_before_start_and_second_start_raise() -> None:
 def test_frequent_update_in_small_cluster_costs_one_packet_per_peer(count: int) -> None:
     world = make_world(count)
     run(world, 5)
-    log, packets = record(world), list[bytes]()
+    log = record(world)
+    packets = list[bytes]()
     send = world.network.send
     world.network.send = lambda source, target, data: (packets.append(data), send(source, target, data))  # type: ignore[method-assign]
     for payload in range(5):

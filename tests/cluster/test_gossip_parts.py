@@ -108,7 +108,8 @@ writes = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.binary(max_si
 def test_replicas_converge_despite_reordered_and_duplicate_deltas(
     changes: list[tuple[str, bytes | None]], rng: random.Random
 ) -> None:
-    owner, replica = StateStore(), StateStore()
+    owner = StateStore()
+    replica = StateStore()
     entries = [entry for key, value in changes if (entry := owner.write("n", 1, key, value)) is not None]
     deltas = [*entries, *rng.sample(entries, len(entries) // 2)]
     rng.shuffle(deltas)
@@ -144,7 +145,8 @@ def test_node_state_size_is_limited() -> None:
 
 @given(st.dictionaries(st.integers(0, 2**32 - 1), st.integers(1, 2**63 - 1), max_size=40), st.integers(0, 8))
 def test_digest_buckets_differ_exactly_where_member_tables_differ(digests: dict[int, int], power: int) -> None:
-    one, two = Buckets(), Buckets()
+    one = Buckets()
+    two = Buckets()
     for number, digest in digests.items():
         one.put(number, 1)
         one.put(number, digest)

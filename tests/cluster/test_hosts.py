@@ -19,13 +19,15 @@ from cluster.hosts import (
 )
 from cluster.replication.failover import FailoverPlanner, failover_states
 
-RUNNING, ABSENT = Sighting(2, "a", is_running=True), Sighting(2, "a")
+RUNNING = Sighting(2, "a", is_running=True)
+ABSENT = Sighting(2, "a")
 ACTIVE = Host("n2", 2, "a")
 REMOVED = removed(ACTIVE, "n2", 2, 100.0, has_work=False)
 
 
 def test_own_record_is_corrected_at_once_and_a_peers_after_a_delay():
-    recorder, seen = HostRecorder("n1", stagger_s=2.0), {"n1": Sighting(1, "b", is_running=True), "n2": RUNNING}
+    recorder = HostRecorder("n1", stagger_s=2.0)
+    seen = {"n1": Sighting(1, "b", is_running=True), "n2": RUNNING}
     assert recorder.due(0.0, 0.0, {}, seen) == ["n1"]
     records = {"n1": Host("n1", 1, "b")}
     assert recorder.due(CORRECTION_DELAY_S, 0.0, records, seen) == []
@@ -54,7 +56,8 @@ def test_stale_gossip_and_failover_agents_never_undo_a_removal(seed):
     rng = random.Random(seed)
     removal_s = rng.uniform(20, 40)
     nodes = [(HostRecorder(f"p{n}", rng.uniform(0, 5)), removal_s + rng.uniform(-10, 10)) for n in range(5)]
-    record, now_s = rng.choice([ACTIVE, None]), 0.0
+    record = rng.choice([ACTIVE, None])
+    now_s = 0.0
     while now_s < 200:
         before_s, now_s = now_s, now_s + rng.uniform(0.1, 2)
         if before_s < removal_s <= now_s:

@@ -23,8 +23,10 @@ def test_rule_has_a_host_a_path_and_a_port():
 
 
 def test_only_the_owner_routes_a_host_and_longer_paths_come_first():
-    root, api = Route("a.example", "", 80, "ana", "web"), Route("a.example", "/api", 80, "ana", "api")
-    foreign, duplicate = Route("a.example", "/x", 80, "bob", "web"), api._replace(service="newer")
+    root = Route("a.example", "", 80, "ana", "web")
+    api = Route("a.example", "/api", 80, "ana", "api")
+    foreign = Route("a.example", "/x", 80, "bob", "web")
+    duplicate = api._replace(service="newer")
     assert active_routes([foreign, root, api, duplicate], {"a.example": "ana"}.get) == [api, root]
 
 

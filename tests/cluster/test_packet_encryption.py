@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from cluster import BadPacket, BodyCipher, InvalidKey, KeyRing, derive_key
 from cluster.encryption import ENCRYPTION_OVERHEAD_BYTES, HEADER_BYTES, WINDOW_PACKETS, Decryptor, Encryptor
 
-KEY, OTHER = bytes(32), bytes([7]) * 32
+KEY = bytes(32)
+OTHER = bytes([7]) * 32
 SESSION = b"session1"
 
 
@@ -56,7 +57,8 @@ def test_packet_is_bound_to_its_purpose_and_request() -> None:
 
 
 def test_encrypted_and_plaintext_packets_are_not_interchangeable() -> None:
-    encrypted, plain = pair()[0].encrypt(1, b"x" * 30), Encryptor(None, SESSION, "datagram").encrypt(1, b"x" * 30)
+    encrypted = pair()[0].encrypt(1, b"x" * 30)
+    plain = Encryptor(None, SESSION, "datagram").encrypt(1, b"x" * 30)
     assert rejection_reason(Decryptor(None, "datagram"), encrypted) == "version"
     assert rejection_reason(Decryptor(KeyRing(KEY), "datagram"), plain) == "version"
 
@@ -78,7 +80,8 @@ def test_packet_is_accepted_at_most_once_in_any_arrival_order(order: list[int]) 
 
 def test_forged_packet_does_not_move_replay_window() -> None:
     encryptor, decryptor = pair()
-    first, second = encryptor.encrypt(1, b"1"), encryptor.encrypt(1, b"2")
+    first = encryptor.encrypt(1, b"1")
+    second = encryptor.encrypt(1, b"2")
     forged = second[:HEADER_BYTES] + bytes(len(second) - HEADER_BYTES)
     assert rejection_reason(decryptor, forged) == "forged"
     decryptor.decrypt(second)
@@ -91,8 +94,10 @@ def test_noise_raises_bad_packet(noise: bytes) -> None:
 
 
 def test_keys_rotate_with_packets_in_flight() -> None:
-    sender_ring, receiver_ring = KeyRing(KEY), KeyRing(KEY)
-    encryptor, decryptor = Encryptor(sender_ring, SESSION, "datagram"), Decryptor(receiver_ring, "datagram")
+    sender_ring = KeyRing(KEY)
+    receiver_ring = KeyRing(KEY)
+    encryptor = Encryptor(sender_ring, SESSION, "datagram")
+    decryptor = Decryptor(receiver_ring, "datagram")
     before = encryptor.encrypt(1, b"old")
     new = receiver_ring.add(OTHER)
     sender_ring.add(OTHER)
@@ -119,7 +124,8 @@ def test_key_ring_refuses_changes_that_would_lock_node_out() -> None:
 
 def test_response_uses_request_key_while_it_is_in_key_ring() -> None:
     rotated = KeyRing(OTHER, KEY)
-    sleeper, server = Encryptor(KeyRing(KEY), SESSION, "body"), Encryptor(rotated, b"session2", "body")
+    sleeper = Encryptor(KeyRing(KEY), SESSION, "body")
+    server = Encryptor(rotated, b"session2", "body")
     request = sleeper.encrypt(1, b"what is new?")[:HEADER_BYTES]
     assert Decryptor(KeyRing(KEY), "body").decrypt(server.encrypt(1, b"a key", request), request)[2] == b"a key"
     rotated.replace(OTHER)
@@ -170,7 +176,8 @@ def test_body_identifies_sender_and_reply_is_bound_to_request() -> None:
 def test_replayed_or_expired_body_is_rejected() -> None:
     now = [1000.0]
     alice, bob = bodies(now)
-    once, late = alice.encrypt(b"once"), alice.encrypt(b"late")
+    once = alice.encrypt(b"once")
+    late = alice.encrypt(b"late")
     bob.decrypt(once)
     with pytest.raises(BadPacket, match="replayed"):
         bob.decrypt(once)

@@ -6,7 +6,10 @@ import pytest
 
 from cluster.version import UNDECIDED, AgentVersion, Blocker, Step, VersionView
 
-OLD, UPGRADED, RISEN, NEW = AgentVersion(4, 4), AgentVersion(5, 4), AgentVersion(5, 5), AgentVersion(5, UNDECIDED)
+OLD = AgentVersion(4, 4)
+UPGRADED = AgentVersion(5, 4)
+RISEN = AgentVersion(5, 5)
+NEW = AgentVersion(5, UNDECIDED)
 
 
 def view(hosts="", me="a", **fields):
@@ -95,7 +98,8 @@ def test_version_rises_only_without_old_hosts_and_holds_and_then_reaches_every_h
         cluster.synchronize(rng.choice("abcd"))
         cluster.decide(rng.choice("abcd"))
 
-    cluster.running, cluster.holding = set("abcd"), set()
+    cluster.running = set("abcd")
+    cluster.holding = set()
     cluster.agents = {name: UPGRADED if agent == OLD else agent for name, agent in cluster.agents.items()}
     for name in "abcd" * 2:
         cluster.synchronize(name)

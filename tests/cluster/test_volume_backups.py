@@ -13,7 +13,8 @@ from cluster.volume_backups import (
     state_of,
 )
 
-HOUR, DAY = 3_600, 86_400
+HOUR = 3_600
+DAY = 86_400
 POLICY = BackupPolicy(repository="r", volume_id="v", every_s=900, keep="1h", since_unix_s=1_000)
 SUCCEEDED = BackupStatus(latest=Backup("a", 2_000, 0.1), attempt_unix_s=2_000)
 

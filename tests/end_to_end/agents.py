@@ -146,7 +146,8 @@ class Agents:
         self.directory = directory
         node_endpoints = endpoints(count, isolated=False)
         self.nodes: dict[str, AgentProcess] = {}
-        key, token = ClusterKeys(0, (secrets.token_bytes(32),)), ""
+        key = ClusterKeys(0, (secrets.token_bytes(32),))
+        token = ""
         if encrypted:
             token = Tokens(key.primary).create("tests", "admin", time.time())
         for number, endpoint in enumerate(node_endpoints, start=1):

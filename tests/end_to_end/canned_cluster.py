@@ -20,7 +20,8 @@ from node.driver.trends import SPANS
 from tests.end_to_end.canned_workloads import workloads
 
 GIB = 1 << 30
-CORES, MEMORY_GIB = 64, 256
+CORES = 64
+MEMORY_GIB = 256
 PER_RACK = 20
 LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
 """The ID of an array job with 100,000 tasks, and the indices of its failed tasks."""
@@ -98,7 +99,8 @@ class _CannedResponses:
         free = {node["name"]: node["committed"]["cpu_milli"] for node in self.nodes if node["state"] == "alive"}
         for number in range(20, 60):
             jobs.append(self._job(number * 1000 + 1, f"simulate-{number}", "running", {"running": 1}))
-            node, started = max(free, key=free.__getitem__), self.now - rng.randrange(60, 3500)
+            node = max(free, key=free.__getitem__)
+            started = self.now - rng.randrange(60, 3500)
             cores = rng.choice((1, 2, 2, 4, 12) if number < 50 else (1,))
             free[node] -= 1000 * cores
             jobs[-1]["started_unix_s"] = started
@@ -155,7 +157,8 @@ class _CannedResponses:
         }.get(words[0])  # fmt: skip
 
     def _applications(self) -> dict[str, list[dict[str, Any]]]:
-        owned, node = {"name": "shop", "owner": "ana"}, self.names[0]
+        owned = {"name": "shop", "owner": "ana"}
+        node = self.names[0]
         return {
             "containers": [{**owned, "state": "running", "started": True, "node": node, "address": "10.77.1.2",
                             "image": "debian:13", "size_bytes": GIB, "snapshots": ["snap0"]}],
@@ -172,7 +175,8 @@ class _CannedResponses:
 
     def _tasks_on(self, name: str) -> list[dict[str, Any]]:
         """Return tasks that fill the node's committed CPU: those of the listed jobs, and then those of an array."""
-        node, rng = self.nodes[self.names.index(name)], random.Random(name)
+        node = self.nodes[self.names.index(name)]
+        rng = random.Random(name)
         jobs = [job for job in self.jobs if any(task["node"] == name for task in job["listed"])]
         requests = [(job["id"], job["name"], job["asked"]["cpu_milli"]) for job in jobs]
         rest = node["committed"]["cpu_milli"] - sum(cpu_milli for _, _, cpu_milli in requests)
@@ -186,7 +190,8 @@ class _CannedResponses:
         } for index, (job, job_name, cpu_milli) in enumerate(requests)]  # fmt: skip
 
     def _filter_jobs(self, query: dict[str, str]) -> list[dict[str, Any]]:
-        states, ids = query.get("state", "").split(","), query.get("ids", "").split(",")
+        states = query.get("state", "").split(",")
+        ids = query.get("ids", "").split(",")
         jobs = [
             job for job in self.jobs
             if (states == [""] or job["state"] in states) and (ids == [""] or str(job["id"]) in ids)
@@ -265,7 +270,8 @@ class _CannedResponses:
                     "summary": "1 task waiting: cpu is short on 2 of 4 nodes",
                     "reasons": waits if job["state"] == "pending" else [], "position": None, "waiting": 4,
                     "start_in_s": None, "leader": self.names[0], "tasks": [], "last_failure": failure}  # fmt: skip
-        first, count = int(query.get("first", 0)), int(query.get("count", 10_000))
+        first = int(query.get("first", 0))
+        count = int(query.get("count", 10_000))
         states = query.get("state", "").split(",")
         total = sum(job["tasks"].values())
         indices = FAILED_TASKS if states != [""] and number == LARGE else range(total)
@@ -285,7 +291,8 @@ def _sum(nodes: list[dict[str, Any]], part: str, share: float) -> dict[str, int]
 
 def _node(number: int, total: int, rng: random.Random) -> dict[str, Any]:
     rack = (number - 1) // PER_RACK + 1
-    share, used = rng.choice((0.2, 0.5, 0.8, 0.9, 1.0)), rng.random()
+    share = rng.choice((0.2, 0.5, 0.8, 0.9, 1.0))
+    used = rng.random()
     whole = _amounts(1)
     few = total < PER_RACK
     return {

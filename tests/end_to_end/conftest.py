@@ -48,13 +48,15 @@ def pytest_runtest_teardown() -> Iterator[None]:
     try:
         return (yield)
     finally:
-        CommandLine.high_availability, CommandLine.host_check = False, None
+        CommandLine.high_availability = False
+        CommandLine.host_check = None
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _check_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Fail if the machine or a lab node has changed during the module, or if the module has left anything behind."""
-    before, shared_labs = host_state.snapshot(), set(HOST_CHECK.labs)
+    before = host_state.snapshot()
+    shared_labs = set(HOST_CHECK.labs)
     yield
     changes = HOST_CHECK.take_node_changes()
     for lab in HOST_CHECK.labs - shared_labs:

@@ -46,7 +46,8 @@ def pebble(
     (directory / "pebble.json").write_text(json.dumps({"pebble": {**config, "certificateValidityPeriod": validity_s}}))
     dns = ("-dns01", "127.0.0.1:8053", "-management", "127.0.0.1:8055", "-defaultIPv4", f"10.78.0.{validated_node}")
     unused = ("-defaultIPv6", "", "-http01", "", "-https01", "", "-tlsalpn01", "")
-    on_n1, quick = ("lab", "exec", "n1", "--"), ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")
+    on_n1 = ("lab", "exec", "n1", "--")
+    quick = ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")
     server = ("pebble", "-config", directory / "pebble.json", "-dnsserver", "127.0.0.1:8053")
     processes = [
         lab.start(*on_n1, "pebble-challtestsrv", *dns, *unused, output=directory / "dns.log"),

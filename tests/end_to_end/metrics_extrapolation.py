@@ -45,9 +45,11 @@ def names(series: Series) -> set[str]:
 
 def extrapolate_hour(nodes: Mapping[str, str]) -> list[dict[str, str]]:
     """Scrape twice and return promtool input series that continue the observed trend."""
-    before, started_s = scrape(nodes), time.monotonic()
+    before = scrape(nodes)
+    started_s = time.monotonic()
     time.sleep(BETWEEN_S)
-    after, minutes = scrape(nodes), (time.monotonic() - started_s) / 60
+    after = scrape(nodes)
+    minutes = (time.monotonic() - started_s) / 60
     series = [{"series": f'up{{job="fofoca",instance="{name}"}}', "values": f"1x{MINUTES}"} for name in nodes]
     for (name, labels), (value, grows) in after.items():
         then = before.get((name, labels), (value, grows))[0]

@@ -64,7 +64,9 @@ class MonitoredLab:
     """
 
     def __init__(self, fofoca: CommandLine, directory: Path, timing: AlertTiming) -> None:
-        self.fofoca, self.directory, self.timing = fofoca, directory, timing
+        self.fofoca = fofoca
+        self.directory = directory
+        self.timing = timing
         fofoca.ok("lab", "up", "--nodes", NODES, timeout_s=120)
         self.disk = SmallDisk(fofoca, "n2")
         record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
@@ -259,7 +261,9 @@ def _observe_alerts(lab: MonitoredLab, fault: Fault) -> list[str]:
 
     Keep observing for a while to catch unexpected alerts.
     """
-    before, started_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
+    before = lab.fired(2)
+    started_s = time.monotonic()
+    seen = dict[str, float]()
     fault.inject(lab)
 
     def has_observed_enough() -> bool:

@@ -34,7 +34,8 @@ from node.network.pools import AddressPool, AddressRange
 from scheduler.model.spec.files import Scratch
 from tests.waiting import HANG_S, until
 
-BRIDGE, POOL = "ffcensus", AddressRange.parse("10.213.9.0/24")
+BRIDGE = "ffcensus"
+POOL = AddressRange.parse("10.213.9.0/24")
 FATES = ("exits", "stopped", "removed", "supervisor", "lxc-execute", "command", "early supervisor", "early lxc-execute")
 TOGETHER = 8
 

@@ -42,7 +42,8 @@ class SmallDisk:
         directory = Path("/run") / f"fofoca-lab-{lab.lab}"
         records = json.loads((directory / "lab.json").read_text())["nodes"]
         (record,) = (record for record in records if record["name"] == node)
-        self._init_pid, self._data = record["keeper_pid"], record["data"]
+        self._init_pid = record["keeper_pid"]
+        self._data = record["data"]
         probe_command = ("nodes", "--node-api", f"http://{record['loopback']}:{record['api_port']}")
         self.data = Path(f"/proc/{self._init_pid}/root{self._data}")
         lab.ok("lab", "kill", node)

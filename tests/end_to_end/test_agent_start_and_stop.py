@@ -142,7 +142,8 @@ def test_tasks_run_and_stop_with_python_built_for_older_systems(tmp_path: Path) 
     node.environment = {"PYTHONPATH": str(tmp_path)}
     try:
         agents.start()
-        ended, held = node.submit(argv=["sh", "-c", "exit 3"]), node.submit(argv=["sleep", "600"])
+        ended = node.submit(argv=["sh", "-c", "exit 3"])
+        held = node.submit(argv=["sleep", "600"])
         assert node.wait(ended)["exit_code"] == 3
         eventually("it runs", lambda: node.task(held)["state"] == "running")
         node.cancel(held)

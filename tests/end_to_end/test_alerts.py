@@ -101,7 +101,8 @@ def test_real_prometheus_alerts_on_lab_faults(fofoca: CommandLine, tmp_path: Pat
             wanted = set[str]().union(*(FAULTS[name].alerts for name in names))
             return wanted - lab.fired(time.monotonic() - started_s)
 
-        first, second = ("cut", "queue"), ("hangs", "fails", "crashes", "lost", "full", "thrashes")
+        first = ("cut", "queue")
+        second = ("hangs", "fails", "crashes", "lost", "full", "thrashes")
         assert all(unfired_alerts(name) for name in first + second)
         for name in first:
             FAULTS[name].inject(lab)

@@ -202,11 +202,13 @@ async def test_malformed_request_closes_only_its_connection(tmp_path, request_by
 
 
 async def test_request_in_flight_completes_before_shutdown(tmp_path, nursery, monkeypatch):
-    arrived, responded = trio.Event(), trio.Event()
+    arrived = trio.Event()
+    responded = trio.Event()
     async with served(tmp_path) as node:
         agents = make_client(f"http://127.0.0.1:{node.port}")
         job_id = (await call(agents.post, "/v1/jobs", JOB)).json()["id"]
-        responses, wait_for_job = [], node.jobs.wait
+        responses = []
+        wait_for_job = node.jobs.wait
 
         async def report_arrival(*arguments):
             arrived.set()

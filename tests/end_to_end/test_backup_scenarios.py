@@ -100,7 +100,8 @@ def test_site_with_postgresql_survives_the_loss_of_the_database_host(lab: Comman
             load.wait(60)
     orders = re.findall(r"^(\d+) ([\d.]+)$", (tmp_path / "orders").read_text(), re.MULTILINE)
     acknowledged = {id_ for id_, unix_s in orders if float(unix_s) < backup["unix_s"]}
-    in_db, login = ("exec", "shop-db", "--"), ("-h", "/tmp", "-U", "postgres")
+    in_db = ("exec", "shop-db", "--")
+    login = ("-h", "/tmp", "-U", "postgres")
     print(f"MEASURED: {len(acknowledged)} rows")
     assert acknowledged
     assert acknowledged <= set(lab.ok(*in_db, "psql", *login, "-Atc", "select id from orders").out.split())

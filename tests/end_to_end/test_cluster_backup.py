@@ -41,7 +41,8 @@ class NewHost:
     """An empty host outside the lab, with a loopback address and a directory of its own."""
 
     def __init__(self, fofoca: CommandLine, top: Path, number: int, cleanup: ExitStack) -> None:
-        self._fofoca, self._cleanup = fofoca, cleanup
+        self._fofoca = fofoca
+        self._cleanup = cleanup
         self.directory = top / f"new{number}"
         self.directory.mkdir()
         self.config = self.directory / "agent.toml"
@@ -78,7 +79,9 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     without_setting = replace(fofoca, environment={"FOFOCA_LAB_HA": ""})
     up = without_setting.ok("lab", "up", "--nodes", 3, "--runtime", "process", timeout_s=200)
     assert "The lab is highly available" in up.out
-    marker, file, passphrase = tmp_path / "restored", tmp_path / "backup", tmp_path / "passphrase"
+    marker = tmp_path / "restored"
+    file = tmp_path / "backup"
+    passphrase = tmp_path / "passphrase"
     passphrase.write_text("correct horse\n")
     held = submit(fofoca, "n3", "--hold", "--array", "0-2", "--", "true")
     dependent = submit(fofoca, "n2", "--dependency", f"afterok:{held}", "--", "true")

@@ -89,7 +89,8 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def packages(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> Packages:
-    directory, version = tmp_path_factory.mktemp("packages"), version_of(tree)
+    directory = tmp_path_factory.mktemp("packages")
+    version = version_of(tree)
     newer = repack(tree, f"{version}.1", directory)
     present = repack(tree, version, directory)
     with_released_scripts(tree)

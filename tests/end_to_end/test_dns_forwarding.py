@@ -22,7 +22,9 @@ from node.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
 from node.network.dns.service_names import ServiceNames
 
 pytestmark = pytest.mark.root
-RESOLVER, UPSTREAM, SILENT = "127.53.0.1", "127.53.0.2", "127.53.0.3"
+RESOLVER = "127.53.0.1"
+UPSTREAM = "127.53.0.2"
+SILENT = "127.53.0.3"
 CLIENT = "127.0.0.1"
 NO_SERVICES = ServiceNames("n1", lambda _: [], str)
 ANN = TaskAddresses(owner="ann", job=7001, index=0, addresses=("10.77.1.5",))

@@ -66,7 +66,8 @@ def engine(fofoca: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_container_environment_matches_docker_reference(engine: LabEngine, tmp_path: Path) -> None:
-    answers, reference = run_cases(engine, tmp_path / "asked"), read_reference(ANSWERS)
+    answers = run_cases(engine, tmp_path / "asked")
+    reference = read_reference(ANSWERS)
     # Newer systemd releases try to enable core dumps, which a task gets only on request.
     answers["systemd"] = re.sub("Failed to set RLIMIT_CORE: .*\n", "", answers["systemd"])
     # The image contains this host's systemd, which on Debian 13 first resets its terminal.

@@ -55,7 +55,8 @@ def make_certificates(directory: Path) -> None:
 
 async def test_mutual_tls_is_required_and_verified(tmp_path: Path) -> None:
     make_certificates(tmp_path)
-    cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
+    cert = str(tmp_path / "cert.pem")
+    key = str(tmp_path / "key.pem")
     options = ("--cert-file", cert, "--key-file", key, "--trusted-ca-file", cert, "--client-cert-auth")
     etcd = RealEtcd(tmp_path, options)
     try:

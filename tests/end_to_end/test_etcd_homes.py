@@ -93,7 +93,8 @@ def events_of_n1(node: AgentProcess) -> list[tuple[str, str]]:
 
 def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents, tmp_path: Path) -> None:
     """n1 is paused to imitate a partitioned host, so it resumes with stale state."""
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     elsewhere = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
     held = n1.submit(argv=["sh", "-c", "exit 0"], queueing={"hold": True})
     gate = tmp_path / "paused"
@@ -134,7 +135,8 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
 
 
 def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     n2.config.write_text(n2.config.read_text().replace("stand_in_after_s = 1.0", "stand_in_after_s = 600"))
     restart(n2)
     agents.round_up()

@@ -124,7 +124,8 @@ async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProce
     location = ManagedLocator(tmp_path)
     await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))
     await location.wait_until_serving(member.client_url)
-    etcd, names = location.client(), ["n1", "n1-a", "n10", "n2"]
+    etcd = location.client()
+    names = ["n1", "n1-a", "n10", "n2"]
     await transact(etcd, [], [put(f"/f/main/homes/{name}/{key}".encode(), b"") for name in names for key in "ab"])
     await transact(etcd, [], [put(b"/f/main2/homes/other/a", b"")])
     assert sorted(await list_homes(etcd, "/f", "main")) == names
@@ -143,10 +144,12 @@ async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProce
 
 @pytest.mark.parametrize("content", [b"{damaged", None])
 async def test_last_copy_is_recovered_without_a_usable_membership_file(tmp_path: Path, content: bytes | None) -> None:
-    node, api = {"name": "n1", "data_dir": str(tmp_path)}, {"unix_socket": "/unused"}
+    node = {"name": "n1", "data_dir": str(tmp_path)}
+    api = {"unix_socket": "/unused"}
     own = LocalMember(from_tables({"node": node, "api": api, "ledger": {"member_port": free_port_pair()}}), tmp_path)
     write_certificates(tmp_path / "etcd", [b"k" * 32], HOST)
-    process, file = own.process, tmp_path / "etcd" / "member"
+    process = own.process
+    file = tmp_path / "etcd" / "member"
     try:
         with trio.fail_after(120):
             process.join(EtcdMembership("e1", 1, {"n1": process.peer_url}))
@@ -165,7 +168,8 @@ async def test_last_copy_is_recovered_without_a_usable_membership_file(tmp_path:
 
 
 def test_data_of_a_former_member_is_moved_aside(tmp_path: Path) -> None:
-    own, folder = LocalMember(from_tables({"node": {"name": "n1"}}), tmp_path), tmp_path / "etcd"
+    own = LocalMember(from_tables({"node": {"name": "n1"}}), tmp_path)
+    folder = tmp_path / "etcd"
     (folder / "data").mkdir(parents=True)
     (folder / "data" / "records").write_text("records")
     (folder / "member").write_text("{damaged")

@@ -150,7 +150,9 @@ def test_exec_allocates_terminal_and_returns_exit_code(fofoca: CommandLine, task
     pid, terminal = pty.fork()
     if pid == 0:
         os.execve(FOFOCA, ["fofoca", "exec", "-it", str(task), "--", "sh"], fofoca.full_environment())
-    seen, deadline, typed = b"", time.monotonic() + TIMEOUT_S, False
+    seen = b""
+    deadline = time.monotonic() + TIMEOUT_S
+    typed = False
     while time.monotonic() < deadline:
         if select.select([terminal], [], [], 0.1)[0]:
             try:

@@ -68,7 +68,8 @@ def node(fofoca: CommandLine, request: pytest.FixtureRequest) -> Iterator[SmallN
 @pytest.mark.parametrize("node", [False], indirect=True)
 @pytest.mark.parametrize("reuse", [(), ("--reuse", "--array", "0")])
 def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallNode, reuse: tuple[str, ...]) -> None:
-    lab, min_free = node.lab, node.free_bytes()
+    lab = node.lab
+    min_free = node.free_bytes()
     writes = "while sleep 0.2; do date >>/log || exit 1; done"
     quiet = lab.submit(*SMALL, "--", "sh", "-c", writes)
     node.running(quiet)
@@ -100,7 +101,8 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
 
 @pytest.mark.parametrize("node", [True], indirect=True)
 def test_full_disk_blocks_only_new_work(node: SmallNode, tmp_path: Path) -> None:
-    lab, archive = node.lab, archive_of(tmp_path, 8 << 20)
+    lab = node.lab
+    archive = archive_of(tmp_path, 8 << 20)
     quiet = lab.submit(*SMALL, "--", "sh", "-c", "echo begun; while ! [ -e /go ]; do sleep 0.1; done; echo over")
     node.running(quiet)
     images = node.files()

@@ -69,7 +69,8 @@ class Agent:
         assert process.stdout is not None
         for line in process.stdout:
             event = json.loads(line)
-            kind, node = event["ev"], event.get("node", "")
+            kind = event["ev"]
+            node = event.get("node", "")
             if kind in ("join", "recovered"):
                 self.view[node] = "alive"
             elif kind in ("dead", "left", "suspect"):
@@ -109,7 +110,8 @@ class Fabric:
         sh("ip", "-n", self.hub, "link", "add", "br0", "type", "bridge")
         sh("ip", "-n", self.hub, "link", "set", "br0", "up")
         for agent in self.agents:
-            space, port = self.namespace(agent.number), f"p{agent.number}"
+            space = self.namespace(agent.number)
+            port = f"p{agent.number}"
             sh("ip", "netns", "add", space)
             sh("ip", "-n", self.hub, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)
             sh("ip", "-n", self.hub, "link", "set", port, "master", "br0")

@@ -75,7 +75,8 @@ def running(cluster: Agents, job_id: int, attempt: int = 1) -> dict[str, Any]:
 def test_1_acknowledged_job_survives_sigkill_of_home_at_any_time(tmp_path: Path) -> None:
     rng = random.Random(SEED)
     agents = Agents(tmp_path, 1)
-    home, acknowledged = agents["n1"], list[int]()
+    home = agents["n1"]
+    acknowledged = list[int]()
     try:
         agents.start()
         for round_ in range(8):

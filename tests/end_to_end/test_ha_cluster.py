@@ -107,7 +107,8 @@ def test_users_are_warned_that_nodes_without_containers_ignore_images(fofoca: Co
     fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
     fofoca.ok("image", "busybox")
     ignored = "image busybox is ignored: {} no container support"
-    at_first, later = ignored.format("the eligible nodes have"), ignored.format("n1 has")
+    at_first = ignored.format("the eligible nodes have")
+    later = ignored.format("n1 has")
     taken = fofoca.ok("submit", "--image", "busybox", *SMALL, "--", "true")
     fofoca.ok("wait", taken.out.strip())
     assert at_first in taken.err

@@ -118,7 +118,8 @@ def test_container_reaches_the_web_ports_of_ingress_nodes_only(lab: CommandLine,
 
 
 def test_host_name_belongs_to_one_user_within_the_allowed_domains(lab: CommandLine) -> None:
-    bob, eve = user(lab, "bob"), user(lab, "eve")
+    bob = user(lab, "bob")
+    eve = user(lab, "eve")
     lab.ok("ingress", "set", "--domains", "eve=eve.example")
     deploy(bob, "idle", "bob.eve.example:8000", "x", "--replicas", 0)
     for rule, error in (("bob.eve.example/x:80", "belongs to another user"), ("x.example:80", "only these domains")):
@@ -181,7 +182,8 @@ def test_drain_moves_the_backups_of_a_deleted_volume_and_a_rollback_is_backed_up
 
 
 def test_volume_of_a_lost_host_is_restored_consistently(lab: CommandLine) -> None:
-    ana, eve = user(lab, "ana"), user(lab, "eve")
+    ana = user(lab, "ana")
+    eve = user(lab, "eve")
     ana.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n3", "--", "true")
     ana.ok("service", "deploy", "db", *SMALL, "--volume", "data:/d", "--", "sh", "-c", COUNT)
     assert "volume ana/data" in lab.ok("cluster").out

@@ -73,7 +73,8 @@ def state(agents: Agents, via_node: str, name: str) -> str | None:
 
 
 def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_path: Path) -> None:
-    first, second = command_line(cluster, "n1"), command_line(cluster, "n2")
+    first = command_line(cluster, "n1")
+    second = command_line(cluster, "n2")
     old_token = cluster["n1"].token
     (old,) = key_ids(cluster, "n1")["n1"]
     cluster["n3"].kill()

@@ -51,7 +51,8 @@ async def prepare_and_hang(directory: str, cgroup_root: str, image: str) -> None
 @pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 async def test_prepared_but_unpersisted_container_never_runs_and_is_removed(busybox_image: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="fofoca-agent.") as name:
-        directory, cgroup_root = Path(name), f"fofoca-test-{os.getpid()}-writing"
+        directory = Path(name)
+        cgroup_root = f"fofoca-test-{os.getpid()}-writing"
         directory.chmod(0o711)
         container = directory / "containers" / str(ALLOCATION_ID)
         command = [sys.executable, "-m", __spec__.name, name, cgroup_root, str(busybox_image)]

@@ -31,7 +31,9 @@ def command(*words: object) -> CommandResult:
 
 
 def test_containers_survive_lost_ledger_and_backup_restores_jobs(agents: Agents, tmp_path: Path) -> None:
-    n1, n2, saved = agents["n1"], agents["n2"], tmp_path / "backup"
+    n1 = agents["n1"]
+    n2 = agents["n2"]
+    saved = tmp_path / "backup"
     marks = [tmp_path / "pid-a", tmp_path / "pid-b"]
     runs = [["sh", "-c", f"echo $$ >> {mark}; exec sleep 1000"] for mark in marks]
     of_n1 = n1.submit(argv=runs[0], kind="service", constraints=THERE)

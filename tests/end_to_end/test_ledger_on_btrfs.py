@@ -31,7 +31,8 @@ def run(*words: object) -> None:
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
     """Yield a subvolume of a small btrfs file system."""
-    disk, mounted = tmp_path / "disk", tmp_path / "mounted"
+    disk = tmp_path / "disk"
+    mounted = tmp_path / "mounted"
     mounted.mkdir()
     with disk.open("wb") as file:
         file.truncate(120 << 20)

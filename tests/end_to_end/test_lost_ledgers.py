@@ -68,7 +68,8 @@ def restart(agents: Agents) -> None:
 
 
 def test_home_that_lost_its_directory_reuses_no_id_and_reclaims_its_tasks(agents: Agents) -> None:
-    home, runner = agents["n2"], agents["n1"]
+    home = agents["n2"]
+    runner = agents["n1"]
     as_user(agents, "ana")
     ana_jobs = [submit_echo(home, f"secret-{number}") for number in range(3)]
     assert [output_of(home, job) for job in ana_jobs] == ["secret-0", "secret-1", "secret-2"]
@@ -134,7 +135,8 @@ def copy_disk(node: AgentProcess, to: Path) -> None:
 
 def agent_like_n2(agents: Agents, name: str, data: Path) -> AgentProcess:
     """Create another agent that is configured like n2 but uses free ports."""
-    model, (endpoint,) = agents["n2"], endpoints(1, isolated=False)
+    model = agents["n2"]
+    (endpoint,) = endpoints(1, isolated=False)
     text = model.config.read_text()
     gossip_port = text.split("[gossip]\nport = ")[1].split("\n")[0]
     for old, new in (
@@ -171,7 +173,8 @@ def test_node_with_name_or_directory_of_live_node_does_not_start(copied: bool, a
 
 def test_clone_that_started_in_isolation_exits_when_it_meets_original(agents: Agents) -> None:
     """This imitates a cloned machine that is initially partitioned from all other nodes."""
-    home, runner = agents["n2"], agents["n1"]
+    home = agents["n2"]
+    runner = agents["n1"]
     as_user(agents, "ana")
     job_id = submit_echo(home, "mine")
     assert output_of(home, job_id) == "mine"
@@ -249,7 +252,8 @@ def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) 
 
 def test_nodes_with_same_number_resolve_conflict_and_keep_their_jobs(agents: Agents) -> None:
     """n2 leaves and is forgotten, n3 takes its number, and then n2 returns."""
-    home, runner = agents["n2"], agents["n1"]
+    home = agents["n2"]
+    runner = agents["n1"]
     as_user(agents, "ana")
     job_id = submit_echo(home, "mine")
     assert output_of(home, job_id) == "mine"

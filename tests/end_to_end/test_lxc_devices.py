@@ -76,7 +76,8 @@ async def host(
 ) -> AsyncIterator[Host]:
     if lxc_problems() or shutil.which("busybox") is None:
         pytest.skip("no containers here")
-    library, cdi_directory = public_folder / "libtest.so.1.2", public_folder / "cdi"
+    library = public_folder / "libtest.so.1.2"
+    cdi_directory = public_folder / "cdi"
     library.write_text("a library")
     (public_folder / "libtest.so.1").symlink_to(library.name)
     cdi_directory.mkdir()

@@ -163,7 +163,8 @@ async def test_copy_that_outlives_its_container_reaches_no_other_container(
 ) -> None:
     first = spec(busybox_image, "exec sleep 60")
     await start_container(lxc_runtime, first)
-    pipe, sent = subprocess.PIPE, io.BytesIO()
+    pipe = subprocess.PIPE
+    sent = io.BytesIO()
     with tarfile.open(fileobj=sent, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("planted"))
     with subprocess.Popen(
@@ -194,10 +195,13 @@ async def test_command_can_open_its_standard_streams_by_path(
     for tty, expected in ((False, b"opened"), (True, with_terminal)):
         words = [*lxc_runtime.access.attach_command("1.1.1", tty=tty).command, "sh", "-c", line]
         await holders.start(f"{tty}", words, ExecSession("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
-        code, output, errors = RUNNING, b"", b""
+        code = RUNNING
+        output = b""
+        errors = b""
         while code == RUNNING:
             code, more, more_errors = await holders.request(f"{tty}", READ, len(output), len(errors), 10.0)
-            output, errors = output + more, errors + more_errors
+            output = output + more
+            errors = errors + more_errors
         await holders.request(f"{tty}", END)
         assert (code, output.strip(), errors) == (0, expected, b"")
     holders.close()

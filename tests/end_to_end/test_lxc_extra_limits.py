@@ -70,7 +70,8 @@ def skip_unless_supported(runtime: LxcRuntime, ability: str) -> None:
 
 
 async def test_supported_cgroup_settings_match_cgroup_version(lxc_runtime: LxcRuntime) -> None:
-    layout, abilities = lxc_runtime._cgroups.layout, lxc_runtime._cgroups.supported_settings()
+    layout = lxc_runtime._cgroups.layout
+    abilities = lxc_runtime._cgroups.supported_settings()
     memory = layout.hierarchy_for("memory")
     assert memory is not None
     assert abilities >= {"memory", "cpu", "pids"}
@@ -126,9 +127,11 @@ async def test_frozen_container_is_swapped_out_and_resumes_with_its_limits(
     sizes = {"memory_bytes": 64 << 20, "tmpfs_bytes": 32 << 20}
     await start_container(lxc_runtime, spec(busybox_image, None, argv=("sh", "-c", script), **sizes))
     await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 100).data)
-    squeezer, swap_files = lxc_runtime.throttler, ("memory.memsw.limit_in_bytes", "memory.swap.max")
+    squeezer = lxc_runtime.throttler
+    swap_files = ("memory.memsw.limit_in_bytes", "memory.swap.max")
     assert squeezer is not None
-    held, swap_limit = squeezer.needed_bytes("1.1.1"), read_control_file(lxc_runtime, "memory", *swap_files)
+    held = squeezer.needed_bytes("1.1.1")
+    swap_limit = read_control_file(lxc_runtime, "memory", *swap_files)
     await lxc_runtime.freezer.freeze("1.1.1")
     assert squeezer.swap_free_bytes() > held > 14 << 20
     squeezer.swap_out("1.1.1")
@@ -358,7 +361,8 @@ async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, 
     await start_container(lxc_runtime, before)
     # a process that is still being forked is in no cgroup, and keeps its old rlimits
     await until(lambda: any(map(is_command, lxc_runtime._cgroups.payload_processes("1.1.1"))))
-    last, hard = max(os.sched_getaffinity(0)), min(OPEN_FILES_HARD, hard_maximum("nofile"))
+    last = max(os.sched_getaffinity(0))
+    hard = min(OPEN_FILES_HARD, hard_maximum("nofile"))
     abilities = lxc_runtime._cgroups.supported_settings()
     cores = (last,) if "cpuset" in abilities else ()
     soft_bytes = 8 << 20 if "soft" in abilities else 0

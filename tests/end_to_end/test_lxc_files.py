@@ -134,7 +134,8 @@ async def test_directory_swapped_for_symlink_is_never_followed_out(inside: Conta
 
     racer = threading.Thread(target=exchange)
     racer.start()
-    seen, refused = [], 0
+    seen = []
+    refused = 0
     try:
         for _ in range(15):
             try:
@@ -254,7 +255,8 @@ async def test_config_files_are_mounted_read_only_at_their_targets(inside: Conta
     homes.parent.chmod(0o711)
     store = SecretFiles(homes.parent / "secrets")
     try:
-        contents, modes = {"0": b"said by 0\n", "1": b"#!/bin/sh\necho said by 1\n"}, {"0": 0o444, "1": 0o555}
+        contents = {"0": b"said by 0\n", "1": b"#!/bin/sh\necho said by 1\n"}
+        modes = {"0": 0o444, "1": 0o555}
         directory = store.write("1.1.1+configs", contents, dict.fromkeys(contents, BASE), BASE, modes)
         configs = (HostFile(directory / "0", "/etc/passwd"), HostFile(directory / "1", "/new/folder/run"))
         line = "cat /etc/passwd; /new/folder/run; (echo x >/etc/passwd) || rm /etc/passwd || chmod 777 /new/folder/run"

@@ -241,7 +241,8 @@ async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRun
 async def test_only_slow_container_setup_and_cleanup_run_in_threads(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    in_thread, threaded = trio.to_thread.run_sync, []
+    in_thread = trio.to_thread.run_sync
+    threaded = []
 
     async def record_call(work: Callable[..., object], *arguments: object) -> object:
         threaded.append(work.__name__)

@@ -77,7 +77,8 @@ def read_as_the_jvm_does(output: str) -> dict[str, str]:
     `output` contains /proc/self/cgroup, /proc/self/mountinfo and all control files. The JVM looks where a mount's root
     matches the process's own group.
     """
-    files, values = [], {}
+    files = []
+    values = {}
     process_groups = {
         word: path for _, words, path in re.findall(r"^(\d+):([^:]*):(.*)$", output, re.M) for word in words.split(",")
     }
@@ -145,7 +146,8 @@ async def test_restarted_agent_restores_throttled_weight_and_memory_on_request(
         )
         return [path.read_text() for top in tops for name in names if (path := top / name).exists()]
 
-    original, squeezer = held(), lxc_runtime.throttler
+    original = held()
+    squeezer = lxc_runtime.throttler
     assert squeezer is not None
     squeezer.cap(wanted, 16 << 20, firm=True)
     squeezer.scale_weight(wanted, 100)
@@ -162,7 +164,8 @@ async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     """No agent monitors the containers here, so only the kernel's limit on their total memory applies."""
-    offered, squeezer = 160 << 20, lxc_runtime.throttler
+    offered = 160 << 20
+    squeezer = lxc_runtime.throttler
     assert squeezer is not None
     squeezer.set_total_limit(offered)
     holds = "dd if=/dev/zero bs=105M count=1 2>/dev/null | sleep 600"
@@ -228,7 +231,8 @@ async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     """Every setting must match, whether the supervisor creates the groups or the agent and LXC do."""
-    groups, settings = lxc_runtime._cgroups, []
+    groups = lxc_runtime._cgroups
+    settings = []
     for name in ("1.1.1", "2.2.2"):
         limits = {"memory_bytes": 32 << 20, "cpu_milli": 300, "cpu_limit_milli": 700, "pids_max": 30}
         wanted = spec(busybox_image, name=name, **limits)

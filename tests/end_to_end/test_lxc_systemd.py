@@ -119,7 +119,8 @@ async def test_container_cannot_raise_limits_or_see_other_cgroups(runtime: LxcRu
 
 @pytest.mark.skipif(not apparmor.LOADED.exists(), reason="the kernel has no AppArmor")
 async def test_systemd_container_has_separate_apparmor_profile(runtime: LxcRuntime, busybox_image: Path) -> None:
-    inside, line = ContainerShell(runtime, busybox_image), "cat /proc/self/attr/current"
+    inside = ContainerShell(runtime, busybox_image)
+    line = "cat /proc/self/attr/current"
     assert (await inside.run(line))[1] == f"{apparmor.NAME} (enforce)\n"
     assert (await inside.run(line, first=True, systemd=True))[1] == f"{apparmor.SYSTEMD_PROFILE} (enforce)\n"
 

@@ -107,7 +107,8 @@ def probe(address: object) -> str:
 def server(owners: Owners) -> tuple[str, str, int]:
     """Start Ann's server on n1 and return its IPv4 address, IPv6 address and published port."""
     task = owners.wait_until_running(owners.run("ann", "n1", SERVE, "--publish", "80", "--publish", "8099:80"))
-    addresses, ports = task["addresses"], task["ports"]
+    addresses = task["addresses"]
+    ports = task["ports"]
     assert isinstance(addresses, list)
     assert isinstance(ports, list)
     assert [port["host_port"] for port in ports[1:]] == [8099]
@@ -298,7 +299,8 @@ def test_task_with_open_network_is_reachable_by_other_owners_but_cannot_reach_th
 def test_removed_host_network_state_is_restored_for_running_tasks(
     owners: Owners, server: tuple[str, str, int], taken: str
 ) -> None:
-    far, near = owners.run("ann", "n2", SERVE), owners.run("ann", "n1", SLEEP)
+    far = owners.run("ann", "n2", SERVE)
+    near = owners.run("ann", "n1", SLEEP)
     addresses = owners.wait_until_running(far)["addresses"]
     assert isinstance(addresses, list)
     owners.wait_until_running(near)

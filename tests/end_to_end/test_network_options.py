@@ -32,7 +32,8 @@ pytestmark = [
 ]
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M", "--constraint", "node=n1")
 SLEEP = ("--", "sleep", "1000")
-KILLED, CANCELLED = 20, 10
+KILLED = 20
+CANCELLED = 10
 UDP_ECHO = """
 import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(("0.0.0.0", 9))
@@ -189,7 +190,8 @@ def test_container_cannot_spoof_addresses(host: Host) -> None:
     """Packets leave a container only with its own addresses, even if it is able to forge others."""
     one, task = host.start()
     two, other = host.start()
-    target, eth0 = other["addresses"][0], interface(host, one, "eth0")
+    target = other["addresses"][0]
+    eth0 = interface(host, one, "eth0")
 
     def reaches(*options: str) -> bool:
         ping = ("busybox", "ping", "-c2", "-i0.2", "-W1", *options, target)

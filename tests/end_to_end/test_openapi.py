@@ -15,7 +15,8 @@ from tests.end_to_end.command_line import FOFOCA
 
 pytestmark = [pytest.mark.slow]
 
-SEED, EXAMPLES = "20261223", "4"
+SEED = "20261223"
+EXAMPLES = "4"
 SCHEMATHESIS = str(Path(FOFOCA).with_name("schemathesis"))
 EXCLUDED_OPERATIONS = (
     "post_nodes_name_uncordon", "post_node_accepting",  # the node stays cordoned, so no generated command runs

@@ -55,7 +55,8 @@ def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def publish_wheel(index: Path, name: str, version: str, needs: str) -> None:
     """Add a wheel to a package index in a directory."""
-    project, info = index / name.replace("_", "-"), f"{name}-{version}.dist-info"
+    project = index / name.replace("_", "-")
+    info = f"{name}-{version}.dist-info"
     project.mkdir(parents=True, exist_ok=True)
     with zipfile.ZipFile(project / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
         wheel.writestr(f"{name}.py", f"__version__ = {version!r}\n")
@@ -110,7 +111,8 @@ def test_rerun_issues_the_warnings_of_a_submission(client: library.Client) -> No
 def test_submission_repeated_through_another_node_returns_same_job(client: library.Client) -> None:
     agents = client._operations.cluster.agents()
     first, second = (agents.with_addresses([address]) for address in agents.addresses)
-    home, body = first.get("/v1/version").json()["node"], {"argv": ["true"], "cpu_milli": 100}
+    home = first.get("/v1/version").json()["node"]
+    body = {"argv": ["true"], "cpu_milli": 100}
     submitted = first.request("POST", "/v1/jobs", body, headers={"Idempotency-Key": "k"}).json()
     assert second.post("/v1/jobs", body, home=home, key="k").json()["id"] == submitted["id"]
     with pytest.raises(library.InvalidRequest, match="`key` is missing"):
@@ -140,14 +142,16 @@ def test_remote_exception_has_traceback_and_fails_dependents(pool: library.Execu
 
 
 def test_crash_and_unpicklable_result_are_errors(pool: library.Executor) -> None:
-    crash, lock = pool.submit(lambda: os._exit(3)), pool.submit(lambda: threading.Lock())
+    crash = pool.submit(lambda: os._exit(3))
+    lock = pool.submit(lambda: threading.Lock())
     assert isinstance(crash.exception(TIMEOUT_S), library.JobFailed)
     assert "cannot pickle" in str(lock.exception(TIMEOUT_S))
 
 
 def test_call_without_required_artifact_fails(client: library.Client) -> None:
     with library.Executor(client, cpu=0.1, artifacts=["model.bin"]) as pool:
-        call, results = pool.submit(abs, -1), pool.map(abs, [-2], timeout=TIMEOUT_S)
+        call = pool.submit(abs, -1)
+        results = pool.map(abs, [-2], timeout=TIMEOUT_S)
         with pytest.raises(library.JobFailed, match=r"returned, but .* did not create the artifact model\.bin"):
             call.result(TIMEOUT_S)
         with pytest.raises(library.JobFailed, match=r"model\.bin"):
@@ -182,7 +186,8 @@ def test_running_call_can_be_cancelled(pool: library.Executor) -> None:
 
 
 def test_new_executor_attaches_by_job_id(pool: library.Executor) -> None:
-    call, sweep = pool.submit(pow, 2, 5), pool.map(abs, [-1, -2]).job
+    call = pool.submit(pow, 2, 5)
+    sweep = pool.map(abs, [-1, -2]).job
     with library.Executor() as other:
         assert (other.attach(call.id).result(TIMEOUT_S), list(other.attach_map(sweep.id))) == (32, [1, 2])
         with pytest.raises(library.InvalidArgument, match="attach_map"):
@@ -202,7 +207,8 @@ def test_rerun_of_failed_batches_gives_the_whole_map(pool: library.Executor, tmp
 
 def test_rerun_of_a_future_repeats_only_its_failed_calls(pool: library.Executor, tmp_path: Path) -> None:
     file = tmp_path / "input"
-    kept, failing = pool.submit(os.urandom, 8), pool.submit(file.read_bytes)
+    kept = pool.submit(os.urandom, 8)
+    failing = pool.submit(file.read_bytes)
     last = pool.submit(b"".join, [kept, pool.submit(bytes, failing), failing])
     assert isinstance(last.exception(TIMEOUT_S), library.DependencyFailed)
     assert isinstance(pool.rerun(last).exception(TIMEOUT_S), library.DependencyFailed)
@@ -360,7 +366,8 @@ def test_warning_filter_of_a_package_that_tasks_lack_is_harmless(client: library
 def test_result_does_not_give_its_class_outdated_globals(client: library.Client) -> None:
     exec("LIMIT = 1\nclass Model:\n def limit(self): return LIMIT", script := {"__name__": "__main__"})
     with library.Executor(client, cpu=0.1) as pool:
-        made, stored = pool.submit(script["Model"]), pool.put(script["Model"]())
+        made = pool.submit(script["Model"])
+        stored = pool.put(script["Model"]())
         assert type(made.result(TIMEOUT_S)) is script["Model"]
         script["LIMIT"] = 9
         assert script["Model"]().limit() == 9

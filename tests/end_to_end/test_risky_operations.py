@@ -107,7 +107,8 @@ def test_importing_into_a_volume_in_use(lab: CommandLine) -> None:
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("new"))
-    words, data = ("volume", "import", "used"), archive.getvalue()
+    words = ("volume", "import", "used")
+    data = archive.getvalue()
     listing = "exec", "user", "--", "ls", "/data"
     check_all_modes(lab, *words, danger="in use by user", has_effect=lambda: "new" in lab.ok(*listing).out, data=data)
     code, err = run(lab, words, answer="y", data=data)

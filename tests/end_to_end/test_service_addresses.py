@@ -109,7 +109,8 @@ def test_address_balances_over_instances_from_any_container_of_owner(lab: Comman
     agent.
     """
     deploy(lab, 3)
-    service_address, line = address(lab), "for i in $(seq 8); do wget -qO- http://web:8080; done"
+    service_address = address(lab)
+    line = "for i in $(seq 8); do wget -qO- http://web:8080; done"
     for node in ("n1", "n2"):
         lab.ok("lab", "exec", node, "--", "sysctl", "-qw", f"net.bridge.bridge-nf-call-iptables={filtered}")
     for node in ("n1", "n2"):

@@ -24,7 +24,8 @@ def lab(fofoca: CommandLine) -> CommandLine:
 def test_lab_history_is_replayed(lab: CommandLine, tmp_path: Path) -> None:
     ids = [int(lab.ok("submit", "--cpu", 1, "--time", "20s", "--", "sleep", run_s).out) for run_s in RUNS_S]
     lab.ok("wait", *ids)
-    table, trace = tmp_path / "history.csv", tmp_path / "history.swf"
+    table = tmp_path / "history.csv"
+    trace = tmp_path / "history.swf"
     for file in (table, trace):
         lab.ok("history", "-o", file)
     ran = {int(row.split(",")[0]): row.split(",") for row in table.read_text().splitlines()[1:]}

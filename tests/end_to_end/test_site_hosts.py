@@ -17,7 +17,9 @@ from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
-NAME, UID, GID = "Ana.Silva@research.department.corp.example", 1_234_601_105, 1_234_600_513
+NAME = "Ana.Silva@research.department.corp.example"
+UID = 1_234_601_105
+GID = 1_234_600_513
 GROUPS = range(1_234_610_000, 1_234_610_000 + 7 * 1000, 7)
 HOME = f"/home/{NAME}"
 SMALL = "--quiet --cpu 100m --memory 64M"

@@ -122,7 +122,8 @@ def test_frozen_site_whose_capacity_was_taken_starts_elsewhere(lab: CommandLine)
 
 
 def test_restarting_all_sites_of_application_fails_no_request(lab: CommandLine, tmp_path: Path) -> None:
-    done, before = tmp_path / "done", {f"b:u:patched:{number}": 0 for number in (1, 2, 3)}
+    done = tmp_path / "done"
+    before = {f"b:u:patched:{number}": 0 for number in (1, 2, 3)}
     before = {key: request_site(lab, key)["job"] for key in before}
     requester = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", "patched.br", GATEWAYS[0], done)
     try:
@@ -158,7 +159,8 @@ def test_site_respects_limit_on_jobs_of_all_home_nodes(lab: CommandLine) -> None
 
 
 def test_container_can_mark_only_its_own_site_busy(lab: CommandLine) -> None:
-    job, other = request_site(lab, "b:u:busy:1")["job"], request_site(lab, "b:u:busy:2")["key"]
+    job = request_site(lab, "b:u:busy:1")["job"]
+    other = request_site(lab, "b:u:busy:2")["key"]
     script = (
         "printf 'POST /v1/sites/%s/busy HTTP/1.1\\r\\nContent-Length: 14\\r\\n\\r\\n{\"for_s\": 600}' $KEY | "
         "nc -w 25 $(ip route | awk '/^default/ {print $3}') 8651"
@@ -168,7 +170,8 @@ def test_container_can_mark_only_its_own_site_busy(lab: CommandLine) -> None:
 
 
 def test_no_request_fails_while_sites_node_drains(lab: CommandLine, tmp_path: Path) -> None:
-    key, done = "b:u:drain:1", tmp_path / "done"
+    key = "b:u:drain:1"
+    done = tmp_path / "done"
     old = request_site(lab, key)
     gateway = next(gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" != old["node"])
     requester = lab.start("lab", "exec", "n2", "--", sys.executable, CLIENT, "loop", key, gateway, done)
@@ -233,7 +236,9 @@ def test_no_request_fails_when_sites_host_fails(lab: CommandLine, tmp_path: Path
         for number in range(1, 20)
         if (created := request_site(lab, f"b:u:host{number}:1"))["keeper"] != created["node"]
     )
-    key, lost, done = created["key"], created["node"], tmp_path / "done"
+    key = created["key"]
+    lost = created["node"]
+    done = tmp_path / "done"
     eventually("a second copy of its image", lambda: len(lab.ok("image", "ls", "--json").json[0]["nodes"]) > 1)
     gateway = next(
         gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" not in (lost, created["keeper"])
@@ -258,9 +263,11 @@ def test_no_request_fails_while_site_changes_and_its_controller_fails(lab: Comma
         for number in range(1, 20)
         if (created := request_site(lab, f"b:u:new{number}:1"))["keeper"] != created["node"]
     )
-    key, done = created["key"], tmp_path / "done"
+    key = created["key"]
+    done = tmp_path / "done"
     gateway = next(gateway for number, gateway in enumerate(GATEWAYS, start=1) if f"n{number}" != created["keeper"])
-    node, lost = f"n{gateway[8]}", ""
+    node = f"n{gateway[8]}"
+    lost = ""
     requester = lab.start("lab", "exec", node, "--", sys.executable, CLIENT, "loop", created["hosts"][0], gateway, done)
     try:
         eventually("the first answer", (tmp_path / "asking").exists)

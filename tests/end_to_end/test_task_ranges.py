@@ -19,7 +19,8 @@ SMALL = ("--cpu", "1", "--memory", "32M")
 
 class Arrays:
     def __init__(self, fofoca: CommandLine, runtime: str) -> None:
-        self.fofoca, self.runtime = fofoca, runtime
+        self.fofoca = fofoca
+        self.runtime = runtime
         self.data = Path(f"/var/lib/fofoca-lab-{fofoca.lab}")
 
     def submit(self, count: int, *words: object, line: str = "") -> int:

@@ -107,7 +107,8 @@ def test_import_accepts_compressed_archives_and_refuses_unknown_nodes(lab: Comma
 
 
 def test_import_creates_a_volume_on_the_node_of_its_services_other_volumes(lab: CommandLine) -> None:
-    eve, archive = user(lab, "eve"), bytes(tarfile.RECORDSIZE)
+    eve = user(lab, "eve")
+    archive = bytes(tarfile.RECORDSIZE)
     for name in ("left", "right"):
         assert transfer(eve, "import", name, "--node", "n3", data=archive).returncode == 0
     mounts = ("--image", "busybox", "--volume", "left:/a", "--volume", "right:/b")
@@ -125,7 +126,8 @@ def test_import_creates_a_volume_on_the_node_of_its_services_other_volumes(lab: 
 
 
 def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -> None:
-    ana, bo = user(lab, "ana"), user(lab, "bo")
+    ana = user(lab, "ana")
+    bo = user(lab, "bo")
     run_with_volume(ana, "data", "echo ana >/data/x")
     assert run_with_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
     assert run_with_volume(bo, "data", "ls /data") == ""
@@ -349,7 +351,8 @@ def test_halt_stops_a_container_but_a_drain_does_not(lab: CommandLine, tmp_path:
 
 
 def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandLine) -> None:
-    hal, line = user(lab, "hal"), "echo began >>/a/x; exec sleep 1000"
+    hal = user(lab, "hal")
+    line = "echo began >>/a/x; exec sleep 1000"
     mounts = ("--image", "busybox", "--cpu", "100m", "--init", "--volume", "one:/a", "--volume", "two:/b")
     hal.ok("service", "deploy", "db", *mounts, "--", "sh", "-c", line)
     node = volumes(hal)["one"]
@@ -452,7 +455,8 @@ def test_settings_grant_volume_quota_by_node_and_account(lab: CommandLine) -> No
     lab.ok("settings", "set", "volumes/few", "size_max=1G", "constraints=node=n3", "accounts=physics")
     assert "size_max=1G constraints=node=n3 accounts=physics" in lab.ok("settings", "show").out
     eventually("n3 offers them", lambda: "own" in lab.nodes()["n3"]["labels"].get("volumes", "").split(","))
-    dora, fay = user(lab, "dora"), user(lab, "fay")
+    dora = user(lab, "dora")
+    fay = user(lab, "fay")
     there = ("--image", "busybox", "--volume", "new:/data", "--constraint", "node=n3", "--", "true")
     dora.ok("run", *there)
     assert volumes(dora) == {"new": "n3"}

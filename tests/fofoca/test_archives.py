@@ -20,13 +20,15 @@ def tar_of(*entries: tuple[str, bytes, str]) -> list[bytes]:
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, kind, link in entries:
             entry = tarfile.TarInfo(name)
-            entry.type, entry.linkname = kind, link
+            entry.type = kind
+            entry.linkname = link
             archive.addfile(entry)
     return [buffer.getvalue()]
 
 
 def test_directory_round_trips_and_digest_depends_only_on_content(tmp_path: Path) -> None:
-    source, name = tmp_path / "data", "ação " + "x" * 200
+    source = tmp_path / "data"
+    name = "ação " + "x" * 200
     (source / "empty").mkdir(parents=True)
     (source / name).write_text("one")
     (source / name).chmod(0o700)

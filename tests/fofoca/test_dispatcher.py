@@ -35,9 +35,12 @@ class RecordedJob:
     receiver: Receiver
 
     def __init__(self, job_id: int, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> None:
-        self.id, self.is_cancelled, self.stderr = job_id, False, b""
+        self.id = job_id
+        self.is_cancelled = False
+        self.stderr = b""
         self.secret = secret
-        self.numbers, self.needs = [int(data) for data, _ in calls], [needs for _, needs in calls]
+        self.numbers = [int(data) for data, _ in calls]
+        self.needs = [needs for _, needs in calls]
 
     def cancel(self) -> None:
         self.is_cancelled = True
@@ -50,7 +53,9 @@ class Harness(Dispatcher):
     """A dispatcher without a thread, which records its jobs."""
 
     def __init__(self, *, may_share: bool = True) -> None:
-        self.now, self.jobs, self.count = 0.0, list[RecordedJob](), 0
+        self.now = 0.0
+        self.jobs = list[RecordedJob]()
+        self.count = 0
         super().__init__(self, may_share=may_share, clock=lambda: self.now)
 
     def _start_thread(self) -> None:
@@ -166,7 +171,8 @@ def test_cancelled_dependency_fails_call_without_job() -> None:
 
 
 def test_unreachable_cluster_fails_all_waiting_calls_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    harness, errors = Harness(), [fofoca.NoAgent("n1", "connection refused")]
+    harness = Harness()
+    errors = [fofoca.NoAgent("n1", "connection refused")]
     futures = harness.submit(10)[PROBES:]
 
     def refuse(*_: object) -> None:

@@ -35,14 +35,17 @@ class Network:
         self.cluster = Failover(Agents([parse_address(HOSTS["n1"])], "token"), clock=lambda: self.now)
 
     def run(self, operation: Operation[Any]) -> Any:
-        advance, value = operation.send, None
+        advance = operation.send
+        value = None
         try:
             while True:
-                step, advance = advance(value), operation.send
+                step = advance(value)
+                advance = operation.send
                 try:
                     value = self._perform(step)
                 except ClientError as error:
-                    advance, value = operation.throw, error
+                    advance = operation.throw
+                    value = error
         except StopIteration as stop:
             return stop.value
 

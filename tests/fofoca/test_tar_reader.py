@@ -80,7 +80,8 @@ def describe(top):
     "unpack", [upload, pytest.param(volume, marks=pytest.mark.root(confined=True)), copy_in, copy_out]
 )
 def test_archives_of_common_tools_are_extracted(tmp_path, tool, unpack):
-    top, long_name = tmp_path / "source/top", f"{'d' * 120}/{'é' * 70} and spaces"
+    top = tmp_path / "source/top"
+    long_name = f"{'d' * 120}/{'é' * 70} and spaces"
     (top / long_name).parent.mkdir(parents=True)
     (top / long_name).write_bytes(b"long" * 500)
     (top / "empty").mkdir()

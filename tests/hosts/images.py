@@ -125,7 +125,8 @@ class Image:
             _make_file_system(self._clone, disk, "3G")
 
     def _install(self) -> None:
-        stamp, wanted = self.directory / "installed", _digest(INSTALLED[self.variant], LOCAL_REPOSITORY)
+        stamp = self.directory / "installed"
+        wanted = _digest(INSTALLED[self.variant], LOCAL_REPOSITORY)
         if stamp.exists() and stamp.read_text() == wanted:
             return
         stamp.unlink(missing_ok=True)

@@ -29,7 +29,8 @@ def mount_home(host: Host) -> None:
 
 def changes(host: Host, *, installed: bool = True) -> list[str]:
     """Return the changes that Fofoca must not make. If it is not `installed`, this includes its leftovers."""
-    before, after = json.loads(host.disk.with_suffix(".state").read_text()), json.loads(_snapshot(host))
+    before = json.loads(host.disk.with_suffix(".state").read_text())
+    after = json.loads(_snapshot(host))
     differences = host_state.differences(before, after, installed)
     return [line for line in differences if not (AUTOMOUNTED.match(line) or SIZED_AT_BOOT.match(line))]
 

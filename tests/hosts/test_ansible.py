@@ -169,7 +169,8 @@ def test_role_upgrades_a_host_and_changes_its_labels(hosts: list[Host], playbook
 def test_rpm_upgrade_restarts_only_the_agent(rpm_host: Host) -> None:
     """A reinstallation runs the same scripts with the same arguments as an upgrade."""
     agent_pid = "systemctl is-active --quiet fofoca && systemctl show --property MainPID fofoca"
-    agent, server = rpm_host.run(agent_pid), rpm_host.run(SERVER_PID)
+    agent = rpm_host.run(agent_pid)
+    server = rpm_host.run(SERVER_PID)
     rpm_host.run("rpm --reinstall /var/cache/fofoca.rpm")
     assert rpm_host.run(agent_pid) != agent
     rpm_host.wait_until("fofoca cluster | grep '1 more host can fail'")

@@ -250,7 +250,8 @@ def test_ssh_session_needs_a_job_and_joins_it(host: Host) -> None:
 
 def test_login_job_can_open_only_its_own_gpus(host: Host) -> None:
     """Two devices that have no effect when opened act as GPUs. A reboot removes them."""
-    extra, config = 'extra = { gpu = ["/dev/gpu0", "/dev/gpu1"] }', "/etc/fofoca/agent.toml"
+    extra = 'extra = { gpu = ["/dev/gpu0", "/dev/gpu1"] }'
+    config = "/etc/fofoca/agent.toml"
     host.run(f"mknod -m 666 /dev/gpu0 c 10 200 && mknod -m 666 /dev/gpu1 c 10 237 && cp {config} /root")
     host.run(f"grep -qx '.resources.' {config} || echo '[resources]' >>{config}")
     host.run(f"sed -i '/^.resources.$/a {extra}' {config} && systemctl restart fofoca")

@@ -35,7 +35,8 @@ SPEC = JobSpec("job", ("true",), Resources(100, MIB))
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.one_of(st.none(), st.integers(0, 20))), max_size=60))
 def test_timers_fire_in_order_of_latest_deadlines(steps):
-    timers, model = Timers(), {}
+    timers = Timers()
+    model = {}
     for name, at in steps:
         if at is None:
             timers.cancel(("kind", name))

@@ -15,7 +15,8 @@ from tests.scheduler.services.test_services import ServiceCluster, version
 from tests.scheduler.sites.test_site_controller import KEY, SiteHarness, awake, site
 from tests.scheduler.test_whole_cluster import SPEC
 
-OLD, NEW = b"old-ciphertext" * 4, b"new-ciphertext" * 4
+OLD = b"old-ciphertext" * 4
+NEW = b"new-ciphertext" * 4
 FILES = Files(secrets=(Secret("p", sealed=OLD),))
 ROTATION = ReencryptSecrets({OLD: NEW})
 
@@ -58,7 +59,8 @@ def test_new_ciphertexts_reach_every_ledger_row_and_restart_nothing():
         disks = (host.disk.items() for host in hosts)
         return {table for disk in disks for table, rows in disk if any(ciphertext in row for row in rows.values())}
 
-    tables, before = tables_with(OLD), cluster.show()
+    tables = tables_with(OLD)
+    before = cluster.show()
     assert tables >= {"jobs", "allocations", "services", "schedules"}
     for host in hosts:
         host.post(ROTATION)

@@ -19,7 +19,8 @@ from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 
 def forecast(cluster: Cluster, spec: JobSpec, owner: str = "user") -> Forecast:
-    agent, now = cluster.agent("n2"), cluster.world.hosts["n2"].clock()
+    agent = cluster.agent("n2")
+    now = cluster.world.hosts["n2"].clock()
     headroom = cluster.agent(agent.leader).quota_headroom(agent.quota_draws(owner, spec, now))
     return agent.forecast(owner, spec, now, headroom)
 
@@ -27,7 +28,8 @@ def forecast(cluster: Cluster, spec: JobSpec, owner: str = "user") -> Forecast:
 @pytest.mark.parametrize("gang", [None, Gang(nodes=2)])
 @pytest.mark.parametrize("quota", ["user/user", "licence/solver"])
 def test_forecast_reports_a_quota_in_use(quota: str, gang: Gang | None) -> None:
-    cluster, tasks = Cluster(run_mean_s=1e6), gang.size if gang else 1
+    cluster = Cluster(run_mean_s=1e6)
+    tasks = gang.size if gang else 1
     licensed = quota.startswith("licence")
     set_setting(
         cluster, quota, Licence(count=tasks) if licensed else User(cpu_milli_max=tasks * SPEC.request.cpu_milli)

@@ -74,7 +74,8 @@ def test_schedule_runs_without_a_majority_of_hosts_if_etcd_grants_the_claim():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_claims_allow_one_run_per_time_if_both_sides_of_a_partition_reach_etcd(seed):
-    cluster, rng = EtcdScheduleCluster(nodes=4, seed=seed), random.Random(seed)
+    cluster = EtcdScheduleCluster(nodes=4, seed=seed)
+    rng = random.Random(seed)
     cluster.set("5s")
     for _ in range(3):
         side = tuple(rng.sample(sorted(cluster.world.hosts), rng.choice([1, 2])))
@@ -171,7 +172,8 @@ def test_spent_budget_counts_once_whatever_happens_to_its_home(fate):
     job = cluster.submit("n3", replace(GPU_TASK, time_limit_s=60.0))
     cluster.run(70 + cluster.world.config.usage_interval_s)
     assert cluster.agent("n3").job_state(job) is State.FAILED
-    copies, usage = copy_usage(cluster, "n3"), cluster.agent("n3").usage()
+    copies = copy_usage(cluster, "n3")
+    usage = cluster.agent("n3").usage()
     assert not copy_usage(cluster, "n3")
     host = cluster.world.hosts["n3"]
     host.lose_power()
@@ -217,6 +219,7 @@ def test_cancelled_task_is_charged_for_the_time_before_its_home_restarted():
     cluster.run(10)
     home.request(CancelJob(job, home.unix()), id)
     cluster.run(30)
-    (task,), (row,) = cluster.agent("n1").job(job).tasks, cluster.agent("n1").usage()
+    (task,) = cluster.agent("n1").job(job).tasks
+    (row,) = cluster.agent("n1").usage()
     assert task.result.run_s > 60
     assert (row.used.attempts, row.used.run_ms) == (1, pytest.approx(1000 * task.result.run_s, abs=200))

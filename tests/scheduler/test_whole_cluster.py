@@ -176,7 +176,8 @@ def test_explanation_names_excluding_constraint():
 def test_oversized_job_is_unschedulable_even_if_all_nodes_are_cordoned():
     cluster = Cluster(nodes=1)
     cluster.world.hosts["n1"].post(SetAccepting(False))
-    small, giant = cluster.submit("n1"), cluster.submit("n1", replace_spec(request=Resources(64_000, MIB)))
+    small = cluster.submit("n1")
+    giant = cluster.submit("n1", replace_spec(request=Resources(64_000, MIB)))
     assert cluster.agent("n1").explain(small).unschedulable == ""
     assert cluster.agent("n1").explain(giant).unschedulable == "the job requests 64 cores, and the largest node has 1"
 
@@ -266,7 +267,8 @@ def test_placement_by_home_is_explained_with_alternative_nodes():
 
 def test_node_lists_jobs_that_it_runs_for_other_homes() -> None:
     """While a home is unreachable, this list is the only information about its jobs."""
-    cluster, job_ids = Cluster(run_mean_s=500.0), list[int]()
+    cluster = Cluster(run_mean_s=500.0)
+    job_ids = list[int]()
     array = msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
     cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
     cluster.run(1)

@@ -77,7 +77,8 @@ def test_single_user_on_one_processor_nodes_matches_easy_backfilling(seed: int) 
 def test_user_with_less_usage_starts_first() -> None:
     """Ana's first job fills the cluster for an hour. Her other jobs were submitted before Ben's."""
     work = workload([(0, 3600, 8), (1, 3600, 8), (2, 3600, 8), (3, 3600, 8)])
-    ana, ben = Details("ana"), Details("ben")
+    ana = Details("ana")
+    ben = Details("ben")
     assert starts(work, [ana] * 4) == [0, 3600, 7200, 10_800]
     assert starts(work, [ana, ana, ana, ben]) == [0, 3600, 10_800, 7200]
 
@@ -134,12 +135,14 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
     begin = 1_800_000_123.0
     clock = WallClock()
     clock.sync(0.0, begin)
-    counters, charges = UsageCounters(clock, ClusterSettings()), Charges(7 * 86_400.0, begin)
+    counters = UsageCounters(clock, ClusterSettings())
+    charges = Charges(7 * 86_400.0, begin)
     reported: dict[tuple[str, str], float] = {}
     now = 0.0
     for _ in range(200):
         now += rng.expovariate(1 / 20_000)
-        owner, core_s = ("", rng.choice(["ana", "ben", "eve"])), rng.randrange(1, 10_000)
+        owner = ("", rng.choice(["ana", "ben", "eve"]))
+        core_s = rng.randrange(1, 10_000)
         charges.add(now, owner, core_s)
         key = UsageKey(int((begin + now) // 86_400), *owner)
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
@@ -165,7 +168,8 @@ def mixed(jobs: int, seed: int) -> tuple[Workload, list[Details]]:
 
     No two events are simultaneous, because agents do not guarantee the order of such events.
     """
-    work, rng = lublin(jobs, processors=16, seed=seed, load=1.2), random.Random(seed)
+    work = lublin(jobs, processors=16, seed=seed, load=1.2)
+    rng = random.Random(seed)
     work.submit_s = [submit_s + index * 0.3719 % 1 for index, submit_s in enumerate(work.submit_s)]
     work.sort()
     details = []
@@ -211,7 +215,8 @@ def test_incremental_reservations_match_recomputed_ones(
         rules = Rules(details.__getitem__, TIERS[1:], "conservative", outages=[Outage(1, 20_000.0, 30_000.0)])
         return replay_jobs(work, 56, "fofoca", planner=AgentsQueue(hosts, rules)).starts_s
 
-    incremental, update_times = conservative(), BackfillPlan._update_times
+    incremental = conservative()
+    update_times = BackfillPlan._update_times
 
     def update_all_times(plan, now, reservation):
         reservation.reset(reservation.scope)
@@ -259,7 +264,8 @@ def test_processor_pool_is_planned_like_one_processor_nodes() -> None:
 
 
 def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> None:
-    cluster, settings = tmp_path / "cluster.toml", tmp_path / "settings.json"
+    cluster = tmp_path / "cluster.toml"
+    settings = tmp_path / "settings.json"
     cluster.write_text('[[node]]\nname = "big"\ncount = 8\ncpu = 8\nmemory = "64G"\n')
     settings.write_text(json.dumps([{"kind": "user", "name": "u3", "tasks_max": 1}]))
     words = [
@@ -317,7 +323,8 @@ def test_settings_select_fofoca_policy_by_default(tmp_path: Path) -> None:
 
 
 def test_sacct_trace_provides_users_accounts_and_partitions(tmp_path: Path) -> None:
-    dump, settings = tmp_path / "dump.txt", tmp_path / "settings.json"
+    dump = tmp_path / "dump.txt"
+    settings = tmp_path / "settings.json"
     lines = ["JobID|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocCPUS"]
     for number in range(1, 5):
         lines.append(f"{number}|ana|physics|gpu|2026-03-02T10:00:0{number}|2026-03-02T10:00:0{number}|60|2|2")

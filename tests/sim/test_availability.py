@@ -14,7 +14,9 @@ from sim.replay.availability import Profile, Releases
 @pytest.mark.parametrize("seed", range(5))
 def test_expected_capacity_releases_match_sorted_list_model(seed: int) -> None:
     rng = random.Random(seed)
-    releases, plain, now = Releases(), [], 0
+    releases = Releases()
+    plain = []
+    now = 0
     for _ in range(2000):
         action = rng.random()
         if action < 0.6 or not plain:
@@ -55,9 +57,11 @@ def test_removing_unknown_capacity_release_raises_key_error() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_availability_profile_matches_per_second_array_model(seed: int) -> None:
     rng = random.Random(seed)
-    profile, plain = Profile(0, 10), [10] * 400
+    profile = Profile(0, 10)
+    plain = [10] * 400
     for _ in range(400):
-        need, length = rng.randrange(1, 11), rng.randrange(1, 30)
+        need = rng.randrange(1, 11)
+        length = rng.randrange(1, 30)
         fitting = (at for at in range(300) if min(plain[at : at + length]) >= need)
         start = profile.earliest(need, length)
         assert start == next(fitting, start), f"seed {seed}"

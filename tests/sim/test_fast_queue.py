@@ -29,12 +29,16 @@ PARTITIONS: Settings = [
 
 def scenario(jobs: int, cluster: Cluster, settings: Settings, gap_s: float) -> Scenario:
     """Return a busy cluster with jobs of several sizes. Jobs use GPUs and several nodes if the cluster has them."""
-    rng, work, now_s = Random(1), Workload("mixed"), 0.0
+    rng = Random(1)
+    work = Workload("mixed")
+    now_s = 0.0
     for number in range(jobs):
         now_s += rng.expovariate(1 / gap_s)
         nodes = rng.choice((1, 1, 1, 1, 1, 2, 3)) if cluster.node_count > 1 else 1
         gpus = rng.choice((0, 0, 0, 1, 2)) if GPU in cluster.types and nodes == 1 else 0
-        need, run_s, user = nodes * rng.choice((1, 2, 4, 8, 16)), rng.uniform(100, 3000), rng.randrange(5)
+        need = nodes * rng.choice((1, 2, 4, 8, 16))
+        run_s = rng.uniform(100, 3000)
+        user = rng.randrange(5)
         work.append(Job(number, now_s, run_s, 3000 if run_s > 600 else 600, need, user))
         memory_mib = need * rng.choice((1024, 4096))
         work.details.append(Details(f"u{user}", "", "gpu" * bool(gpus), memory_mib, gpus, nodes, qos="normal"))
@@ -49,7 +53,8 @@ def test_jobs_start_at_the_same_times_without_a_choice_of_nodes(limits: Settings
 
 def test_waits_match_with_partitions_limits_and_fair_share() -> None:
     exact = scenario(1500, Cluster((CPU, GPU)), [*PARTITIONS, *LIMITS], 150)
-    fast, real = summarise(exact._replace(fast=JobCache()).replay()), summarise(exact.replay())
+    fast = summarise(exact._replace(fast=JobCache()).replay())
+    real = summarise(exact.replay())
     assert real.mean_wait_s > 300
     assert (fast.mean_wait_s, fast.p95_wait_s) == pytest.approx((real.mean_wait_s, real.p95_wait_s), rel=0.15)
 
@@ -76,9 +81,11 @@ def test_backlog_behind_a_limit_is_not_queued_again_for_every_job() -> None:
 def test_no_node_is_overbooked_and_jobs_stay_in_their_partition() -> None:
     busy = scenario(1000, Cluster((CPU, GPU)), PARTITIONS, 80)._replace(fast=JobCache())
     placed: dict[int, tuple[str, ...]] = {}
-    starts, work = busy.replay(on_start=placed.__setitem__).starts_s, busy.source.workload
+    starts = busy.replay(on_start=placed.__setitem__).starts_s
+    work = busy.source.workload
     times = [((starts[job] or 0) + work.run_s[job] * ends, 1 - 2 * ends, job) for job in placed for ends in (0, 1)]
-    hosts, used = {host.name: host for host in busy.hosts}, Counter[tuple[str, int]]()
+    hosts = {host.name: host for host in busy.hosts}
+    used = Counter[tuple[str, int]]()
     assert len(placed) == len(work)
     for _, sign, job in sorted(times):
         details = work.details[job]

@@ -21,7 +21,10 @@ def share(request: tuple[int, int], free: tuple[int, int], capacity: tuple[int, 
 @pytest.mark.slow
 def test_free_capacity_index_matches_linear_scan(seed: int, shapes: int) -> None:
     rng = random.Random(seed)
-    index, capacity, free, held = FreeIndex(), {}, {}, []
+    index = FreeIndex()
+    capacity = {}
+    free = {}
+    held = []
     for node in range(120):
         capacity[node] = free[node] = rng.choice(SHAPES[:shapes])
         index.add(node, *capacity[node])
@@ -34,7 +37,8 @@ def test_free_capacity_index_matches_linear_scan(seed: int, shapes: int) -> None
         wanted = (rng.choice((1, 3, 250, 1000, 4000, 9000)), rng.choice((0, 1, 512, 1000, 8192, 30_000)))
         fits = [node for node in free if free[node][0] >= wanted[0] and free[node][1] >= wanted[1]]
         rated = [(share(wanted, free[node], capacity[node]), node) for node in fits]
-        tightest, emptiest = index.best_fit(*wanted), index.spread(*wanted)
+        tightest = index.best_fit(*wanted)
+        emptiest = index.spread(*wanted)
         assert (tightest and tightest.node) == (min(rated)[1] if rated else None), f"seed {seed}"
         expected_emptiest = max(rated, key=lambda pair: (pair[0], -pair[1]))[1] if rated else None
         assert (emptiest and emptiest.node) == expected_emptiest, f"seed {seed}"

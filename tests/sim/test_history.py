@@ -81,7 +81,8 @@ def test_swf_has_real_wait_times_and_same_jobs_as_csv(history: Path, tmp_path: P
     work, starts = to_workload(TASKS, "x")
     with (tmp_path / "h.swf").open("w") as out:
         write_swf(out, work, 6, starts)
-    again, csv = read_swf(tmp_path / "h.swf").workload, read_batch(history).workload
+    again = read_swf(tmp_path / "h.swf").workload
+    csv = read_batch(history).workload
     for column in ("submit_s", "run_s", "estimate_s", "needs"):
         assert getattr(again, column) == pytest.approx(getattr(csv, column), abs=0.001)
     waits = [float(line.split()[2]) for line in (tmp_path / "h.swf").read_text().splitlines() if line[0] != ";"]
@@ -121,7 +122,8 @@ def test_pagination_resumes_in_middle_of_job() -> None:
             done = index != 3 or number == 2001
             result = Result(exit_code=0, started_unix_s=START_UNIX_S, ended_unix_s=START_UNIX_S + 1)
             job.put(index, TaskRecord(State.SUCCEEDED, 1, "n1", result=result) if done else TaskRecord())
-    seen, after = [], (0, 0)
+    seen = []
+    after = (0, 0)
     while after is not None:
         page, after = ended_tasks(jobs, None, after, 7)  # type: ignore[assignment]
         seen += [(task.job, task.index) for task in page]

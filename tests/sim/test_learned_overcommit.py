@@ -114,7 +114,8 @@ def test_only_known_rule_names_are_accepted() -> None:
 
 
 def test_planetlab_and_bitbrains_directories_are_read_unmodified(tmp_path: Path) -> None:
-    lab, bitbrains = tmp_path / "lab", tmp_path / "rnd"
+    lab = tmp_path / "lab"
+    bitbrains = tmp_path / "rnd"
     lab.mkdir()
     bitbrains.mkdir()
     (lab / "host_a").write_text("5\n120\n0\n")

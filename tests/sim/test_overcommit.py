@@ -66,7 +66,8 @@ def test_task_furthest_above_its_request_is_killed() -> None:
         seed=0,
     )
     drawn = [next(islice(grows.of(number, 0.0), 1, 2), Step(0, 0, 0)).memory for number in range(20)]
-    calm, wild = drawn.index(0), drawn.index(12)
+    calm = drawn.index(0)
+    wild = drawn.index(12)
     visits = [Visit(0.0, inf, Demand(10, GIB)) for _ in range(max(calm, wild) + 1)] + [Visit(20.0, 21.0, Demand(1, 1))]
     run = overcommit(nodes(2), visits, "best-fit", Ratios(1, 1), grows)
     assert run.oom_kills > 0

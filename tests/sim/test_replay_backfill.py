@@ -184,7 +184,8 @@ def workloads(draw: st.DrawFn) -> list[Job]:
             max_size=40,
         )
     )
-    jobs, now = [], 0
+    jobs = []
+    now = 0
     for gap, run, slack, need in rows:
         now += gap
         jobs.append(Job(now, run, run + slack, need))
@@ -205,7 +206,8 @@ def test_fast_planner_matches_reference_start_times(policy: str, jobs: list[Job]
 @pytest.mark.slow
 def test_fast_planner_matches_reference_on_long_queues(policy: str, seed: int) -> None:
     rng = random.Random(seed)
-    now, jobs = 0.0, []
+    now = 0.0
+    jobs = []
     for _ in range(140):
         now += rng.choice((0, 0, 1, 2.5))
         run = rng.choice((1, 3, 10.25, 40, 100))
@@ -274,8 +276,11 @@ def test_conservative_job_starts_by_its_first_reservation(jobs: list[Job]) -> No
 @given(seed=st.integers(0, 1 << 30))
 def test_withdrawing_pending_jobs_matches_reference(policy: str, seed: int) -> None:
     rng = random.Random(seed)
-    fast, plain = PLANNERS[policy](8), REFERENCE_PLANNERS[policy](8)
-    now, waits, runs = 0.0, set(), {}
+    fast = PLANNERS[policy](8)
+    plain = REFERENCE_PLANNERS[policy](8)
+    now = 0.0
+    waits = set()
+    runs = {}
     for job in range(60):
         now += rng.randrange(3)
         while plain.wake_s <= now:
@@ -286,7 +291,8 @@ def test_withdrawing_pending_jobs_matches_reference(policy: str, seed: int) -> N
             runs.update(dict.fromkeys(results[0], due))
         action = rng.random()
         if action < 0.5 or not (waits or runs):
-            need, estimate = rng.randrange(1, 9), rng.randrange(1, 20)
+            need = rng.randrange(1, 9)
+            estimate = rng.randrange(1, 20)
             waits.add(job)
             results = [list(planner.submitted(now, job, need, estimate)) for planner in (fast, plain)]
         elif action < 0.65 and waits:

@@ -82,7 +82,8 @@ def test_bad_input_prints_one_line_and_exits_with_code_2(words: tuple[object, ..
 
 @pytest.fixture
 def lists(tmp_path: Path) -> tuple[Path, Path]:
-    nodes, pods = tmp_path / "nodes.csv", tmp_path / "pods.csv"
+    nodes = tmp_path / "nodes.csv"
+    pods = tmp_path / "pods.csv"
     rows = "".join(f"n{index},16000,65536,4,T4\n" for index in range(10))
     nodes.write_text("sn,cpu_milli,memory_mib,gpu,model\n" + rows)
     rows = "".join(f"p{index},1000,1024,1,{300 + index % 8 * 100},\n" for index in range(40))
@@ -166,7 +167,8 @@ def test_replay_through_real_scheduler_matches_central_planner(tmp_path: Path) -
     trace = tmp_path / "start.swf"
     trace.write_text("".join(SMALL.read_text().splitlines(keepends=True)[:150]))
     words = (trace, "--homes", "3", "--json")
-    ours, central = json.loads(fofoca(*words).stdout), json.loads(fofoca(trace, "--json").stdout)
+    ours = json.loads(fofoca(*words).stdout)
+    central = json.loads(fofoca(trace, "--json").stdout)
     assert central["mean_wait_s"] > 1000, "the jobs must compete for the cluster"
     assert (ours["jobs"], ours["jobs_unfinished"]) == (central["jobs"], 0)
     assert ours["mean_wait_s"] == pytest.approx(central["mean_wait_s"], rel=0.05, abs=5)

@@ -96,7 +96,8 @@ def test_surviving_nodes_lead_queue_and_accept_jobs(lost: tuple[int, ...], homes
 
 
 def test_failure_list_applies_to_agent_replay_and_central_planner(tmp_path: Path) -> None:
-    trace, failures = tmp_path / "trace.swf", tmp_path / "failures.csv"
+    trace = tmp_path / "trace.swf"
+    failures = tmp_path / "failures.csv"
     trace.write_text("; MaxProcs: 2\n" + "".join(f"{n} 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n" for n in (1, 2)))
     failures.write_text("node,down_s,up_s\nn1,20,200\n")
     words = [str(trace), "--failures", str(failures)]

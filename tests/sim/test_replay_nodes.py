@@ -20,7 +20,8 @@ from sim.traces.openb import read_nodes, read_pods, read_visits
 
 ROOT = Path(__file__).parents[2]
 TRACE_DIR = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces") / "openb"
-NODES, PODS = TRACE_DIR / "openb_node_list_gpu_node.csv", TRACE_DIR / "openb_pod_list_default.csv"
+NODES = TRACE_DIR / "openb_node_list_gpu_node.csv"
+PODS = TRACE_DIR / "openb_pod_list_default.csv"
 published = pytest.mark.skipif(
     not PODS.exists(), reason=f"no {PODS.name} in {TRACE_DIR}; FOFOCA_TRACES names its parent"
 )
@@ -40,7 +41,8 @@ published = pytest.mark.skipif(
 )
 @pytest.mark.slow
 def test_openb_allocation_matches_published_figures(policy: str, per_cent: float) -> None:
-    specs, pods = read_nodes(NODES)[0], read_pods(PODS)[0]
+    specs = read_nodes(NODES)[0]
+    pods = read_pods(PODS)[0]
     runs = [place(specs, inflate(pods, specs, 130, seed), policy, seed) for seed in range(2)]
     assert 100 * sum(run.allocated_fraction for run in runs) / 2 == pytest.approx(per_cent, abs=1)
 
@@ -121,7 +123,8 @@ def test_spread_uses_all_nodes_and_best_fit_uses_few() -> None:
 
 def test_clustering_separates_task_kinds_while_idle_nodes_remain() -> None:
     specs = [NodeSpec(str(index), 64_000, 1000, 4, "T4") for index in range(3)]
-    share, whole = Demand(1000, 10, 1, 500), Demand(1000, 10, 1, 1000)
+    share = Demand(1000, 10, 1, 500)
+    whole = Demand(1000, 10, 1, 1000)
     tasks = place(
         specs, [share, whole, share, whole, Demand(1000, 10, 4, 1000), whole], "clustering", landed=True
     ).tasks
@@ -245,7 +248,8 @@ def test_invalid_node_list_is_rejected(tmp_path: Path, text: str, why: str) -> N
 
 
 def test_gpu_columns_are_optional(tmp_path: Path) -> None:
-    nodes, pods = tmp_path / "nodes.csv", tmp_path / "pods.csv"
+    nodes = tmp_path / "nodes.csv"
+    pods = tmp_path / "pods.csv"
     nodes.write_text("sn,cpu_milli,memory_mib\nn1,8000,1024\n")
     pods.write_text("cpu_milli,memory_mib\n1000,64\n")
     assert read_nodes(nodes)[0] == [NodeSpec("n1", 8000, 1024)]

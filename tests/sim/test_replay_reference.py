@@ -35,7 +35,8 @@ def odd_lines(seed: int, count: int = 60) -> list[str]:
     for number in range(1, count + 1):
         run = rng.choice((-1, 0, 0, 1, 5, 9, 10, 11, 60))
         limit = rng.choice((-1, 0, 1, 5, 10, 60, 100))
-        allocated, requested = rng.choice((-1, 0, 1, 2, 4, 7, 8, 9)), rng.choice((-1, 0, 1, 3, 8, 12))
+        allocated = rng.choice((-1, 0, 1, 2, 4, 7, 8, 9))
+        requested = rng.choice((-1, 0, 1, 3, 8, 12))
         lines.append(line(number, rng.choice((-1, *range(0, 40, 5))), run, allocated, requested, limit))
     return lines
 
@@ -44,14 +45,19 @@ def reference_parse(lines: list[str], machine: int, strong: bool) -> list[Refere
     jobs = []
     for line in lines:
         f = [int(word) for word in line.split()]
-        submit, run, allocated, requested, limit = f[1], f[3], f[4], f[7], f[8]
+        submit = f[1]
+        run = f[3]
+        allocated = f[4]
+        requested = f[7]
+        limit = f[8]
         need = requested if requested > 0 else allocated
         if submit < 0 or need <= 0:
             continue
         if strong:
             if max(allocated, requested) > machine or run <= 0 or limit <= 0:
                 continue
-            run, estimate = min(run, limit), limit
+            run = min(run, limit)
+            estimate = limit
         else:
             if run < 0 or need > machine:
                 continue
@@ -66,7 +72,9 @@ def reference_replay(jobs: list[ReferenceJob], machine: int, policy: str, clairv
     At equal times, submissions come first, then completions in the order of their starts. A job that has reached its
     estimated end at an event counts as free from then on.
     """
-    coming, running, waiting = list(jobs), [], []
+    coming = list(jobs)
+    running = []
+    waiting = []
     starts: dict[int, int] = {}
     due: set[int] = set()
 
@@ -116,7 +124,8 @@ def test_unusual_traces_are_read_and_replayed_like_reference(seed: int, strong: 
     lines = odd_lines(seed)
     path = tmp_path / "odd.swf.gz"
     path.write_bytes(gzip.compress(("; MaxProcs: 8\r\n;\r\n" + "\r\n".join(lines) + "\r\n\r\n").encode()))
-    trace, expected = read_swf(path, strong=strong), reference_parse(lines, 8, strong)
+    trace = read_swf(path, strong=strong)
+    expected = reference_parse(lines, 8, strong)
     assert trace.bad.count == 0
     assert sum(trace.left_out.values()) + len(expected) == len(lines)
     work = trace.workload

@@ -149,7 +149,8 @@ def test_job_in_two_monthly_dumps_counts_once_with_full_run_time(tmp_path: Path)
 
 
 def test_concatenated_histories_and_workloads_have_each_task_once(tmp_path: Path) -> None:
-    history, swf = tmp_path / "history.csv", tmp_path / "joined.swf"
+    history = tmp_path / "history.csv"
+    swf = tmp_path / "joined.swf"
     month = "job,index,batch,submit_unix_s,start_unix_s,end_unix_s,run_s,limit_s,processors,owner,ran"
     month += ",cpu_milli,memory_bytes\n"
     month += "".join(f"5,{index},1,100,110,170,60,90,1,ann,1,1000,1048576\n" for index in (0, 1))
@@ -194,7 +195,8 @@ def test_locale_specific_dates_and_thousands_separators_are_read(text: str, tmp_
 
 
 def test_ambiguous_decimal_point_is_rejected_until_mapping_sets_separator(tmp_path: Path) -> None:
-    path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
+    path = tmp_path / "jobs.csv"
+    mapping = tmp_path / "jobs.toml"
     path.write_text("Submitted;Run;Cores\n05.02.2026;3.600;16\n05.02.2026;600;1.024\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}\n'
     mapping.write_text(text)
@@ -208,7 +210,8 @@ def test_ambiguous_decimal_point_is_rejected_until_mapping_sets_separator(tmp_pa
 
 
 def test_ambiguous_date_is_rejected_until_mapping_sets_date_format(tmp_path: Path) -> None:
-    path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
+    path = tmp_path / "jobs.csv"
+    mapping = tmp_path / "jobs.toml"
     path.write_text("Submitted,Run,Cores\n1/2/2026 0:00,60,1\n3/2/2026 0:00,60,1\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}'
     mapping.write_text(text)
@@ -245,7 +248,8 @@ NODE = {
 
 
 def test_kubernetes_pods_and_nodes_are_read_from_kubectl_output(tmp_path: Path) -> None:
-    pods, nodes = tmp_path / "pods.json", tmp_path / "nodes.json"
+    pods = tmp_path / "pods.json"
+    nodes = tmp_path / "nodes.json"
     pods.write_text(json.dumps({"kind": "List", "items": [POD]}, indent=4))
     nodes.write_text(json.dumps(NODE))
     assert read_visits(pods)[0] == [(START_UNIX_S, START_UNIX_S + 3600, Demand(4000, 1536, 2, 1000))]
@@ -259,10 +263,12 @@ def test_kubernetes_fields_are_used_or_reported(tmp_path: Path) -> None:
     tainted, cordoned = (
         {**NODE, "spec": node_spec} for node_spec in ({"taints": [{"key": "a"}]}, {"unschedulable": True})
     )
-    pods, nodes = tmp_path / "pods.json", tmp_path / "nodes.json"
+    pods = tmp_path / "pods.json"
+    nodes = tmp_path / "nodes.json"
     pods.write_text(json.dumps({**POD, "spec": spec}))
     nodes.write_text(json.dumps({"items": [tainted, cordoned]}))
-    (visits, about_pods), (specs, about_nodes) = read_visits(pods), read_nodes(nodes)
+    (visits, about_pods) = read_visits(pods)
+    (specs, about_nodes) = read_nodes(nodes)
     assert (visits[0].demand.cpu_milli, len(specs)) == (3000, 1)
     notes = "\n".join(about_pods.assumed + about_nodes.assumed)
     for expected in ("newField of 1 pod", "hostPort", "hugepages-2Mi", "taints of 1 node", "1 cordoned", "per node"):
@@ -271,7 +277,9 @@ def test_kubernetes_fields_are_used_or_reported(tmp_path: Path) -> None:
 
 
 def test_omissions_and_assumptions_are_reported_and_many_bad_rows_abort(tmp_path: Path) -> None:
-    trace, mapping, report = tmp_path / "jobs.csv", tmp_path / "jobs.toml", tmp_path / "report.html"
+    trace = tmp_path / "jobs.csv"
+    mapping = tmp_path / "jobs.toml"
+    report = tmp_path / "report.html"
     mapping.write_text(
         'submit = {column = "at", unit = "s"}\nrun = {column = "ran", unit = "s"}\nprocessors = {column = "gpus"}'
     )

@@ -88,7 +88,8 @@ def test_real_dump_with_edge_cases_is_read_correctly() -> None:
 def test_processors_are_read_from_tres_lists(tmp_path: Path) -> None:
     rows = [line.split("|") for line in FULL.read_text().splitlines() if "|a|b|" not in line]
     only = "\n".join("|".join(row[column] for column in (1, 4, 7, 10, 11, 17, 18)) for row in rows)
-    whole, listed = read_sacct(FULL).workload, read_sacct(write(tmp_path, only + "\n")).workload
+    whole = read_sacct(FULL).workload
+    listed = read_sacct(write(tmp_path, only + "\n")).workload
     assert [tuple(job) for job in listed] == [tuple(job) for job in whole]
 
 

@@ -48,7 +48,8 @@ def _parse_options() -> argparse.Namespace:
         parser.error("--replay and --store apply only to random plans, so omit --workload")
     if unknown := set(options.planted or ()) - planted.load().keys():
         parser.error(f"{planted.TABLE} has no fault named {', '.join(sorted(unknown))}")
-    patterns, options.workload = options.workload or (), []
+    patterns = options.workload or ()
+    options.workload = []
     for pattern in patterns:
         names = [*PURPOSEFUL, RANDOM] if pattern == "all" else fnmatch.filter(WORKLOADS, pattern)
         if not names:

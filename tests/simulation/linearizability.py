@@ -43,7 +43,8 @@ def _anomalies_of(operations: Sequence[Operation]) -> Iterator[str]:
                 return
             effective.append(source)
     successors = {operation.seen: operation.value for operation in effective if operation.value}
-    positions, value = {b"": 0.0}, b""
+    positions = {b"": 0.0}
+    value = b""
     while (value := successors.get(value, b"")) not in positions:
         positions[value] = len(positions)
     if lost := [operation.value for operation in effective if operation.value not in positions]:

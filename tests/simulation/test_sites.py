@@ -105,10 +105,8 @@ async def test_hostname_is_unknown_only_if_every_controller_responded(simulation
 @simulated
 async def test_nodes_with_different_membership_views_create_site_once(simulation: Cluster) -> None:
     cluster = await start(simulation, 3)
-    first, second = (
-        controller_of(KEY, cluster.nodes),
-        controller_of(KEY, cluster.nodes.keys() - {controller_of(KEY, cluster.nodes)}),
-    )
+    first = controller_of(KEY, cluster.nodes)
+    second = controller_of(KEY, cluster.nodes.keys() - {controller_of(KEY, cluster.nodes)})
     third = next(name for name in cluster.nodes if name not in (first, second))
     cluster.nodes[second].sites._controllers = lambda: [second, third]
     views: list[SiteView] = []
@@ -171,7 +169,8 @@ async def test_stale_response_does_not_overwrite_newer_state(simulation: Cluster
 @simulated
 async def test_gateway_resends_spec_that_another_gateway_overwrote(simulation: Cluster) -> None:
     cluster = await start(simulation, 3)
-    one, other = cluster.nodes["n1"].sites, cluster.nodes["n2"].sites
+    one = cluster.nodes["n1"].sites
+    other = cluster.nodes["n2"].sites
     for _ in range(3):
         for gateway, idle_s in ((one, 5.0), (other, 7.0)):
             view = await gateway.ensure_awake(site(idle_s=idle_s), 10.0)
@@ -250,7 +249,8 @@ async def test_hostname_has_one_owner_after_conflicting_claims_in_partition(simu
 async def test_refusals_are_immediate_and_keep_their_type(simulation: Cluster) -> None:
     cluster = await start(simulation, 3, sites_per_user_max=1)
     gateway = cluster.nodes["n2"].sites
-    one, other = "b:u:shimoo:1", "b:u:shimoo:2"
+    one = "b:u:shimoo:1"
+    other = "b:u:shimoo:2"
     await gateway.ensure_awake(site(one), 10.0)
     before_s = trio.current_time()
     with pytest.raises(Busy, match="sites_per_user_max"):
@@ -300,7 +300,8 @@ async def test_site_with_two_hostnames_needs_no_calls_once_cached(simulation: Cl
 @simulated
 async def test_site_keeps_old_version_if_next_image_is_missing(simulation: Cluster) -> None:
     cluster = await start(simulation, 3)
-    gateway, wanted = cluster.nodes["n2"].sites, site(application="app")
+    gateway = cluster.nodes["n2"].sites
+    wanted = site(application="app")
     following = msgspec.structs.replace(
         wanted, spec=msgspec.structs.replace(wanted.spec, image="next"), application="app;v=next"
     )
@@ -330,7 +331,8 @@ async def test_site_images_are_copied_to_second_node(simulation: Cluster) -> Non
 @simulated
 async def test_unschedulable_site_is_reported_immediately_and_fixed_by_next_spec(simulation: Cluster) -> None:
     cluster = await start(simulation, 3)
-    gateway, good = cluster.nodes["n2"].sites, site()
+    gateway = cluster.nodes["n2"].sites
+    good = site()
     request = Resources(250, 1 << 50)
     huge = msgspec.structs.replace(good, spec=msgspec.structs.replace(good.spec, request=request))
     before_s = trio.current_time()

@@ -25,7 +25,8 @@ def timed_lines(source: str) -> list[int]:
     if not re.search(r"\.sleep\(|monotonic|perf_counter|current_time", source):
         return []
     tree = ast.parse(source)
-    sleeps, clocks = {"time.sleep"}, {"time.monotonic", "time.perf_counter"}
+    sleeps = {"time.sleep"}
+    clocks = {"time.monotonic", "time.perf_counter"}
     if not VIRTUAL_CLOCK.search(source):
         sleeps.add("trio.sleep")
         clocks.add("trio.current_time")
@@ -56,7 +57,8 @@ def allowed_counts() -> dict[str, int]:
 
 
 def test_only_listed_files_sleep_or_assert_elapsed_time() -> None:
-    allowed, found = allowed_counts(), timed_lines_by_file()
+    allowed = allowed_counts()
+    found = timed_lines_by_file()
     excess = {name: lines for name, lines in found.items() if len(lines) > allowed.get(name, 0)}
     assert not excess, f"Use the functions of tests/waiting.py, or virtual time, in {excess}"
     outdated = [name for name, count in allowed.items() if len(found.get(name, ())) < count]

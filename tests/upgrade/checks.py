@@ -25,9 +25,11 @@ class BusyCluster:
     """A lab of a released commit, with running work and objects of every kind that the release has."""
 
     def __init__(self, lab: MixedLab, code: Path, directory: Path, ha: bool) -> None:
-        self.lab, self._ha = lab, ha
+        self.lab = lab
+        self._ha = ha
         self._directory = directory
-        self.objects, self.work = Objects(lab, code, directory), Workload(lab)
+        self.objects = Objects(lab, code, directory)
+        self.work = Workload(lab)
         self.objects.create()
         self.work.submit()
 
@@ -84,7 +86,8 @@ class BusyCluster:
     def check_command_line(self, node: str) -> None:
         """Assert that the command line of the other release works with a node."""
         fofoca = self.objects.old_cli if node in self.lab.present else self.objects.new_cli
-        at, running = ("--node-api", self.lab.url(node)), self.work.jobs["service"]
+        at = ("--node-api", self.lab.url(node))
+        running = self.work.jobs["service"]
         assert fofoca.ok("run", *at, *SMALL, "--", "echo", "hello").out == "hello\n"
         assert "started" in fofoca.ok("logs", *at, running).out
         assert fofoca.ok("exec", *at, running, "--", "hostname").out == f"job{running}-0\n"

@@ -47,7 +47,9 @@ class Objects:
     """The objects of the user `ana`. `before` is what every node must keep reporting."""
 
     def __init__(self, lab: MixedLab, code: Path, directory: Path) -> None:
-        self._lab, self._code, self._directory = lab, code, directory
+        self._lab = lab
+        self._code = code
+        self._directory = directory
         self._age = released.COMMITS.index(code.name)
         self.old_cli = CommandLine(lab.fofoca.lab, {**lab.old_fofoca.environment, "FOFOCA_TOKEN": lab.ana})
         self.new_cli = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
@@ -156,7 +158,8 @@ class Objects:
         eventually(f"{name} is healthy", lambda: client.get(f"/v1/services/{name}").json()["state"] == "healthy")
 
     def _revoke_token(self, fofoca: CommandLine, node: str) -> None:
-        user, at = f"guest{len(self._refused_tokens)}", ("--node-api", self._lab.url(node))
+        user = f"guest{len(self._refused_tokens)}"
+        at = ("--node-api", self._lab.url(node))
         token = fofoca.ok("token", "create", "--user", user).out.strip()
         assert self._accepts(node, token)
         (used,) = (row for row in fofoca.ok("token", "list", "--json", *at).json if row["name"] == user)
@@ -175,7 +178,8 @@ class Objects:
 
     def seen_by(self, node: str) -> dict[str, object]:
         """Return the properties of the objects that an upgrade must not change."""
-        admin, ana = self._lab.client(node), self._lab.client(node, self._lab.ana)
+        admin = self._lab.client(node)
+        ana = self._lab.client(node, self._lab.ana)
 
         def rows(client, kind, *fields):
             return sorted([document[field] for field in fields] for document in client.get(f"/v1/{kind}").json())

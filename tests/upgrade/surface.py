@@ -127,10 +127,8 @@ def kinds(kind: types.Type) -> Iterator[str]:
 
 def settings() -> Rows:
     """Yield each setting with valid sample values, taken from its default, bounds and choices."""
-    config, declared = (
-        import_first("node.base.config.agent", "node.config.agent", "node.config"),
-        import_first("node.base.config.section", "node.config.section", "node.settings"),
-    )
+    config = import_first("node.base.config.agent", "node.config.agent", "node.config")
+    declared = import_first("node.base.config.section", "node.config.section", "node.settings")
     for section in config.all_sections():
         for field, _ in declared.fields_of(section):
             declaration = declared.declaration_of(field)

@@ -214,8 +214,10 @@ def test_current_agent_reads_everything_stored_by_killed_released_agent(stored: 
 
 @pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 def test_released_ledger_migrates_to_etcd_and_back_intact(stored: Stored, tmp_path: Path) -> None:
-    agent, etcd = stored.agent, RealEtcd(tmp_path)
-    before, log = agent.config.read_text(), agent.config.with_suffix(".log")
+    agent = stored.agent
+    etcd = RealEtcd(tmp_path)
+    before = agent.config.read_text()
+    log = agent.config.with_suffix(".log")
     try:
         etcd.start()
         for moves, kind in enumerate(("etcd", "sqlite"), start=1):

@@ -25,7 +25,8 @@ def test_upgrade_and_rollback_lose_and_restart_nothing(released_code, tmp_path, 
 
 
 def upgrade_first_node(cluster: BusyCluster) -> None:
-    lab, (first, second, third) = cluster.lab, NODES
+    lab = cluster.lab
+    (first, second, third) = NODES
     array = cluster.start_ranges(first)
     lab.old_fofoca.ok("cluster", "version", "--hold")
     cluster.run_present_on(first)

@@ -58,7 +58,8 @@ def test_release_names_match_the_tested_commits():
 
 @releases(released.PREVIOUS)
 def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_release(agents, released_code):
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     agents.start()
     # A new agent decides its version shortly after it sees a peer. It must not pass through an earlier version.
     eventually("both have decided", lambda: version(n1)["active"] == version(n2)["active"] == CURRENT)
@@ -82,7 +83,8 @@ def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_r
 
 @releases(released.PREVIOUS)
 def test_unreachable_host_blocks_the_rise_until_it_is_removed(agents, released_code):
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     start_all(agents, released_code)
     stop(n2)
     stop(n1)
@@ -98,7 +100,8 @@ def test_unreachable_host_blocks_the_rise_until_it_is_removed(agents, released_c
 
 @releases(*released.COMMITS[:-1])
 def test_agent_refuses_to_join_older_agents_and_names_the_release_to_install(agents, released_code):
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     start_all(agents, released_code)
     stop(n1)
 
@@ -119,7 +122,8 @@ def test_agent_refuses_to_join_older_agents_and_names_the_release_to_install(age
 
 @releases(released.PREVIOUS)
 def test_agent_refuses_to_join_a_cluster_whose_last_upgrade_is_unfinished(agents, released_code):
-    n1, n2 = agents["n1"], agents["n2"]
+    n1 = agents["n1"]
+    n2 = agents["n2"]
     for agent in (n1, n2):
         agent.data.mkdir(exist_ok=True)
         (agent.data / "hold-version").touch()

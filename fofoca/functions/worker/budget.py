@@ -22,7 +22,8 @@ class Budget:
         import threading
 
         self._secret = secret
-        self._started, self._is_spent = 0, False
+        self._started = 0
+        self._is_spent = False
         self._records: list[bytes] = []
         self._size = 0
         self._lock = threading.Lock()

@@ -28,7 +28,8 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
     """Load a function and its calls, and run them until one raises an exception. Return the record and the success."""
     values: list[object] = []
     exception: bytes | str = b""
-    text, began = "", None
+    text = ""
+    began = None
     try:
         stored.in_use.clear()
         module_count = len(sys.modules)
@@ -60,7 +61,8 @@ def run_batch(needs: list[int | bytes], sections: list[bytes], keep_going: bool)
         nonlocal remaining
         if not loaded:
             function, calls = (loads(section, needs) for section in sections)
-            loaded[:], remaining = (function, isolated(calls)), len(calls)
+            loaded[:] = (function, isolated(calls))
+            remaining = len(calls)
         return loaded[0], itertools.islice(loaded[1], 1 if keep_going else None)
 
     yield _run(load)

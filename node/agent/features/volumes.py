@@ -20,7 +20,8 @@ from node.base.supervision import start_supervised
 from node.operations.runner import Caller, Send
 from node.volumes.transfers import VolumeTransfers
 
-CHECK_S, RETRY_S = 5.0, 300.0
+CHECK_S = 5.0
+RETRY_S = 300.0
 
 log = logs.get("backups")
 
@@ -72,7 +73,8 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
     The first reachable host does this. The queue leader cannot, because it may be the failed host's failover agent.
     This needs high availability. Without a quorum to decide, both sides of a partition would restore.
     """
-    catalogue, is_wanted = backups.catalogue, trio.Event()
+    catalogue = backups.catalogue
+    is_wanted = trio.Event()
     catalogue.policies.subscribe(
         lambda changes: (
             is_wanted.set() if any(policy and policy.auto_restore_s for policy in changes.values()) else None
@@ -85,7 +87,8 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
         await trio.sleep(CHECK_S)
         # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
         left = [name for name, state in base.gossip.states().items() if state == "left"]
-        now_s, reachable = trio.current_time(), [*base.volumes.hosts(), *left]
+        now_s = trio.current_time()
+        reachable = [*base.volumes.hosts(), *left]
         earlier_due_s = due_s
         due_s = {}
         for key, policy in catalogue.policies.items():

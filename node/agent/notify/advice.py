@@ -50,7 +50,8 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
 def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
     """Return one line for each resource whose request far exceeded its usage."""
     lines = []
-    memory, cores = request.get("memory_bytes", 0), request.get("cpu_milli", 0) / 1000
+    memory = request.get("memory_bytes", 0)
+    cores = request.get("cpu_milli", 0) / 1000
     if usage.peak_bytes and memory > 2 * usage.peak_bytes and memory - usage.peak_bytes > MEMORY_SAVING_MIN:
         requested, used = map(format_size, (memory, usage.peak_bytes))
         enough = _as_request(max(64 << 20, usage.peak_bytes * HEADROOM))

@@ -11,7 +11,9 @@ from contextlib import asynccontextmanager
 
 import trio
 
-AT_ONCE_MAX, OWNER_AT_ONCE_MAX, RECEIVER_AT_ONCE_MAX = 64, 8, 2
+AT_ONCE_MAX = 64
+OWNER_AT_ONCE_MAX = 8
+RECEIVER_AT_ONCE_MAX = 2
 
 
 class DeliveryLimiter:

@@ -112,7 +112,8 @@ class Notifier:
 
         `of_host` is true for operators and for users of this host.
         """
-        subscription, settings = spec.notify, self._settings
+        subscription = spec.notify
+        settings = self._settings
         if subscription.url:
             host = urlsplit(subscription.url).hostname or ""
             reason = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
@@ -135,7 +136,8 @@ class Notifier:
     def _may_email(self, address: str, of_host: bool) -> bool:
         if self._settings.mail_to is None:
             return of_host
-        allowed, recipient = set(map(str.lower, self._settings.mail_to)), address.lower()
+        allowed = set(map(str.lower, self._settings.mail_to))
+        recipient = address.lower()
         return recipient in allowed or f"@{recipient.partition('@')[2]}" in allowed
 
     def handle_notices(self, notices: Sequence[Notice]) -> None:
@@ -185,13 +187,15 @@ class Notifier:
     def _build_notifications(
         self, occasion: Occasion, job: Mapping[str, Any], subscription: Notify, attempt: int
     ) -> Iterator[Notification]:
-        key, now = f"{job['id']}-{occasion.value}-{attempt}", time.time()
+        key = f"{job['id']}-{occasion.value}-{attempt}"
+        now = time.time()
         if subscription.url:
             brief = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
             content = texts.document(occasion, brief, self._cluster).decode()
             yield Notification(f"{key}-url", subscription.url, "", content, now, job["owner"])
         for number, address in enumerate(subscription.addresses):
-            subject, content = texts.subject(occasion, job), "\n".join(texts.lines(job))
+            subject = texts.subject(occasion, job)
+            content = "\n".join(texts.lines(job))
             yield Notification(f"{key}-mail{number or ''}", address, subject, content, now, job["owner"])
 
     async def run(self) -> None:

@@ -95,7 +95,8 @@ async def single_copies(
     Users see only their own volumes and files. Copies on unreachable nodes are not counted. Images that can be pulled
     from a registry are omitted, and so are build caches and volumes that were set aside.
     """
-    services, principal = context.services, context.principal
+    services = context.services
+    principal = context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
     diskless = services.hosts.records.unfit_for_storage()
     copies = []

@@ -30,7 +30,8 @@ def check_change(settings: ClusterSettings, name: str, value: Setting | None) ->
     account = name.partition("/")[2].partition(":")[0]
     if value is None and not is_closed(settings, account):  # Without its last member, it would be open.
         raise NotPermitted(f"An operator must first run `fofoca settings set account/{account} members_only=true`.")
-    old, new = settings.get(Association, name.partition("/")[2]) or Association(), value or Association()
+    old = settings.get(Association, name.partition("/")[2]) or Association()
+    new = value or Association()
     for field in Association.__struct_fields__:
         if field not in FIELDS and getattr(old, field) != getattr(new, field):
             raise NotPermitted(f"Only operators can change {field} of {name}, or remove an association that has it.")

@@ -71,10 +71,12 @@ _encode = msgspec.json.Encoder().encode
 )
 async def list_events(context: RequestContext) -> list[EventDocument] | Response:
     """List the most recent events, or the first events after a time or cursor."""
-    events, event_filter = context.services.events, _filter(context)
+    events = context.services.events
+    event_filter = _filter(context)
     headers = context.request.headers
     follow = context.flag("follow") or STREAM in headers.get("accept", "")
-    limit, wait_s = context.integer("limit"), context.wait_s()
+    limit = context.integer("limit")
+    wait_s = context.wait_s()
     after = (headers.get("last-event-id", "") if follow else "") or context.text("after")
     cursor = Cursor.parse(after) if after else Cursor()
     from_now = not after and not event_filter.since_unix_s

@@ -60,7 +60,8 @@ class RemovedDocument(MemberDocument, frozen=True, kw_only=True):
 @route("GET /v1/version")
 async def version(context: RequestContext) -> VersionDocument:
     """Return the responding node, its version, and the authenticated caller."""
-    services, principal = context.services, context.principal
+    services = context.services
+    principal = context.principal
     return VersionDocument(
         version=services.version,
         node=services.node,
@@ -97,7 +98,8 @@ async def remove(
 
     The removal takes effect at once. If the node's ledger is in etcd, a failover node manages its unfinished jobs.
     """
-    name, services = context.path("name"), context.services
+    name = context.path("name")
+    services = context.services
     status = services.hosts.status(name)
     if not status.state and not services.hosts.records.is_known(name):
         raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, services.homes.states())}")
@@ -199,7 +201,8 @@ async def _set_accepting(context: RequestContext, accepting: bool, reason: str =
 )
 async def drain(context: RequestContext) -> DrainedDocument:
     """Cordon a node and move its work to other nodes."""
-    deadline_s, reason = context.seconds("deadline_s"), context.text("reason")
+    deadline_s = context.seconds("deadline_s")
+    reason = context.text("reason")
     stranded = context.services.jobs.machine.stranded_services(trio.current_time())
     await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
     services = Counter(

@@ -218,7 +218,8 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
         else:
             context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
     if reasons := {key: reason for key, reason in refused().items() if key not in before}:
-        names, reason = abbreviate_list(list(reasons), SERVICES_NAMED_MAX), next(iter(reasons.values()))
+        names = abbreviate_list(list(reasons), SERVICES_NAMED_MAX)
+        reason = next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
         context.risks.append(Risk(RiskCode.IN_USE, danger))
 

@@ -60,12 +60,14 @@ async def show(context: RequestContext, *, load: LoadHistory) -> TrendDocument:
     """Return the history of resource usage, queue length and task outcomes for the cluster or a node."""
     name = context.text("node")
     span = context.text("span")
-    step_s, steps = SPANS[span].step_s, (load.local if name else load.cluster).steps(span, time.time())
+    step_s = SPANS[span].step_s
+    steps = (load.local if name else load.cluster).steps(span, time.time())
     return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])
 
 
 def _document(step: TrendStep, step_s: int) -> LoadDocument:
-    total, samples = step.sum, step.samples
+    total = step.sum
+    samples = step.samples
 
     def amounts(name: str) -> Amounts:
         cpu_milli, memory_bytes = (getattr(total, f"{name}_{unit}") for unit in ("cpu_milli", "memory_bytes"))

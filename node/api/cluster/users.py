@@ -94,7 +94,8 @@ async def workloads(context: RequestContext, sites: SiteDirectory, user: str) ->
 async def _change(
     context: RequestContext, suspensions: Suspensions, sites: SiteDirectory, *, suspended: bool
 ) -> UserDocument:
-    name, caller = check_user_name(context.path("name")), context.principal.name
+    name = check_user_name(context.path("name"))
+    caller = context.principal.name
     if suspended and name == caller:
         raise InvalidValue("user", name, "You cannot suspend yourself.")
     unconfirmed = await suspensions.change(name, caller, suspended=suspended)

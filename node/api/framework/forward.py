@@ -171,7 +171,8 @@ async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: f
     The task selection is forwarded in the path, so that a home node running an older release rejects the request
     instead of applying it to all tasks.
     """
-    text, path = context.path("id"), str(context.request.scope["path"])
+    text = context.path("id")
+    path = str(context.request.scope["path"])
     wait_s = context.wait_s() if context.declares("wait_s") else wait_s
     if context.declares("tasks") and (tasks := chosen_tasks(context)):
         path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
@@ -382,8 +383,10 @@ async def from_records(context: RequestContext, homes: Sequence[str]) -> dict[st
 
 
 def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
-    scope, caller = context.request.scope, context.principal
-    query, body = scope["query_string"], context.content or b""
+    scope = context.request.scope
+    caller = context.principal
+    query = scope["query_string"]
+    body = context.content or b""
     consent = context.request.headers.get(CONSENT_HEADER, "")
     return ForwardedRequest(
         scope["method"], path or scope["path"], query, caller.name, caller.role, body, consent, context.is_host_user,
@@ -413,7 +416,8 @@ async def _forward(
     if get is not None:
         path, _, query = get.partition("?")
         request = ForwardedRequest("GET", path, query.encode(), context.principal.name, context.principal.role)
-    services, waits = context.services, method == WAITING_METHOD
+    services = context.services
+    waits = method == WAITING_METHOD
     is_unreachable = services.homes.status(node).state != "alive"
     if is_unreachable and not waits and (recorded := await serve_from_record(services, node, request)) is not None:
         return recorded

@@ -71,12 +71,14 @@ async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedRes
 async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
     """Run an operation's request as if its caller had sent it to this node. See `runner.Send`."""
     path, _, query = request.target.partition("?")
-    body, principal = b"" if request.body is None else msgspec.json.encode(request.body), caller.principal
+    body = b"" if request.body is None else msgspec.json.encode(request.body)
+    principal = caller.principal
     local = ForwardedRequest(
         request.method, unquote(path), query.encode(), principal.name, principal.role, body, caller.consent,
         caller.is_host_user,
     )  # fmt: skip
-    scope, collector = {**_scope(local), FORWARDED: None, DELEGATED: principal}, _ResponseCollector()
+    scope = {**_scope(local), FORWARDED: None, DELEGATED: principal}
+    collector = _ResponseCollector()
     await app(scope, _body_of(local), collector.send)
     collected = collector.response()
     if collected.status >= 400:

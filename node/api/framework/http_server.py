@@ -193,7 +193,8 @@ class _Exchange:
             self._pending_head = self._head(message["status"], message.get("headers", ()))
             return
         more = message.get("more_body", False)
-        data, self._pending_head = self._pending_head + self._framed(message.get("body", b""), more), b""
+        data = self._pending_head + self._framed(message.get("body", b""), more)
+        self._pending_head = b""
         self.response_started = True
         try:
             if not more and not self._disconnected:

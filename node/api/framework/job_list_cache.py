@@ -49,7 +49,8 @@ class JobListCache:
 
     def lookup(self, home: str, query: object, user: str = "") -> bytes | None:
         """Return the cached response, or None if there is none."""
-        responses, key = self._responses.get(user, OrderedDict()), _encode((home, query))
+        responses = self._responses.get(user, OrderedDict())
+        key = _encode((home, query))
         if key in responses:
             responses.move_to_end(key)
         return responses.get(key)

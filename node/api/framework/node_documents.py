@@ -84,7 +84,9 @@ def document(services: Services, name: str) -> NodeDocument | None:
 
 async def encode_all(services: Services) -> bytes:
     """Return all known nodes as a JSON array."""
-    leader, cache, encoded = services.jobs.machine.leader, services.encoded_nodes, 0
+    leader = services.jobs.machine.leader
+    cache = services.encoded_nodes
+    encoded = 0
     reservations = _reservations(services)
     texts: dict[str, tuple[object, bytes]] = {}
     for node in services.jobs.machine.nodes():

@@ -109,7 +109,8 @@ class RequestContext:
 
     def text(self, name: str) -> str:
         """Return a string or choice parameter. An omitted string is "", and an omitted choice is its default."""
-        declared, text = self._declared(name), self.request.query_params.get(name)
+        declared = self._declared(name)
+        text = self.request.query_params.get(name)
         return text or "" if declared.values == "string" else declared.choice(text)
 
     def flag(self, name: str) -> bool:
@@ -134,7 +135,8 @@ class RequestContext:
         "" means all owners, and None means that the caller may not see the requested owner's items. Operators can see
         all items, as can any caller if `sees_all` is true.
         """
-        owner, principal = self.text("owner"), self.principal
+        owner = self.text("owner")
+        principal = self.principal
         if owner:
             check_user_name(owner)
         return owner if principal.operator or sees_all else principal.name if owner in ("", principal.name) else None
@@ -205,7 +207,8 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
     if isinstance(whole, bytes) and len(whole) <= bytes_max:
         return whole
     _check_content_length(request, bytes_max)
-    body, more = bytearray(), True
+    body = bytearray()
+    more = True
     with trio.fail_after(timeout_s):
         while more:
             chunk, more = await _receive_chunk(request)
@@ -218,7 +221,8 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
 async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) -> AsyncIterator[bytes]:
     """Yield a request's body as it arrives, holding only one chunk in memory at a time."""
     _check_content_length(request, bytes_max)
-    size, more = 0, True
+    size = 0
+    more = True
     while more:
         with trio.fail_after(stall_timeout_s):
             chunk, more = await _receive_chunk(request)

@@ -50,11 +50,14 @@ class RollingCalls(Generic[T]):
         self._has_items = has_items
 
     async def __call__(self, nodes: Iterable[str], call: Callable[[str], Awaitable[T | None]]) -> dict[str, T | None]:
-        context, nodes = self._context, list(nodes)
+        context = self._context
+        nodes = list(nodes)
         mode = context.text("cache") if CACHE in context.parameters else "off"
         if mode == "off" or len(nodes) <= CALLS_MAX:
             return await call_all(nodes, call)
-        cache, key, user = context.services.rolling_responses, _query_key(context), context.principal.name
+        cache = context.services.rolling_responses
+        key = _query_key(context)
+        user = context.principal.name
         stored = {node: cache.lookup(node, key, user) for node in nodes if node != context.services.node}
         entries = {node: _decode_entry(entry) for node, entry in stored.items() if entry and mode == "use"}
         for node in _due(entries):

@@ -201,7 +201,8 @@ class Resource:
         return self._services.authenticator.while_token_valid(request.headers)
 
     async def _handle(self, route: Route, context: RequestContext) -> Response:
-        method, given = context.request.method, context.request.query_params
+        method = context.request.method
+        given = context.request.query_params
         unknown = parameters.unknown(given, route.parameters)
         if unknown and method not in READS:
             raise parameters.unknown_parameter_error(unknown[0], given[unknown[0]], route.parameters)
@@ -226,7 +227,8 @@ class Resource:
         return sorted([*self._routes, "OPTIONS", *(["HEAD"] if "GET" in self._routes else [])])
 
     def _context(self, request: Request, route: Route) -> RequestContext:
-        query, known = request.scope["query_string"], route.parameters
+        query = request.scope["query_string"]
+        known = route.parameters
         request.scope["query_string"] = parameters.with_unix_times(query, known, time.time())
         principal = request.scope.get(FORWARDED)
         forwarded = principal is not None

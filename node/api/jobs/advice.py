@@ -17,7 +17,8 @@ from scheduler.executor.learning import TaskNeed
 
 OBSERVED_S_MIN = 3600.0
 HEADROOM = 1.2
-CPU_STEP_MILLI, MEMORY_STEP_BYTES = 50, 16 << 20
+CPU_STEP_MILLI = 50
+MEMORY_STEP_BYTES = 16 << 20
 
 
 class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +82,8 @@ def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
 
 
 def _task_row(need: TaskNeed) -> AdviceDocument:
-    allocation, spec = need.allocation, need.allocation.spec
+    allocation = need.allocation
+    spec = need.allocation.spec
     return AdviceDocument(
         job=allocation.id.job,
         name=spec.name,

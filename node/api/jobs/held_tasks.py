@@ -78,7 +78,8 @@ def _visible_tasks(context: RequestContext, job: int) -> list[HeldTask]:
 
 async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable) -> str:
     """Describe which nodes have tasks of the job, and which nodes did not respond."""
-    local_node, requested_id = context.services.node, job_id(context.path("id").partition(".")[0])
+    local_node = context.services.node
+    requested_id = job_id(context.path("id").partition(".")[0])
     by_node = {local_node: _visible_tasks(context, requested_id)}
     known = context.services.homes.states()
     others = [name for name, state in known.items() if name not in (local_node, error.node) and state == "alive"]

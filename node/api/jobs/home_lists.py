@@ -100,7 +100,8 @@ class HomeLists:
                 query["limit"] = str(remaining)
             last = min(positions) if self._filter.newest_first else max(positions)
             query["after"] = f"{last.submitted_unix_s!r}:{last.id}"
-            page_bytes, timeout_s = PAGE_BYTES, BUSY_TIMEOUT_S
+            page_bytes = PAGE_BYTES
+            timeout_s = BUSY_TIMEOUT_S
         return None
 
     async def _page(self, home: str, query: dict[str, str], timeout_s: float) -> bytes | None:

@@ -107,8 +107,11 @@ def idempotency_key(context: RequestContext) -> str:
 )
 async def show(context: RequestContext) -> JobDocument:
     """Show a job and its tasks. With `wait_s`, respond when the job finishes or the time expires."""
-    wait_s, jobs, job_id = context.wait_s(), context.services.jobs, context.job.id
-    first, count = context.integer("first"), context.integer("count")
+    wait_s = context.wait_s()
+    jobs = context.services.jobs
+    job_id = context.job.id
+    first = context.integer("first")
+    count = context.integer("count")
     states = read_states(context.text("state"))
     if wait_s:
         with context.services.long_polls.by(context.principal.name):
@@ -153,7 +156,8 @@ async def _apply_event(context: RequestContext, event: Event) -> JobStateDocumen
 @route("GET /v1/jobs/{id}/explain", TASKS, at=at_home_with_task_details)
 async def explain(context: RequestContext) -> ExplanationDocument:
     """Explain why a job or the selected tasks are pending, or how they were placed."""
-    jobs, job_id = context.services.jobs, context.job.id
+    jobs = context.services.jobs
+    job_id = context.job.id
     document = with_blocking_services(context, render.explanation(jobs.explain(job_id)))
     if context.tasks:
         view = jobs.machine.job(job_id, 0, TASKS_EXPLAINED_MAX, context.tasks)

@@ -22,7 +22,8 @@ from scheduler.model.job import JobSpec
 from scheduler.shares_view import SharesView
 from scheduler.views import WaitingView
 
-DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
+DEFAULT_COUNT = 1_000
+SHOWN_MAX = 10_000
 BATCH_SIZE = 500
 SKIPPED_MAX = 10_000_000
 
@@ -40,10 +41,13 @@ async def show(context: RequestContext) -> Any:
     count = context.integer("count")
 
     async def handle_locally() -> QueueDocument:
-        principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
+        principal = context.principal
+        machine = context.services.jobs.machine
+        now = trio.current_time()
         owner = None if principal.operator else principal.name
         shown = await _rows(machine.queue_view(now, owner, count, first), context.services.job_list_cache.building)
-        length, node = machine.queue_length(now), context.services.node
+        length = machine.queue_length(now)
+        node = context.services.node
         return QueueDocument(leader=node, waiting=length.known, waiting_for_capacity=length.waiting, jobs=shown)
 
     result = await at_leader(context, handle_locally)

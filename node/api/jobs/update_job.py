@@ -77,7 +77,8 @@ _decode = msgspec.json.Decoder(UpdateBody).decode
 )
 async def update_job(context: RequestContext) -> TasksChangedDocument:
     """Change the limits of an active job. With `tasks`, change only the selected tasks."""
-    change, job_id = decode(_decode, await context.body(), UpdateBody), context.job.id
+    change = decode(_decode, await context.body(), UpdateBody)
+    job_id = context.job.id
     chosen = context.tasks
     if "task" in context.request.query_params:  # the form that first-release nodes accept
         if chosen and chosen != ((context.integer("task"),) * 2,):
@@ -106,7 +107,8 @@ async def _update_once(
     """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
     job_id = context.job.id
     job = get_visible_job(context.services, context.principal, job_id)
-    timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
+    timed = getattr(change, "time_limit_s", UNSET) is not UNSET
+    caller = context.principal
     excesses: list[str] = []
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:

@@ -65,8 +65,10 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     """Report usage by day, account and user, or by job with `by=job`. Users see only their own usage."""
     if context.text("by") == "job":
         context.refuse("first", "last", because="usage by job is not recorded per day")
-    first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
-    machine, by_job = context.services.jobs.machine, context.text("by") == "job"
+    first = _day(context, "first", DAYS_DEFAULT)
+    last = _day(context, "last", 0)
+    machine = context.services.jobs.machine
+    by_job = context.text("by") == "job"
     rows = (
         _rows_by_job(context, machine.usage_of_jobs())
         if by_job

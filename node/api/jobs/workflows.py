@@ -84,11 +84,14 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 @route("POST /v1/workflows", STRICT, HOME, KEY, at=at_requested_home, status=201)
 async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJobsDocument:
     """Submit a workflow. If a step does not succeed, the steps that depend on it are cancelled."""
-    services, owner, workflow = context.services, context.principal.name, secrets.token_hex(8)
+    services = context.services
+    owner = context.principal.name
+    workflow = secrets.token_hex(8)
     names = _dependency_order(body.jobs)
     positions = {name: position for position, name in enumerate(names)}
     needs = [tuple(positions[dependency] for dependency in dict.fromkeys(body.jobs[name].needs)) for name in names]
-    steps, key = [_step_spec(name, body.jobs[name], workflow) for name in names], idempotency_key(context)
+    steps = [_step_spec(name, body.jobs[name], workflow) for name in names]
+    key = idempotency_key(context)
     try:
         ids, warnings = await admit(
             context, Work.JOB, steps, lambda specs: services.jobs.submit_all(owner, specs, key, needs)
@@ -179,7 +182,8 @@ def _requested_specs(home: HomeService, body: RerunBody, steps: list[Step]) -> t
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
 async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
-    services, owner = context.services, context.job.owner
+    services = context.services
+    owner = context.job.owner
     if len(body.key) > KEY_LENGTH_MAX:
         raise InvalidValue("key", body.key, f"Use at most {KEY_LENGTH_MAX} characters.")
     if context.job.id != int(context.path("id")):
@@ -187,7 +191,8 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     tasks = parse_ranges(body.tasks, "tasks") if body.tasks else ()
     same_ids = _has_same_ids(context, body)
 
-    ids, warnings = await services.jobs.submitted_with(owner, body.key), list[str]()
+    ids = await services.jobs.submitted_with(owner, body.key)
+    warnings = list[str]()
     related = await _with_relatives(services.jobs, context.job.id)
     if not ids and body.failed and not tasks:
         table = related()

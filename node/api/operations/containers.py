@@ -63,7 +63,8 @@ async def show(context: RequestContext) -> Container:
 @route("PUT /v1/containers/{name}", OF_USER, _CLEAN, status=202)
 async def create(context: RequestContext, body: ServiceBody) -> OperationDocument:
     """Create a stopped system container. Without a command, it runs the image's /sbin/init."""
-    (owner, name), given = owner_and_name(context), msgspec.json.decode(await context.body())
+    (owner, name) = owner_and_name(context)
+    given = msgspec.json.decode(await context.body())
     definition = {key: value for key, value in given.items() if value is not None}
     clean = context.flag("clean")
     if not clean:
@@ -151,7 +152,9 @@ async def copy(context: RequestContext, body: CopyBody) -> OperationDocument:
 )
 async def remove(context: RequestContext) -> OperationDocument:
     """Delete a container with its root file system and snapshots. Its other volumes remain."""
-    (owner, name), force, lost = owner_and_name(context), context.flag("force"), context.flag("lost")
+    (owner, name) = owner_and_name(context)
+    force = context.flag("force")
+    lost = context.flag("lost")
     # An empty name must not delete the container.
     only = context.text("snapshot") if "snapshot" in context.request.query_params else None
     return await start(context, "removal", name, containers.plan_removal(name, owner, only, force=force, lost=lost))

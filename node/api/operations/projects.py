@@ -26,7 +26,8 @@ from scheduler.model.service import Service, ServiceView
 from scheduler.services.projects import project_of
 
 _decode_service = msgspec.json.Decoder(ServiceBody).decode
-_ALL, _TO_PREVIOUS_VERSION = Selection(), RollBackBody()
+_ALL = Selection()
+_TO_PREVIOUS_VERSION = RollBackBody()
 
 
 class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -145,7 +146,8 @@ async def remove(context: RequestContext, body: Selection = _ALL) -> OperationDo
 @route("POST /v1/projects/{name}/rollback", OF_USER, status=202)
 async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> OperationDocument:
     """Return all services of a project to a stored version. Services that were added since are removed."""
-    (owner, name), services = owner_and_name(context), _services(_required_views(context))
+    (owner, name) = owner_and_name(context)
+    services = _services(_required_views(context))
     stored = context.services.operations.projects.get(f"{owner}/{name}")
     history = context.services.operations.of_project(owner, name)
     if not body.version and is_rollback_overtaken(history, time.time()):

@@ -69,7 +69,8 @@ async def evaluate(context: RequestContext, program: Program[T], output: Output 
 
 async def start(context: RequestContext, kind: str, subject: str, planning: Program[Plan] | Plan) -> OperationDocument:
     """Plan an operation and store it. From then on, it does not depend on the client or on this node."""
-    output, caller = Output(), _caller(context)
+    output = Output()
+    caller = _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
     before = {operation.id for operation in context.services.operations.all() if operation.is_exclusive}
     plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
@@ -120,7 +121,8 @@ async def list_operations(context: RequestContext) -> list[OperationDocument]:
 )
 async def show(context: RequestContext) -> Any:
     """Show an operation. With `wait_s`, wait up to 5 s until it has new output or has finished."""
-    stored, after = await _visible(context), context.integer("after")
+    stored = await _visible(context)
+    after = context.integer("after")
 
     async def show_here() -> OperationDocument:
         with trio.move_on_after(min(context.wait_s(), FORWARDED_WAIT_S_MAX)):
@@ -159,7 +161,8 @@ async def _visible(context: RequestContext) -> Operation:
 
 
 def _document(operation: Operation, activity: str = "", *, after: int | None = 0) -> OperationDocument:
-    error, rules = operation.error, operation.rules
+    error = operation.error
+    rules = operation.rules
     state: Any = "succeeded" if error is None else "failed" if operation.has_failed else "cancelled"
     regular = [rule.when in (When.SUCCESS, When.ALWAYS) for rule in rules]
     return OperationDocument(

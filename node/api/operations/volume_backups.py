@@ -103,7 +103,9 @@ def _key(context: RequestContext) -> str:
 
 
 def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
-    (owner, _, name), policy, status = key.partition("/"), catalogue.require(key), catalogue.status(key)
+    (owner, _, name) = key.partition("/")
+    policy = catalogue.require(key)
+    status = catalogue.status(key)
     current = catalogue.layout(key).current
     return BackupPolicyDocument(
         **{field: getattr(policy, field) for field in BackupPolicyBody.__struct_fields__},
@@ -165,7 +167,8 @@ async def set_policy(
         raise InvalidValue("keep", body.keep[:80], "List up to four numbers with the unit h, d, w or m, as in 24h,7d.")
     if "\0" in (body.before or ""):
         raise InvalidValue("before", "(not shown)", "A command cannot contain a NUL character.")
-    volume, catalogue = require_volume(context, context.owner_named(), context.path("name")), backups.catalogue
+    volume = require_volume(context, context.owner_named(), context.path("name"))
+    catalogue = backups.catalogue
     if not volume.id:
         raise Conflict(f"Cannot back up the volume {volume.name} until its node {volume.node} has reported it.")
     changes = {field: value for field, value in msgspec.structs.asdict(body).items() if value is not None}
@@ -176,7 +179,8 @@ async def set_policy(
 @route("DELETE /v1/volumes/{name}/backups", OF_USER)
 async def remove_policy(context: RequestContext, *, backups: VolumeBackups) -> BackupPolicyDocument:
     """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable."""
-    key, catalogue = _key(context), backups.catalogue
+    key = _key(context)
+    catalogue = backups.catalogue
     document = _document(catalogue, key)
     await catalogue.remove(key)
     return document

@@ -215,9 +215,11 @@ def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = J
     """Convert a msgspec validation message into an `InvalidValue`."""
     match = _PATH.match(message)
     assert match is not None
-    text, path = match[1], (match[2] or "").removeprefix(".")
+    text = match[1]
+    path = (match[2] or "").removeprefix(".")
     if unknown := _UNKNOWN.match(text):
-        known, path = ", ".join(_fields_at(path, kind)), _with_keys(body, path, unknown[1])
+        known = ", ".join(_fields_at(path, kind))
+        path = _with_keys(body, path, unknown[1])
         return InvalidValue(
             _join_path(path, unknown[1]),
             _value_at(body, _join_path(path, unknown[1])),

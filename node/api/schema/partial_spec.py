@@ -38,7 +38,8 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
     named = with_translated_fields(named, new)
     changes: dict[str, Any] = {}
     for field in msgspec.structs.fields(JobSpec):
-        before, after = getattr(old, field.name), getattr(new, field.name)
+        before = getattr(old, field.name)
+        after = getattr(new, field.name)
         if field.name == "env":
             changes["env"] = tuple(sorted({**dict(before), **dict(after)}.items()))
         elif field.name == "limit":

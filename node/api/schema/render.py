@@ -98,8 +98,11 @@ def summary(job: JobSummary) -> JobSummaryDocument:
 
 
 def request_summary(spec: JobSpec) -> AskedDocument:
-    queueing, gang, array = spec.queueing, spec.gang, spec.array
-    script, user = spec.script or Script(), spec.user
+    queueing = spec.queueing
+    gang = spec.gang
+    array = spec.array
+    script = spec.script or Script()
+    user = spec.user
     return AskedDocument(
         kind=spec.kind,
         # exactly the default, so that it is omitted
@@ -143,7 +146,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:
-    asked, words = request_summary(view.spec), tuple(view.spec.words)
+    asked = request_summary(view.spec)
+    words = tuple(view.spec.words)
     return to_document(
         JobDocument,
         view,

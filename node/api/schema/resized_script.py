@@ -22,7 +22,9 @@ UNCHANGED: Ratio = (1, 1)
 
 def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
     """Return the spec with the given node and task counts. None keeps the requested count. Raises InvalidValue."""
-    env, script, gang = dict(spec.env), spec.script, spec.gang or Gang()
+    env = dict(spec.env)
+    script = spec.script
+    gang = spec.gang or Gang()
     if script is None or (nodes, tasks) == (None, None):
         return spec
     nodes = gang.nodes if nodes is None else nodes
@@ -30,7 +32,8 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         raise InvalidValue(
             "gang.nodes", nodes, "A heterogeneous or unevenly spread job cannot be resized. Submit it again."
         )
-    previous_per_node, has_task_count = -(-script.tasks // gang.nodes), tasks is not None or "SLURM_NTASKS" in env
+    previous_per_node = -(-script.tasks // gang.nodes)
+    has_task_count = tasks is not None or "SLURM_NTASKS" in env
     if tasks is None:
         by_node = "SLURM_NTASKS_PER_NODE" in env or "SLURM_NTASKS_PER_GPU" in env
         tasks = script.tasks if has_task_count and not by_node else previous_per_node * nodes
@@ -39,7 +42,8 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
             "gang.nodes", nodes, "The number of nodes must be at least 1 and at most the number of tasks."
         )
     tasks_per_node = -(-tasks // nodes)
-    request, limit = _request(spec.request, env, nodes, (tasks_per_node, previous_per_node)), spec.limit
+    request = _request(spec.request, env, nodes, (tasks_per_node, previous_per_node))
+    limit = spec.limit
     updates = {"SLURM_NTASKS_PER_NODE": tasks_per_node, "SLURM_CPUS_ON_NODE": request.cpu_milli // 1000}
     env |= {name: str(count) for name, count in updates.items() if name in env}
     if has_task_count:

@@ -58,8 +58,11 @@ async def missing_files(context: RequestContext, body: DigestsDocument) -> Diges
 @route("PUT /v1/files/{digest}", status=201, body_type=BYTES)
 async def upload_file(context: RequestContext) -> FileDocument:
     """Upload a tar archive for `files.uploads`. The response is sent when a second node has a copy."""
-    files, owner, digest = context.services.files, context.principal.name, _digest(context)
-    declared, quota_bytes = context.request.headers.get("content-length", "")[:20], files.store.quota_bytes
+    files = context.services.files
+    owner = context.principal.name
+    digest = _digest(context)
+    declared = context.request.headers.get("content-length", "")[:20]
+    quota_bytes = files.store.quota_bytes
     if declared.isdecimal() and int(declared) > quota_bytes:
         raise TooLarge(f"The upload exceeds the quota of {format_size(quota_bytes)} per node (files.quota_bytes).")
     _, nodes = await files.add(owner, context.stream(2 * quota_bytes + (16 << 20)), digest)
@@ -85,7 +88,8 @@ async def download_file(context: RequestContext) -> Response:
 @route("DELETE /v1/files/{digest}", OF_USER, Parameter("force", ("no", "yes"), "remove files that workloads need"))
 async def remove_file(context: RequestContext) -> FileDocument:
     """Remove an archive from all reachable nodes. The response warns about workloads that still need it."""
-    digest, dependents = _digest(context), node_documents.dependents(context.services)
+    digest = _digest(context)
+    dependents = node_documents.dependents(context.services)
     if not context.flag("force") and (labels := await dependents.of_archive(context.owner_named(), digest)):
         danger = f"Without the files {digest[:19]}, these workloads fail to start: {abbreviate_list(labels, 5)}."
         context.check_risks(Risk(RiskCode.IN_USE, danger, "Wait for them to finish, or remove them first.", "--force"))

@@ -46,7 +46,8 @@ async def list_images(context: RequestContext, *, images: ImageExchange) -> list
 
 
 async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
-    principal, held = context.principal, context.services.jobs.machine.held_tasks()
+    principal = context.principal
+    held = context.services.jobs.machine.held_tasks()
     visible_jobs = None if principal.operator else {str(task.job) for task in held if task.owner == principal.name}
     listed = (image for image in images.list() if _is_visible(context, image.name))
     local_images = [_document(context, image, visible_jobs) for image in listed]
@@ -141,7 +142,8 @@ async def show(context: RequestContext, *, images: ImageExchange) -> list[ImageD
     reference = context.path("reference")
     listed = await list_cluster_images(context, images)
     if DIGEST_START.fullmatch(reference):
-        full_name, matches = reference, [image for image in listed if image.digest.startswith(reference)]
+        full_name = reference
+        matches = [image for image in listed if image.digest.startswith(reference)]
     else:
         full_name = ":".join(_reference(context, images))
         matches = [image for image in listed if full_name == f"{image.name}:{image.tag}"]
@@ -159,7 +161,8 @@ async def put(context: RequestContext, *, images: ImageExchange) -> ImageDocumen
     An administrator's image is available to all users. Any other image belongs to the caller, and counts towards
     `user_images_bytes_max` in `policy/default`.
     """
-    bytes_max, quota_bytes = context.services.bounds.image_bytes_max, context.services.policy.user_images_bytes_max
+    bytes_max = context.services.bounds.image_bytes_max
+    quota_bytes = context.services.policy.user_images_bytes_max
     if context.principal.admin:
         name, tag = msgspec.structs.astuple(parse_image_name(context.path("reference")))
         image = await images.put(name, tag, context.stream(bytes_max))
@@ -257,7 +260,8 @@ async def _prune_names(
 
 def _reference(context: RequestContext, images: ImageExchange) -> tuple[str, str]:
     """Return the name and tag in the path. As for jobs, the caller's own image takes precedence."""
-    image, caller = parse_image_name(context.path("reference")), context.principal
+    image = parse_image_name(context.path("reference"))
+    caller = context.principal
     if not (caller.operator and image.name.startswith(REGISTRY)):
         own = owned_name(image, caller.name)
         image = own if str(own) in images.sizes_of(caller.name) else image

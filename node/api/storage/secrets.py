@@ -39,7 +39,8 @@ async def list_secrets(context: RequestContext, *, secrets: StoredSecrets) -> li
 @route("PUT /v1/secrets/{name}", OF_USER, Parameter("replace", ("no", "yes"), "replace an existing secret"))
 async def put(context: RequestContext, body: SecretRequest, *, secrets: StoredSecrets) -> SecretDocument:
     """Store a secret. A job refers to it with the field `stored` of a secret or config."""
-    owner, name = context.owner_named(), context.path("name")
+    owner = context.owner_named()
+    name = context.path("name")
     return _document(await secrets.put(owner, name, body.content, replace=context.flag("replace")))
 
 

@@ -52,7 +52,9 @@ async def start(
     context: RequestContext, body: TransferBody, *, backups: VolumeBackups, transfers: VolumeTransfers
 ) -> Any:
     """Start to export, import, move, copy, back up or restore a volume. A minute without requests cancels it."""
-    services, owner, name = context.services, context.owner_named(), context.path("name")
+    services = context.services
+    owner = context.owner_named()
+    name = context.path("name")
     _check(context, body)
     await services.volumes.refresh_if_unknown(owner, (name,))
     if body.kind == "restore":

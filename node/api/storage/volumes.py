@@ -57,7 +57,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route("GET /v1/volumes", OWNER, CACHE, headers=MISSING)
 async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> list[VolumeDocument]:
     """List user volumes. Users see their own, and operators see all."""
-    volumes, local_node = context.services.volumes, context.services.node
+    volumes = context.services.volumes
+    local_node = context.services.node
     if (owner := context.owner_filter()) is None:
         return []
     known = volumes.registry.of(owner)
@@ -99,8 +100,11 @@ def backup_fields(backups: VolumeBackups, key: str) -> dict[str, Any]:
 )
 async def remove(context: RequestContext) -> VolumeDocument:
     """Delete a user volume and all its data. Responds with 409 if it is in use."""
-    volumes, name = context.services.volumes, context.path("name")
-    owner, lost, dry_run = context.owner_named(), context.flag("lost"), context.flag("dry_run")
+    volumes = context.services.volumes
+    name = context.path("name")
+    owner = context.owner_named()
+    lost = context.flag("lost")
+    dry_run = context.flag("dry_run")
     known = require_volume(context, owner, name)
     node = known.node
     taken_over = context.services.hosts.status(node).is_taken_over
@@ -144,7 +148,8 @@ async def remove(context: RequestContext) -> VolumeDocument:
 
 def _instances(context: RequestContext, volume: UserVolume) -> list[str]:
     """Return the tasks that mount a volume and belong to the services that the caller removes too."""
-    services, tasks = context.text("without").split(","), context.services.volumes.users(volume.owner, volume.name)
+    services = context.text("without").split(",")
+    tasks = context.services.volumes.users(volume.owner, volume.name)
     return [
         str(allocation.id)
         for allocation in tasks
@@ -176,7 +181,8 @@ def _basic_document(volume: UserVolume) -> VolumeDocument:
 
 def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
     """Return the document for a volume on this node."""
-    volumes, machine = context.services.volumes, context.services.jobs.machine
+    volumes = context.services.volumes
+    machine = context.services.jobs.machine
     users = volumes.users(volume.owner, volume.name)
     missing = volumes.is_missing(volume)
     size_bytes = None if missing else volumes.sizes.get(volume.key)

@@ -171,7 +171,9 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s, body.user
     )
     check(exec_request)
-    requested_id, services, caller = job_id(context.path("id")), context.services, context.principal
+    requested_id = job_id(context.path("id"))
+    services = context.services
+    caller = context.principal
     home = known_home(services, requested_id)
     request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token, caller.is_task)
     try:
@@ -190,7 +192,8 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
 async def write(context: RequestContext) -> InputTakenDocument:
     """Send the next chunk of the command's input. The response has the total number of bytes accepted."""
     data = await read_body(context.request, INPUT_BYTES_MAX, context.services.bounds.stall_timeout_s)
-    offset, ended = context.integer("offset"), context.flag("ended")
+    offset = context.integer("offset")
+    ended = context.flag("ended")
     return InputTakenDocument(await _call_session(context, _WRITE, "write", data=data, offset=offset, ended=ended))
 
 
@@ -204,7 +207,8 @@ async def write(context: RequestContext) -> InputTakenDocument:
 )
 async def read(context: RequestContext) -> Response:
     """Return the output after the given offsets, stdout before stderr, and the exit code if the command has exited."""
-    stdout, stderr = context.integer("stdout"), context.integer("stderr")
+    stdout = context.integer("stdout")
+    stderr = context.integer("stderr")
     wait_s = context.wait_s()
     # srun reads one session for each node of its job, through the local socket.
     extra = GANG_NODES_MAX if context.principal.account is not None else 0
@@ -251,7 +255,8 @@ async def thaw(context: RequestContext) -> FrozenDocument:
 
 
 async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool = False) -> FrozenDocument:
-    job, index = context.job.id, chosen_task(context)
+    job = context.job.id
+    index = chosen_task(context)
     node, id = find_running(context.services, context.principal, job, index)
     await call_node(context.services, node, LIVE, _Live(id, frozen, context.principal.operator, suspends))
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
@@ -328,7 +333,8 @@ async def _open(services: Services, request: _Open) -> str:
 
 
 async def _start(_services: Services, request: _Start, *, sessions: ExecSessions) -> str:
-    container, access = str(request.allocation), request.access
+    container = str(request.allocation)
+    access = request.access
     return await sessions.open(request.user, container, request.exec_request, access)
 
 
@@ -338,7 +344,8 @@ _start_here, _start_here_as = (error_preserving_call(method)(_start) for method 
 
 @error_preserving_call(LIVE)
 async def _freeze_here(services: Services, request: _Live, *, sessions: ExecSessions) -> None:
-    id, is_suspension = request.allocation, request.suspends or (request.by_operator and not request.frozen)
+    id = request.allocation
+    is_suspension = request.suspends or (request.by_operator and not request.frozen)
     try:
         is_suspension = is_suspension and await services.jobs.request(SuspendTask(id, request.frozen))
     except OperationNotAllowed as error:

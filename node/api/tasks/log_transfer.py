@@ -106,7 +106,10 @@ async def read(logs: LogReader, request: ReadLog) -> LogPiece:
 
 async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
     bytes_max = min(request.limit, PIECE_BYTES_MAX)
-    data, gaps, all_ended, size = b"", [], True, 0
+    data = b""
+    gaps = []
+    all_ended = True
+    size = 0
     offsets = split_offset(request.stream, request.offset)
     if request.offset == "0" and (request.since_ms or request.lines is not None):
         offsets = {
@@ -120,12 +123,15 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
         chunk, ended = await logs.read(request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole)
         if chunk.offset > start:
             gaps.append(LogGap(stream, start, chunk.offset, REFUSED if chunk.refused else DROPPED))
-        text, offsets[stream] = chunk.data, chunk.offset + len(chunk.data)
+        text = chunk.data
+        offsets[stream] = chunk.offset + len(chunk.data)
         if request.stamped:
             text, offsets[stream], ended = await _stamped(
                 logs, request.allocation, stream, chunk, bytes_max - len(data), ended=ended
             )
-        data, all_ended, size = data + text, all_ended and ended, size + chunk.size
+        data = data + text
+        all_ended = all_ended and ended
+        size = size + chunk.size
     return LogPiece(data, join_offsets(offsets), all_ended, 0, tuple(gaps), size)
 
 
@@ -133,7 +139,8 @@ async def _stamped(
     logs: LogReader, id: AllocationId, stream: Stream, chunk: LogChunk, bytes_max: int, *, ended: bool
 ) -> tuple[bytes, int, bool]:
     """Return complete timestamped lines, the next offset, and whether the stream ends there."""
-    data, broken = chunk.data, False
+    data = chunk.data
+    broken = False
     while data and b"\n" not in data and not ended and not broken and len(data) < LINE_BYTES_MAX:
         # The line may continue in the next segment, or the rest of it may have been dropped.
         more, ended = await logs.read(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)

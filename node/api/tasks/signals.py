@@ -53,7 +53,9 @@ METHOD = Method("container.signal", msgpack(_Signal), DECIMAL)
 @route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)
 async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocument:
     """Send a signal to the running tasks of a job, or to the selected tasks."""
-    name, tasks, job_id = _name(body.signal), context.tasks, context.job.id
+    name = _name(body.signal)
+    tasks = context.tasks
+    job_id = context.job.id
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
     running = [
         task for task in job.tasks if task.state is State.RUNNING and (not tasks or ranges_contain(tasks, task.index))
@@ -65,7 +67,8 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
     by_node: dict[tuple[str, SignalTarget], list[AllocationId]] = defaultdict(list)
     for task, whom in _receivers(context.job.spec, running, body.whom):
         by_node[task.node, whom].append(AllocationId(job_id, task.index, task.attempt))
-    count, last_error = 0, ""
+    count = 0
+    last_error = ""
 
     async def send(node: str, request: _Signal) -> None:
         nonlocal count, last_error

@@ -69,7 +69,8 @@ EVICTED = (
 )
 async def show(context: RequestContext) -> Response:
     """Return a task's output. Headers give the next offset, whether more output will follow, and any gaps."""
-    index, attempt_text = chosen_task(context), context.text("attempt") or "0"
+    index = chosen_task(context)
+    attempt_text = context.text("attempt") or "0"
     ordinal = ordinal_of(context.job, index)
     attempt = 0 if attempt_text == PREVIOUS else whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
     single_attempt = context.flag("alone") or attempt_text == PREVIOUS
@@ -139,7 +140,8 @@ class _TaskLog:
         self._ordinal = ordinal
         self._request = log_request
         self._single_attempt = single_attempt
-        self._attempt, self._offset = log_request.allocation.attempt, log_request.offset
+        self._attempt = log_request.allocation.attempt
+        self._offset = log_request.offset
         self._first_attempt = 0
         self._gaps: list[LogGap] = []
 
@@ -195,14 +197,16 @@ class _TaskLog:
         if attempt is not None and attempt.number != self._attempt:
             if len(self.task.previous) == ATTEMPT_HISTORY_MAX and attempt is attempts[0]:
                 self._record_gap(None, f"the home node stores only the last {ATTEMPT_HISTORY_MAX} attempts of a task")
-            self._attempt, self._offset = attempt.number, "0"
+            self._attempt = attempt.number
+            self._offset = "0"
         return attempt
 
     def _advance_attempt(self) -> _Attempt | None:
         """Advance to the next attempt and return it, or return None if there is none."""
         attempt = next((attempt for attempt in _attempts(self.task) if attempt.number > self._attempt), None)
         if attempt is not None:
-            self._attempt, self._offset = attempt.number, "0"
+            self._attempt = attempt.number
+            self._offset = "0"
         return attempt
 
     def _first_since(self, attempts: list[_Attempt]) -> int:

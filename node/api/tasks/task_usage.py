@@ -19,7 +19,8 @@ METHOD = Method("usage.read", msgpack(AllocationId), msgpack(list[UsageStep]))
 @route("GET /v1/jobs/{id}/usage", TASK, at=at_home)
 async def show(context: RequestContext) -> list[UsageStep]:
     """Return the CPU and memory use of a task's latest attempt over time, oldest first."""
-    job, index = context.job.id, chosen_task(context)
+    job = context.job.id
+    index = chosen_task(context)
     tasks = context.services.jobs.machine.job(job, tasks=((index, index),)).tasks
     task = next((task for task in tasks if task.index == index), None)
     if task is None:

@@ -99,7 +99,8 @@ async def show(context: RequestContext) -> ScheduleDocument:
 async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     """Create or replace a schedule."""
     owner, name = owner_and_name(context)
-    requested, test = job_spec(body, "", b"\\u" in await context.body()), context.flag("test")
+    requested = job_spec(body, "", b"\\u" in await context.body())
+    test = context.flag("test")
 
     async def commit(specs: list[JobSpec]) -> ScheduleView:
         spec = specs[0] if body.name != JobBody().name else replace(specs[0], name=name)
@@ -147,7 +148,8 @@ async def _start(context: RequestContext, step: ScheduleStep) -> ScheduleDocumen
 
 
 async def _apply_step(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
-    key, caller = "/".join(owner_and_name(context)), context.principal
+    key = "/".join(owner_and_name(context))
+    caller = context.principal
     event = ControlSchedule(key, step, time.time(), caller.name, caller.operator)
     return document(await context.services.jobs.request(event))
 

@@ -133,7 +133,9 @@ async def documents(context: RequestContext, views: Sequence[ServiceView], owner
 )
 async def show(context: RequestContext) -> Any:
     """Show a service. With `wait_s`, respond when the service has changed since `revision` or the time expires."""
-    wait_s, services, key = context.wait_s(), context.services.services, _key(context)
+    wait_s = context.wait_s()
+    services = context.services.services
+    key = _key(context)
     revision = context.integer("revision")
 
     async def handle_locally() -> ServiceDocument:
@@ -173,8 +175,11 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
 
     With PATCH, fields that the body omits keep their values.
     """
-    content, plan, is_patch = await context.body(), context.flag("plan"), context.request.method == "PATCH"
-    spec, services = job_spec(body, "", b"\\u" in content), context.services.services
+    content = await context.body()
+    plan = context.flag("plan")
+    is_patch = context.request.method == "PATCH"
+    spec = job_spec(body, "", b"\\u" in content)
+    services = context.services.services
     like = context.text("like") if is_patch else ""
     key = _key(context, spec.image) if is_patch and not (spec.project or like) else _key_to_deploy(context, spec)
     owner, _, name = key.rpartition("/")
@@ -227,10 +232,12 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
         raise InvalidValue("services", len(body.services), f"Specify at most {PLANNED_SERVICES_MAX:,} services.")
     escaped = b"\\u" in await context.body()
     specs = [job_spec(service, "", escaped) for service in body.services]
-    owner, plan = context.owner_named(), context.flag("plan")
+    owner = context.owner_named()
+    plan = context.flag("plan")
 
     async def place(admitted: list[JobSpec]) -> dict[str, str]:
-        jobs, pairs = context.services.jobs, list(zip(admitted, body.services, strict=True))
+        jobs = context.services.jobs
+        pairs = list(zip(admitted, body.services, strict=True))
         for spec, _ in pairs:
             check_no_time_limit(spec)
         await jobs.check_service_limits(
@@ -274,7 +281,8 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Set the number of instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
-    jobs, by = context.services.jobs, context.principal.name
+    jobs = context.services.jobs
+    by = context.principal.name
 
     async def commit(service: Service, spec: JobSpec) -> ServiceView:
         key = service.key
@@ -310,7 +318,8 @@ async def _redeploy(context: RequestContext, key: str, **event_fields: Any) -> S
 
 def _version_in_project(context: RequestContext, key: str) -> int:
     """Return the service's version in the last successful deployment of its project, or 0."""
-    services, operations = context.services.services, context.services.operations
+    services = context.services.services
+    operations = context.services.operations
     if operations is None or services.spec_of(key) is None:
         return 0
     service = services.show(key).service
@@ -389,7 +398,8 @@ def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
 
     A plain process has no address of its own, so its host's address is used.
     """
-    services, addresses = context.services, list(view.addresses)
+    services = context.services
+    addresses = list(view.addresses)
     if not addresses and view.state is State.RUNNING and has_no_containers(services, view.node):
         addresses = host_addresses(services, view.node)
     return to_document(InstanceDocument, view, reason=view.why, addresses=addresses)
@@ -456,7 +466,8 @@ async def _with_consent(
     Changes that mount the same volume take turns on this node. Without high availability, a change that was
     made on another node at the same time can be reported only afterwards.
     """
-    services, owner = context.services.services, key.rpartition("/")[0]
+    services = context.services.services
+    owner = key.rpartition("/")[0]
     mounts = spec.files.volumes if spec is not None else ()
     # A request's volume names are not resolved yet, and those of a stored spec are.
     names = {

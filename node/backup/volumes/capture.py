@@ -35,7 +35,8 @@ from node.volumes import directories, staging
 from node.volumes.registry import UserVolume
 from node.volumes.user_volumes import UserVolumes
 
-PAUSE_S_MAX, BEFORE_S_MAX = 60.0, 600.0
+PAUSE_S_MAX = 60.0
+BEFORE_S_MAX = 600.0
 FREEZE_ATTEMPTS = 3
 BEFORE_ATTEMPTS = 5
 RETRY_S = 1.0
@@ -107,7 +108,8 @@ class Capture:
     async def _run_in(self, container: str, command: str) -> None:
         """Run a command in a task. Raises ContainerError if it cannot be entered, and Conflict if the command fails."""
         attach = self._runtime.access.attach_command(container)
-        code, errors = 1, f"it did not finish within {BEFORE_S_MAX:g} s"
+        code = 1
+        errors = f"it did not finish within {BEFORE_S_MAX:g} s"
         with trio.move_on_after(BEFORE_S_MAX):
             code, _, errors = await run_program(
                 [*attach.command, "sh", "-c", command], dict(attach.env), captures=False

@@ -37,12 +37,16 @@ from node.store.tables import Kind, Table
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
-POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
+POLICIES = Kind("backup-policies", BackupPolicy)
+STATUSES = Kind("backup-statuses", BackupStatus)
 LAYOUTS = Kind("backup-layouts", Layout)
 STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""
-PASSWORDS, S3_KEYS, S3_VARIABLES = "restic", "s3", "s3-variables"
-LIST_TIMEOUT_S, LOCATE_TIMEOUT_S = 20.0, 10.0
+PASSWORDS = "restic"
+S3_KEYS = "s3"
+S3_VARIABLES = "s3-variables"
+LIST_TIMEOUT_S = 20.0
+LOCATE_TIMEOUT_S = 10.0
 CONFIRM_TIMEOUT_S = 10.0
 DAMAGE_ALERT_S = 86_400.0
 LOSS_SHOWN_S = 7 * 86_400.0
@@ -83,7 +87,8 @@ class BackupCatalogue:
         restic_type: type[Restic], emit: Callable[[list[Notice]], object], diskless: Callable[[], set[str]] = set,
     ) -> None:  # fmt: skip
         self._diskless = diskless
-        self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
+        self.policies = Table(registry.store, POLICIES)
+        self.statuses = Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
         self._layouts = Table(registry.store, LAYOUTS)
         self._loads: Counter[str] | None = None
@@ -93,8 +98,12 @@ class BackupCatalogue:
         self._emit = emit
         self._restic_type = restic_type
         self.work = directory / "work"
-        self._registry, self._credentials, self._peers = registry, credentials, peers
-        self.hosts, self._is_gone, self._is_cordoned = hosts, is_gone, is_cordoned
+        self._registry = registry
+        self._credentials = credentials
+        self._peers = peers
+        self.hosts = hosts
+        self._is_gone = is_gone
+        self._is_cordoned = is_cordoned
         self._listings = trio.CapacityLimiter(2)
         self.local = RepositoryHost(directory, peers, self._writer_of)
 

@@ -58,7 +58,8 @@ class RepositoryHost:
     """Serves the repositories in `directory`. `writer_of` returns the only node that may change a repository."""
 
     def __init__(self, directory: Path, peers: Peers, writer_of: Callable[[str], str]) -> None:
-        self._directory, self._writer_of = directory, writer_of
+        self._directory = directory
+        self._writer_of = writer_of
         peers.register(METHOD, self._on_call)
 
     async def names(self) -> set[str]:
@@ -136,7 +137,9 @@ class RemoteRepository:
     """A repository on a node. The methods raise PeerError or Busy."""
 
     def __init__(self, peers: Peers, node: str, name: str) -> None:
-        self._peers, self.node, self._name = peers, node, name
+        self._peers = peers
+        self.node = node
+        self._name = name
 
     async def _call(
         self,

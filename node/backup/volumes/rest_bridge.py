@@ -28,7 +28,8 @@ class RestBridge:
     """`error` is set, and `failed` is cancelled, when the repository's node fails. restic would retry for minutes."""
 
     def __init__(self, repository: RemoteRepository, failed: trio.CancelScope) -> None:
-        self._repository, self._failed = repository, failed
+        self._repository = repository
+        self._failed = failed
         self._prefix = f"/{secrets.token_hex(16)}/"
         self.error = ""
         self.is_refused = False
@@ -57,7 +58,8 @@ class RestBridge:
             self._failed.cancel()
 
     async def _respond(self, client: _Client, request: h11.Request) -> None:
-        repository, name = self._repository, request.target[len(self._prefix) :].decode(errors="replace")
+        repository = self._repository
+        name = request.target[len(self._prefix) :].decode(errors="replace")
         is_file = NAME.fullmatch(name) is not None and not name.endswith("/")
         if request.method == b"POST" and is_file:
             await repository.write(name, client.body())

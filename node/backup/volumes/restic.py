@@ -25,7 +25,8 @@ from node.volumes import staging
 
 TOP = "volume"
 """The volume's name within a snapshot. restic stores no owner or mode for a snapshot's root directory."""
-OUTPUT_BYTES_MAX, ERROR_BYTES_MAX = 64 << 20, 4 << 20
+OUTPUT_BYTES_MAX = 64 << 20
+ERROR_BYTES_MAX = 4 << 20
 CACHES = "caches"
 FORGET_AT_ONCE = 1_000
 FENCE_INTERVAL_S = 15.0

@@ -56,7 +56,9 @@ class VolumeBackups:
         runtime: Runtime, pauses: Pauses,
     ) -> None:  # fmt: skip
         self.catalogue = catalogue
-        self._node, self._volumes, self._transfers = node, volumes, transfers
+        self._node = node
+        self._volumes = volumes
+        self._transfers = transfers
         self._pauses = pauses
         self._capture = Capture(volumes, runtime, self._pauses, self._require_local)
         self._slots = trio.CapacityLimiter(BACKUPS_AT_ONCE)

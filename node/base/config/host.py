@@ -9,7 +9,8 @@ from node.base.errors import InvalidConfig
 from node.base.host.mounts.host_files import PRIVATE_DIRECTORIES, SAFE_NAME
 
 HOME_DIRECTORIES = ("/home",)
-LOGIN, SANDBOX = "login", "sandbox"
+LOGIN = "login"
+SANDBOX = "sandbox"
 USERS_SOCKET = "/run/fofoca/api.sock"
 
 

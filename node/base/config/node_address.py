@@ -22,7 +22,8 @@ def with_node_address(config: AgentConfig) -> AgentConfig:
     family = WILDCARD_FAMILIES.get(config.gossip.host)
     if config.node.address or family is None:
         return config
-    address, failure = "", "cluster.seeds is empty"
+    address = ""
+    failure = "cluster.seeds is empty"
     for seed in config.cluster.seeds:
         try:
             with socket.socket(family, socket.SOCK_DGRAM) as probe:

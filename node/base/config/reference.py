@@ -13,7 +13,8 @@ def to_toml(config: AgentConfig) -> str:
     """Return a configuration as TOML, omitting the settings that have their default value."""
     lines: list[str] = []
     for section in all_sections():
-        values, defaults = getattr(config, section.section), section()
+        values = getattr(config, section.section)
+        defaults = section()
         changed = [
             entry.name
             for entry in dataclasses.fields(section)

@@ -115,7 +115,8 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     def __post_init__(self) -> None:
         super().__post_init__()
         for name in ("cpu_milli", "memory_bytes"):
-            capacity, reserve = getattr(self, name), getattr(self, f"reserve_{name}")
+            capacity = getattr(self, name)
+            reserve = getattr(self, f"reserve_{name}")
             if capacity is not None and reserve >= capacity:
                 raise InvalidConfig(
                     f"resources.reserve_{name}", reserve, f"The value must be less than resources.{name} ({capacity})."

@@ -77,7 +77,8 @@ class Section:
 
     def __init_subclass__(cls, *, name: str = "", about: str = "", **rest: Any) -> None:
         super().__init_subclass__(**rest)
-        cls.section, cls.about = name, about
+        cls.section = name
+        cls.about = about
 
     def __post_init__(self) -> None:
         for field, kind in fields_of(type(self)):
@@ -104,7 +105,8 @@ def documented(*path: str) -> str:
 
 def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) -> dict[str, Any]:
     """Return a table with the keys in `known`. Raises InvalidConfig for other keys, and for two names of one key."""
-    keys, entries = {spelling: name for name in known for spelling in (name, documented(name))}, {}
+    keys = {spelling: name for name in known for spelling in (name, documented(name))}
+    entries = {}
     for spelling, value in table.items():
         if (key := keys.get(spelling)) is None:
             raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
@@ -149,7 +151,8 @@ def describe_type(name: str, kind: Any) -> str:
 def describe_bounds(declaration: Declaration) -> str:
     if declaration.choices:
         return "one of " + ", ".join(declaration.choices)
-    low, high = declaration.low, declaration.high
+    low = declaration.low
+    high = declaration.high
     if low is not None and high is not None:
         return f"from {low:,} to {high:,}"
     if low is not None:

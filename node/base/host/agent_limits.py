@@ -96,7 +96,8 @@ def _cpu_limits(directory: Path, mount: _Mount) -> list[int]:
         ]
     if len(fields) != 2 or not (fields[0].isdigit() and fields[1].isdigit()):
         return []  # "max", -1, or no such controller
-    quota_us, period_us = int(fields[0]), int(fields[1])
+    quota_us = int(fields[0])
+    period_us = int(fields[1])
     return [max(1, quota_us * 1000 // period_us)] if period_us else []
 
 

@@ -87,7 +87,8 @@ class UsageSampler:
     """Samples the host's usage. The first CPU sample covers the time since the sampler was created."""
 
     def __init__(self) -> None:
-        self._busy_s, self._at_s = _busy_s(), time.monotonic()
+        self._busy_s = _busy_s()
+        self._at_s = time.monotonic()
         self._cpu_milli = 0
 
     def sample(self) -> Resources:
@@ -96,11 +97,13 @@ class UsageSampler:
         return Resources(self._sample_cpu_milli(), memory.total - memory.available)
 
     def _sample_cpu_milli(self) -> int:
-        busy_s, at_s = _busy_s(), time.monotonic()
+        busy_s = _busy_s()
+        at_s = time.monotonic()
         # The kernel counts in hundredths of a second, so very short intervals give meaningless results.
         if at_s - self._at_s >= 0.1:
             self._cpu_milli = max(0, round((busy_s - self._busy_s) / (at_s - self._at_s) * 1000))
-            self._busy_s, self._at_s = busy_s, at_s
+            self._busy_s = busy_s
+            self._at_s = at_s
         return self._cpu_milli
 
 

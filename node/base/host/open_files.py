@@ -63,5 +63,6 @@ def _is_deleted(link: str) -> bool:
 
 def _is_on_disk(link: str, disk: Path) -> bool:
     """Compare the sizes of the file systems, because an overlay has its own device number but reports its disk's."""
-    own, other = os.statvfs(link), os.statvfs(disk)
+    own = os.statvfs(link)
+    other = os.statvfs(disk)
     return (own.f_blocks, own.f_frsize) == (other.f_blocks, other.f_frsize)

@@ -12,7 +12,8 @@ import os
 import signal
 from collections.abc import Callable
 
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
 
 
 def _syscall(number: int, *arguments: int) -> int:

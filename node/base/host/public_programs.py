@@ -53,7 +53,8 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
     for package, directories in PRECOMPILED.items():
         for subdirectory in directories:
             _compile(_package_directory(package) / subdirectory)
-    python, search_path = public_python(), [str(path) for path in _module_directories()]
+    python = public_python()
+    search_path = [str(path) for path in _module_directories()]
     if not all(is_public(path) and not _hidden_in_jobs(path) for path in _module_directories()):
         search_path = [str(_ensure_copy(library))]
     _make_public_directory(directory)

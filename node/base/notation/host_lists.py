@@ -68,7 +68,9 @@ def _format_group(pattern: tuple[bool, str, str, int], numbers: list[int]) -> st
 
 
 def _split_outside_brackets(text: str) -> list[str]:
-    parts, depth, start = [], 0, 0
+    parts = []
+    depth = 0
+    start = 0
     for index, char in enumerate(text):
         depth += (char == "[") - (char == "]")
         if char == "," and depth == 0:

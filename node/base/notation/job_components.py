@@ -41,7 +41,8 @@ def parse_components(text: str) -> list[JobComponent]:
 def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
     """Return the environment variables that describe a job's components. `text` comes from `format_components`."""
     components = parse_components(text)
-    env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
+    env = {"SLURM_HET_SIZE": str(len(components))}
+    first = 0
     for index, component in enumerate(components):
         names = hosts_in_order(nodes[first : first + component.nodes])
         first += component.nodes

@@ -67,7 +67,8 @@ def parse_job(text: str, field: str = "job id") -> tuple[int, Ranges]:
     match = _JOB.fullmatch(text.strip())
     if match is None:
         raise InvalidValue(field, text, JOB_EXPECTED)
-    inner, number = match[2] or match[3], int(match[1])
+    inner = match[2] or match[3]
+    number = int(match[1])
     if number >= ELEMENTS_FROM and not inner:
         is_long = number >= LONG_ELEMENTS_FROM
         job, index = divmod(number - (LONG_ELEMENTS_FROM if is_long else ELEMENTS_FROM), ELEMENT_INDICES)

@@ -124,7 +124,8 @@ def parse_key(text: str | bytes) -> bytes:
 
 
 def _parse(content: bytes) -> ClusterKeys:
-    version, keys = 0, list[bytes]()
+    version = 0
+    keys = list[bytes]()
     for line in content.split(b"\n"):
         line = line.strip()
         if match := VERSION_LINE.fullmatch(line):

@@ -60,7 +60,8 @@ class SecretBox:
         return nonce + self._cipher(key).encrypt(nonce, content, context.encode())
 
     def _decrypt(self, keys: tuple[bytes, ...], encrypted: bytes, context: str) -> bytes | None:
-        nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
+        nonce = encrypted[:NONCE_BYTES]
+        ciphertext = encrypted[NONCE_BYTES:]
         for key in keys:
             try:
                 return self._cipher(key).decrypt(nonce, ciphertext, context.encode())

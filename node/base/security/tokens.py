@@ -107,7 +107,8 @@ class Tokens:
         """Return a new token. Raises InvalidValue if the name, role or lifetime is invalid."""
         if not 1 <= lifetime_s <= LIFETIME_S_MAX:
             raise InvalidValue("lifetime", lifetime_s, "The lifetime must be from one second to ten years.")
-        issued, duration_s = int(now_unix_s), int(lifetime_s)
+        issued = int(now_unix_s)
+        duration_s = int(lifetime_s)
         # Shorten the lifetime by a small random amount. Otherwise two tokens that a user gets in the same second would
         # be identical, and would be revoked together.
         expires = issued + duration_s - secrets.randbelow(duration_s // 1000 + 1)

@@ -55,7 +55,8 @@ def backup(path: Path, as_json: bool) -> None:
         new.replace(path)
     finally:
         new.unlink(missing_ok=True)
-    origin_node, size_bytes = snapshot.origin.node if snapshot.origin else "", path.stat().st_size
+    origin_node = snapshot.origin.node if snapshot.origin else ""
+    size_bytes = path.stat().st_size
     if as_json:
         rows = {table: len(snapshot.rows.get(table, {})) for table in SHOWN_TABLES}
         output.print_json({"file": str(path), "node": origin_node, "size_bytes": size_bytes, **rows})

@@ -205,7 +205,8 @@ def _find_node_network(address: str) -> tuple[str, str]:
     from node.network.host_networks import host_routes
 
     try:
-        local_address, routes = ip_address(address), host_routes()
+        local_address = ip_address(address)
+        routes = host_routes()
     except (ValueError, NetworkError):
         return "", ""
     matching_routes = (

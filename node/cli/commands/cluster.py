@@ -49,7 +49,8 @@ def cluster(context: click.Context, as_json: bool) -> None:
 def show(as_json: bool) -> None:
     """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
     agents = connect.agents()
-    status, copies = agents.get_cluster().json(), single_copies.fetch(agents)
+    status = agents.get_cluster().json()
+    copies = single_copies.fetch(agents)
     if "archived_jobs" in status:
         status = agents.get_cluster(copies=1).json()
     if as_json:

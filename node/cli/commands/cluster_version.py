@@ -52,7 +52,8 @@ def describe(version: VersionStatusDocument | None) -> list[str]:
 
 
 def _summary(version: VersionStatusDocument) -> str:
-    active, supported = version["active"], version["supported"]
+    active = version["active"]
+    supported = version["supported"]
     if active >= supported:
         return f"The cluster version is {active}."
     if not (version["held"] or version["blockers"]):

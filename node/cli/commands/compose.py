@@ -351,7 +351,8 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
 )
 def ps(services: tuple[str, ...]) -> list[ProjectMember]:
     """List the project's deployed services, with their states and nodes."""
-    project, agents = Project.selected(), connect.agents()
+    project = Project.selected()
+    agents = connect.agents()
     names = [name for name in project.select(services) if name in project.deployed] if services else project.deployed
     return [{"service": name, **agents.get_service(project.deployed[name]["name"]).json()} for name in names]
 
@@ -368,7 +369,8 @@ def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str |
 
     For a service that ran once, such as a migration, the output of its latest run is printed.
     """
-    project, agents = Project.selected(), connect.agents()
+    project = Project.selected()
+    agents = connect.agents()
     outputs = log_command.output_names(follow, only_stdout=False, only_stderr=False)
     options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), 0, follow)
     tasks = log_command.ProjectTasks([], [])
@@ -435,7 +437,8 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     The job publishes no ports and has no health check. Dependencies that are not running are deployed first.
     """
     project = Project.selected(needs_file=True)
-    name, tty = project.file.require(service), tty and not no_tty
+    name = project.file.require(service)
+    tty = tty and not no_tty
     command = command[1:] if command[:1] == ("--",) else command
     copies = ["--copy-folders"] if given["copy_folders"] else []
     words = [f"--{key}={given[key]}" for key in ("user", "workdir") if given[key] is not None]

@@ -40,7 +40,8 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
         name, _, external = text.partition(":")
         # Earlier releases ignored `name` and `external`, so a service that they deployed has its data here.
         former = _in_project(project, key)
-        has_former, warning = former != name and former in own, ""
+        has_former = former != name and former in own
+        warning = ""
         location = Location(name, "") if name in offered else Location(OWN, name)
         if name in offered or name in own:
             if has_former:

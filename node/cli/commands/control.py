@@ -180,7 +180,8 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     from node.cli.operating import evaluate, operate  # slow to import, and the other commands here do not need it
     from node.operations import volumes
 
-    agents, deadline_s = connect.agents(), None if deadline is None else parse_duration(deadline, "deadline")
+    agents = connect.agents()
+    deadline_s = None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:
         operate(API.drain_nodes({"nodes": names, "deadline_s": deadline_s}))
     else:

@@ -48,7 +48,8 @@ def cp(source: str, target: str) -> None:
     fofoca job cp 12001:/data - | tar tv
     """
     agents = connect.agents()
-    remote_source, remote_target = _parse_task_path(agents, source), _parse_task_path(agents, target)
+    remote_source = _parse_task_path(agents, source)
+    remote_target = _parse_task_path(agents, target)
     if (remote_source is None) == (remote_target is None):
         raise CommandError(
             "Exactly one of SOURCE and TARGET must be a path in a task: ID:/PATH, ID.INDEX:/PATH or SERVICE:/PATH."

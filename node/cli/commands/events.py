@@ -89,7 +89,8 @@ def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
 def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[EventDocument], str]:
     """Return the most recent matching events and the cursor after them."""
     newest: deque[EventDocument] = deque(maxlen=limit)
-    after, missing = None, ""
+    after = None
+    missing = ""
     while True:
         size = PAGE_SIZE if "since" in filters else limit
         response = agents.list_events(**filters, after=after, limit=size)

@@ -31,7 +31,8 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
     same names are replaced.
     """
-    agents, selection = connect.agents(), job.selector
+    agents = connect.agents()
+    selection = job.selector
     counts = agents.get_job(job.selector, count=0).json()["counts"]
     with transfer_progress("downloading") as progress:
         paths = transfers.download(agents, selection, directory, progress)
@@ -101,7 +102,8 @@ def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
 
     The command warns about jobs, services and schedules that still need an archive, because they will fail to start.
     """
-    agents, chosen = connect.agents(), []
+    agents = connect.agents()
+    chosen = []
     known = [file["digest"] for file in agents.list_files(owner=owner).json()]
     for prefix in digests:
         matches = [

@@ -107,7 +107,9 @@ def report_unchanged(path: Path, config: AgentConfig, requested: dict[str, str |
 
 def _wait_until_ready(nodes_min: int) -> None:
     """Wait until the agent responds consistently. It is briefly unreachable after it changes its node number."""
-    agents, deadline, successful_polls = connect.agents(), time.monotonic() + STARTUP_TIMEOUT_S, 0
+    agents = connect.agents()
+    deadline = time.monotonic() + STARTUP_TIMEOUT_S
+    successful_polls = 0
     while successful_polls < REQUIRED_POLLS and time.monotonic() < deadline:
         with suppress(ClientError):
             alive = sum(node["state"] == "alive" for node in agents.list_nodes().json())

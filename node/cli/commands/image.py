@@ -138,7 +138,8 @@ def build(name: str, suite: str | None, include: tuple[str, ...], variant: str |
     from node.cli.options.environment import variables
 
     context = given["context"] or Path()
-    file, arguments = given["file"] or context / "Dockerfile", variables((), given["arguments"])
+    file = given["file"] or context / "Dockerfile"
+    arguments = variables((), given["arguments"])
     run_build(Build(name, context, file, arguments, given["target"], not given["no_cache"]))
     return connect.agents().get_image(name).json()[0]
 

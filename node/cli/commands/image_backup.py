@@ -26,7 +26,8 @@ def _archive(directory: Path, digest: str) -> Path:
 
 def save_images(directory: Path, imported: Collection[str]) -> None:
     """Export the imported images and those without a name, except those that `directory` already has."""
-    agents, digests = connect.agents(), {}
+    agents = connect.agents()
+    digests = {}
     for image in agents.list_images().json():
         if not image["name"]:  # Earlier versions of services can need it.
             digests[f"restored:{image['digest'].removeprefix('sha256:')[:12]}"] = image["digest"]
@@ -59,7 +60,8 @@ def restore(directory: Path) -> None:
 
     def restore_one(name: str) -> None:
         # A new cluster can have made its own image of that name, and the workloads refer to the digest.
-        digest, hex_digits = digests[name], _archive(directory, digests[name]).stem
+        digest = digests[name]
+        hex_digits = _archive(directory, digests[name]).stem
         if (
             existing.get(target := name if existing.get(name, digest) == digest else f"restored:{hex_digits[:12]}")
             is None

@@ -111,7 +111,8 @@ def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
 
 def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: JobDocument) -> Iterator[TaskDocument]:
     """Return the tasks in some states. Further pages are fetched only until all of them are found."""
-    tasks, counts = response["tasks"], response["counts"]
+    tasks = response["tasks"]
+    counts = response["counts"]
     if job.tasks:
         return (task for task in tasks if task["state"] in states)
     later = tasks_from(len(tasks), lambda first: agents.get_job(job.selector, first=first).json())

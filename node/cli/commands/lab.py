@@ -211,7 +211,8 @@ def execute(name: str, command: tuple[str, ...]) -> None:
             environment["FOFOCA_TOKEN"] = administrator.new_token()
     environment["FOFOCA_DOOR"] = node.gateway_url
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
-    interpreter_directory, public_directory = str(Path(sys.executable).parent), str(users.parent / PROGRAMS_DIRECTORY)
+    interpreter_directory = str(Path(sys.executable).parent)
+    public_directory = str(users.parent / PROGRAMS_DIRECTORY)
     interpreter_is_public = is_public(interpreter_directory) and is_public(
         sys.executable
     )  # one may be private to root and the other public

@@ -266,7 +266,8 @@ def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
 
 def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
     """Print the streams line by line in timestamp order. Return True if there was no output."""
-    streams, printer = list(tasks), Printer(timestamps)
+    streams = list(tasks)
+    printer = Printer(timestamps)
     for stream in streams:
         stream.others = streams
     if options.follow:

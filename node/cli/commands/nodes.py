@@ -209,8 +209,10 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
     for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:
         for name in ("cpu", "memory"):
             text = _rough_cores if name == "cpu" else _rough_size
-            allocatable, peak = node["allocatable"], node.get("peak")
-            ratio, learns = node["permitted"][name], name in (node.get("learns") or ())
+            allocatable = node["allocatable"]
+            peak = node.get("peak")
+            ratio = node["permitted"][name]
+            learns = name in (node.get("learns") or ())
             permits = text(
                 {
                     "cpu_milli": round(allocatable["cpu_milli"] * ratio),
@@ -342,7 +344,8 @@ def _node_row(node: NodeDocument) -> list[Any]:
 
 
 def _format_reservation(window: NodeReservationDocument) -> str:
-    begins, ends = format_time(window["start_unix_s"]), format_time(window["end_unix_s"])
+    begins = format_time(window["start_unix_s"])
+    ends = format_time(window["end_unix_s"])
     begun = window["start_unix_s"] <= time.time()
     return f"reserved as {window['name']} {f'until {ends}' if begun else f'from {begins} to {ends}'}"
 

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 HOSTS_MIN = 3
-ATTEMPTS, RETRY_INTERVAL_S = 3, 2.0
+ATTEMPTS = 3
+RETRY_INTERVAL_S = 2.0
 
 
 @click.command("protect", short_help="Make the cluster highly available.")

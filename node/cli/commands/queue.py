@@ -129,7 +129,8 @@ def _note(row: WaitingDocument) -> str:
 @connect.connection_options
 def top(once: bool, wide: bool) -> None:
     """Monitor the nodes, the queue and the newest jobs. Press q to quit."""
-    agents, width = connect.agents(), table_width(wide)
+    agents = connect.agents()
+    width = table_width(wide)
     if width is None:
         _print_top_for_pipe(agents)
     elif once or not sys.stdout.isatty():
@@ -142,10 +143,13 @@ def top(once: bool, wide: bool) -> None:
 
 def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     """Print the three tables of `top`. If `lines` is given, they share that many lines."""
-    nodes, response = agents.list_nodes().json(), agents.list_jobs(state=",".join(ACTIVE_STATES))
+    nodes = agents.list_nodes().json()
+    response = agents.list_jobs(state=",".join(ACTIVE_STATES))
     jobs = active_first([job for job in response.json() if job["state"] in ACTIVE_STATES])
     waiting = agents.get_queue(asked=1, count=SHOWN_IN_TOP).json()
-    node_count, queue_count, job_count = len(nodes), SHOWN_IN_TOP, SHOWN_IN_TOP
+    node_count = len(nodes)
+    queue_count = SHOWN_IN_TOP
+    job_count = SHOWN_IN_TOP
     if lines is not None:
         rows = max(3, lines - TOP_FRAME_LINES - bool(response.missing))
         node_count = min(len(nodes), max(rows // 3, rows - len(jobs) - len(waiting["jobs"])))

@@ -162,7 +162,8 @@ def _print_pending_reason(agents: Agents, job_id: int) -> JobDocument | None:
 
     Returns the job if it finishes in the meantime, and otherwise None.
     """
-    last_printed, finished_job = "", None
+    last_printed = ""
+    finished_job = None
     while finished_job is None:
         explained = agents.explain_job(job_id).json()
         if explained["state"] != "pending":

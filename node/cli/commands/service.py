@@ -40,8 +40,12 @@ LIST_REDUCTIONS = (
 )  # fmt: skip
 EXPLAINED_MAX = 20
 """The maximum number of services for which `ls` queries each service's controller for details."""
-FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_file", "each_service", "first_word"
-PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
+FILE_COMMAND = "service_file"
+PER_SERVICE_ARGS = "each_service"
+FIRST = "first_word"
+PROJECT = "service_project"
+AWAITED = "service_awaited"
+COPIES = "service_copies_folders"
 DEPENDS_ON = "service_depends_on"
 EXPORTED = "service_exported_definition"
 OPTIONS_FOR_EXPORTED = ("replicas", "at_once", "anew", "plan", "shared_volumes", "detach", "as_json", "owner")
@@ -127,7 +131,8 @@ class DeployCommand(job.NamedJobCommand):
 
 def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
     """Warn about a project's services that a deployment has left alone, because the file may have dropped them."""
-    project, agents = deployments[0].project, connect.agents()
+    project = deployments[0].project
+    agents = connect.agents()
     with contextlib.suppress(ApiProblem, AgentUnreachable):  # The deployment itself has succeeded.
         listed = [service for service in agents.list_services().json() if project and service.get("project") == project]
         owner = listed and (deployments[0].owner or agents.get_identity().json()["user"])
@@ -161,7 +166,8 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
             paths, context.meta[job.NAME], context.meta[PROJECT], context.command, copy_directories=copies
         )
         context.meta[job.NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT] = from_file[:4]
-        context.meta[AWAITED], context.meta[DEPENDS_ON] = from_file.awaited, from_file.depends_on
+        context.meta[AWAITED] = from_file.awaited
+        context.meta[DEPENDS_ON] = from_file.depends_on
 
 
 @service.command("deploy", cls=DeployCommand, short_help="Create or update a service.")
@@ -250,7 +256,8 @@ def deploy(plan: bool, **_options: Any) -> None:
 
 def _deployment(context: click.Context) -> Deployment:
     """Return the request that a parsed `deploy` command makes. Raises CommandError for a missing external volume."""
-    name, given = context.meta[job.NAME], context.params
+    name = context.meta[job.NAME]
+    given = context.params
     if not name:
         raise click.UsageError(
             "The service name is missing. Specify it first, as in `fofoca service deploy web --image shop`.", context
@@ -319,7 +326,8 @@ def _has_reserved_names(body: dict[str, Any]) -> bool:
 
     The label `compose=PROJECT` remains another spelling of --project.
     """
-    labels, variables = body.get("placement", {}).get("labels", ()), body.get("env", {})
+    labels = body.get("placement", {}).get("labels", ())
+    variables = body.get("env", {})
     return any(label.startswith(migrations.RESERVED_PREFIXES) for label in labels) or bool(
         variables.keys() & migrations.VOLUME_VARIABLES
     )

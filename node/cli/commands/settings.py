@@ -209,7 +209,8 @@ def reserve(
     }
     agents = connect.agents()
     agents.put_setting("reservation", name, body)
-    begins, ends = format_time(start_unix_s), format_time(body["end_unix_s"])
+    begins = format_time(start_unix_s)
+    ends = format_time(body["end_unix_s"])
     print(f"{name}: {', '.join(body['nodes'])} reserved for {', '.join((*users, *accounts))} from {begins} to {ends}")
     if start_unix_s <= time.time():
         _warn_about_running_tasks(agents, body["nodes"])

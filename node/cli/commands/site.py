@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 KEY = "KEY"
-RESTART_S, POLL_INTERVAL_S = 180.0, 0.5
+RESTART_S = 180.0
+POLL_INTERVAL_S = 0.5
 
 
 @click.group()

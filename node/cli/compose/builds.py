@@ -40,7 +40,8 @@ def read_build(image: str, value: Any, file: ComposeFile) -> Build:
     context = str(declared.get("context") or ".")
     if "://" in context or context.startswith("git@"):
         raise ComposeFieldError(f"build.context: {context!r} is not supported. Clone the repository, and use its path.")
-    directory, given = file.directory / os.path.expanduser(context), declared.get("args") or {}
+    directory = file.directory / os.path.expanduser(context)
+    given = declared.get("args") or {}
     if not isinstance(given, dict):
         pairs = (str(argument).partition("=") for argument in list_of(given))
         given = {name: text if equals else None for name, equals, text in pairs}

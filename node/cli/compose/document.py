@@ -120,7 +120,8 @@ class _Reader:
         service = services.get(name)
         if not isinstance(service, dict) or "extends" not in service:
             return service
-        field, original = f"{path}: services.{name}.extends", service["extends"]
+        field = f"{path}: services.{name}.extends"
+        original = service["extends"]
         other = original if isinstance(original, dict) else {"service": original}
         if other.keys() - {"file", "service"}:
             raise CommandError(f"{field}: {other!r} is not valid. Use only the keys `service` and `file`.")
@@ -216,7 +217,8 @@ def _merge(name: str, base: Any, override: Any) -> Any:
     if name == "build" and isinstance(base, dict) != isinstance(override, dict):
         base, override = ({"context": value} if isinstance(value, str) else value for value in (base, override))
     if name in MAPPING_FIELDS or name == "args":
-        base, override = _table(base), _table(override)
+        base = _table(base)
+        override = _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
         base = {key: value for key, value in base.items() if key not in getattr(override, "replaced", ())}
         return base | {key: _merge(key, base[key], value) if key in base else value for key, value in override.items()}

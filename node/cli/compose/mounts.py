@@ -153,7 +153,9 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
 
     A small file becomes a config, and a read-only part of the project is uploaded. Anything else becomes a volume.
     """
-    source, target, local_path = mount.source, mount.target, _local_path(mount, file)
+    source = mount.source
+    target = mount.target
+    local_path = _local_path(mount, file)
     if source.endswith(".sock") or local_path.is_socket():
         raise ComposeFieldError(f"Cannot mount the local socket {source}, because the service can run on any node. "
                     "Remove the mount if the service works without it.")  # fmt: skip
@@ -259,7 +261,8 @@ def _mount(entry: Any) -> Mount:
         if not target:
             return Mount("volume", "", _strip_trailing_slash(source), [], {})
         return Mount(_kind(source), source, _strip_trailing_slash(target), options.split(","), {})
-    source, target = str(entry.get("source") or ""), _strip_trailing_slash(str(entry.get("target") or ""))
+    source = str(entry.get("source") or "")
+    target = _strip_trailing_slash(str(entry.get("target") or ""))
     kind = entry.get("type") or _kind(source)
     if kind not in ("volume", "bind", "tmpfs"):
         raise ComposeFieldError(f"{target}: type: {kind!r} is not supported. Use volume, bind or tmpfs.")

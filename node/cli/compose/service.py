@@ -124,11 +124,10 @@ def read_compose(
     If `name` differs from the name in the file, the service does not join the file's project. Raises SeveralServices,
     OSError, BadText or CommandError.
     """
-    path, (document, entry, services, variables) = paths[0], load_project(paths, in_project)
-    original_names, project_name = (
-        {normalize_name(original_name): original_name for original_name in services},
-        str(variables[project.VARIABLE]),
-    )
+    path = paths[0]
+    (document, entry, services, variables) = load_project(paths, in_project)
+    original_names = {normalize_name(original_name): original_name for original_name in services}
+    project_name = str(variables[project.VARIABLE])
     if twice := next(
         (original_name for original_name in services if original_names[normalize_name(original_name)] != original_name),
         None,
@@ -447,7 +446,8 @@ def _published(entry: Any) -> Iterator[str]:
         parts = [entry.get(name) for name in ("host_ip", "published", "target")]
         text = ":".join(str(part) for part in parts if part) + f"/{entry.get('protocol') or 'tcp'}"
     else:
-        text, local = str(entry), ""
+        text = str(entry)
+        local = ""
     match = _PORT.fullmatch(text)
     if match is None:
         raise ComposeFieldError(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")

@@ -20,7 +20,8 @@ _VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)
 _IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 """The conditions that `depends_on` supports."""
-TRUE, FALSE = ("true", "yes", "on", "y"), ("false", "no", "off", "n")
+TRUE = ("true", "yes", "on", "y")
+FALSE = ("false", "no", "off", "n")
 
 
 class ComposeFieldError(Exception):
@@ -101,7 +102,8 @@ def interpolate(value: Any, known: Mapping[str, str | None], *, blank: bool = Fa
 
 
 def _interpolated(text: str, known: Mapping[str, str | None], variable: Callable[[str], str]) -> str:
-    parts, position = [], 0
+    parts = []
+    position = 0
     while match := _VARIABLE.search(text, position):
         parts.append(text[position : match.start()])
         position = match.end()
@@ -144,7 +146,9 @@ def _expand_braces(text: str, known: Mapping[str, str | None], variable: Callabl
     match = _IN_BRACES.fullmatch(text)
     if match is None:
         raise ComposeFieldError(f"${{{text}}} is not valid. Use a variable name, or $$ for a literal $.")
-    name, operator, operand = match[1], match[2] or "", match[3] or ""
+    name = match[1]
+    operator = match[2] or ""
+    operand = match[3] or ""
     is_set = bool(known.get(name)) if operator.startswith(":") else known.get(name) is not None
     if not operator or (is_set and not operator.endswith("+")):
         return variable(name)

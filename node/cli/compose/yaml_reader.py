@@ -9,7 +9,8 @@ import yaml
 
 from scheduler.text_encoding import DEPTH_MAX, TOO_DEEP, BadText
 
-RESET, OVERRIDE = "!reset", "!override"
+RESET = "!reset"
+OVERRIDE = "!override"
 VALUES_MAX = 100_000
 CHARACTERS_MAX = 4 << 20
 _STANDARD = "tag:yaml.org,2002:"

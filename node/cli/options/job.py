@@ -184,7 +184,8 @@ class NamedJobCommand(JobCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[NAME] = first = args[0] if args and not args[0].startswith("-") else ""
-        rest, given = super().parse_args(ctx, args[1:] if first else args), ctx.params
+        rest = super().parse_args(ctx, args[1:] if first else args)
+        given = ctx.params
         if not ctx.meta[NAME] and given["name"]:
             ctx.meta[NAME] = given["name"]
             if given["command"] and not given["image"] and not ctx.meta[DASHES]:

@@ -87,7 +87,8 @@ def _read(
         if (option := key.replace("_", "-")) in values:
             raise CommandError(f"{path}: {option} is set twice, once with - and once with _. Remove one of them.")
         values[option] = value
-    service_name, in_project = values.pop("name", ""), str(values.pop("project", ""))
+    service_name = values.pop("name", "")
+    in_project = str(values.pop("project", ""))
     if not isinstance(service_name, str):
         raise CommandError(f"{path}: name: {service_name!r} is not valid. The value must be a string.")
     return name or service_name, values, project or checked_project(in_project), "", ()

@@ -61,7 +61,8 @@ def to_settings(entries: object, path: str) -> Settings:
     read: list[tuple[str, AnySetting]] = []
     for number, entry in enumerate(entries, 1):
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
-        kind, name = str(fields.pop("kind", "")), str(fields.pop("name", ""))
+        kind = str(fields.pop("kind", ""))
+        name = str(fields.pop("name", ""))
         if kind == quotas.KIND:  # Jobs in traces have no volumes.
             continue
         if kind not in KINDS:

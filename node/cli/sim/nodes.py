@@ -38,7 +38,8 @@ def place_on_nodes(
     if pods is None:
         from node.cli.sim import overcommit
 
-        ratios, directory = overcommit_options["overcommit"], overcommit_options["usage"] or ""
+        ratios = overcommit_options["overcommit"]
+        directory = overcommit_options["usage"] or ""
         return overcommit.fill(
             specs, directory, days, policies, [node_findings], ratios, seed, as_json, report=report, csv=csv
         )

@@ -57,7 +57,8 @@ def play(
     """
     from sim.replay.overcommit import overcommit as run
 
-    (used, usage_findings), names = read_usage(usage, seed, visits), [spec.name for spec in specs]
+    (used, usage_findings) = read_usage(usage, seed, visits)
+    names = [spec.name for spec in specs]
     outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
 
     def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
@@ -204,7 +205,8 @@ def read_scenario_failures(scenario: Scenario, text: str | None, seed: int) -> t
 
     if text is None:
         return [], []
-    submit_s, begin_s = scenario.source.workload.submit_s, scenario.source.begin_unix_s
+    submit_s = scenario.source.workload.submit_s
+    begin_s = scenario.source.begin_unix_s
     outages, findings = read_failures(text, [host.name for host in scenario.hosts], submit_s[0], submit_s[-1], seed)
     relative = [
         outage._replace(down_s=max(0.0, outage.down_s - begin_s), up_s=outage.up_s - begin_s)

@@ -111,7 +111,8 @@ def plan(
     if not target_texts and budget is None and files["trace"]:
         raise no_goal
     check_writable("--report", report)
-    offers, targets = list(map(parse_offer, type_texts)), list(map(parse_wait_target, target_texts))
+    offers = list(map(parse_offer, type_texts))
+    targets = list(map(parse_wait_target, target_texts))
     retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
     request = PurchaseRequest(
         offers, targets, budget, _growth(growth_texts), months, years, spare, model, replays or 0, exact,
@@ -221,7 +222,8 @@ def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inp
             inputs.findings[0].assume("--target has no effect, because the history has no batch jobs")
         if text is not None and request.growth:
             inputs.findings[0].assume("--growth has no effect, because the history has no batch jobs")
-        growth, request = request.growth, request._replace(targets=(), growth={})
+        growth = request.growth
+        request = request._replace(targets=(), growth={})
         if text is None and growth:
             if list(growth) != [""]:
                 raise CommandError("--growth: Services cannot grow by account. Use --service-growth, such as 30%.")

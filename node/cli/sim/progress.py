@@ -98,7 +98,8 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
 
 def progress_counter(total: int, done: int = 0) -> Callable[[], None]:
     """Return a function to call after each run. It updates a progress bar if stderr is a terminal."""
-    began, first = time.monotonic(), done
+    began = time.monotonic()
+    first = done
 
     def advance() -> None:
         nonlocal done

@@ -123,7 +123,9 @@ def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...],
 
 
 def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], options: dict[str, Any]) -> bool:
-    nodes, pods, cluster = options.pop("nodes"), options.pop("pods"), options.pop("cluster")
+    nodes = options.pop("nodes")
+    pods = options.pop("pods")
+    cluster = options.pop("cluster")
     node_wise = any(path is not None for path in (nodes, pods)) or (cluster is not None and trace is None)
     inapplicable: tuple[str, ...] = BATCH_OPTIONS if node_wise else NODE_OPTIONS
     if not node_wise:
@@ -283,7 +285,8 @@ def _write_files(
         from sim.results.waits import waits_columns, waits_table
 
         with open_result(files["report"]) as out:
-            columns, note_lines = waits_columns(schedules), format_findings(*findings, rows="jobs")
+            columns = waits_columns(schedules)
+            note_lines = format_findings(*findings, rows="jobs")
             note_lines = [*validate(schedules[0]).lines(), *note_lines]
             waits = [waits_table(columns, columns[schedules[0].policy])]
             out.write(batch_report(schedules, source.workload.name, note_lines, waits, source.begin_unix_s))

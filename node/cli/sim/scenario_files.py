@@ -75,7 +75,8 @@ def read_inputs(
     slurm = rules_of(site) if site else NO_RULES
     rules: Settings = ()
     if site is not None:
-        nodes, rules = cluster_of(site), to_settings(site.settings, findings.path)
+        nodes = cluster_of(site)
+        rules = to_settings(site.settings, findings.path)
         for setting in site.not_taken:
             findings.assume(f"not imported: {setting}")
         if assoc is None and qos is None and settings is None:

@@ -169,7 +169,8 @@ def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[
 
 def _write_new(path: Path, text: str) -> Path:
     """Write a file and return its path. If the file exists with other contents, use a numbered name instead."""
-    target, number = path, 1
+    target = path
+    number = 1
     while target.exists() and target.read_bytes() != text.encode():
         number += 1
         target = path.with_stem(f"{path.stem}-{number}")

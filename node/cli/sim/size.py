@@ -314,7 +314,8 @@ def _print(
     priced = any(node_type.price for node_type in types)
     _print_trials(sizing.trials, types, as_json, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
-    fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
+    fleet = _format_fleet(types, sizing.best.counts)
+    share = f"{sizing.best.share:.0%}"
     print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],

@@ -26,7 +26,9 @@ def fetch_snapshot() -> Live:
 
     agents = connect.agents()
     states = {str(node["name"]): str(node["state"]) for node in agents.list_nodes().json()}
-    taken_unix_s, snapshots, missing = time.time(), [], []
+    taken_unix_s = time.time()
+    snapshots = []
+    missing = []
     ignored: set[str] = set()
     for name in sorted(states):
         pages: list[NodeSnapshot] = []

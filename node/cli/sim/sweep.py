@@ -262,7 +262,8 @@ def _node_wise(
         check_policy(policy)
     visits, findings = read_tasks(pods, mapping, strict)
     cluster_findings = Findings(cluster)
-    trials, full_cluster = NodeInputs(visits), read_cluster(cluster, cluster_findings)
+    trials = NodeInputs(visits)
+    full_cluster = read_cluster(cluster, cluster_findings)
     print_findings(findings, cluster_findings)
     clusters = {share: _scale(full_cluster, share) for share in shares}
     ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}

@@ -150,7 +150,8 @@ def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeT
 def _type_of_node(node: Any) -> NodeType:
     from sim.planning.cluster import NodeType
 
-    allocatable, labels = node.report.allocatable, dict(node.report.labels)
+    allocatable = node.report.allocatable
+    labels = dict(node.report.labels)
     return NodeType(node.node, f"{allocatable.cpu_milli}m", allocatable.memory_bytes, labels=labels)
 
 

@@ -98,7 +98,8 @@ def container_spec(
     user = image.user(spec.security.user) if image is not None else None
     config = image.config if image is not None else EMPTY
     limits = base_limits(spec, settings, offered)
-    argv, first = _argv(allocation, image), image is not None and not spec.has_init
+    argv = _argv(allocation, image)
+    first = image is not None and not spec.has_init
     systemd = image is not None and first and (spec.life.systemd or image.is_systemd(argv[0]))
     stop_signal = spec.life.stop_signal or (image.stop_signal if image is not None else "")
     return ContainerSpec(
@@ -274,7 +275,8 @@ def _account_environment(account: HostUser) -> dict[str, str]:
 
 def _gang_environment(allocation: Allocation) -> dict[str, str]:
     """Return the variables for a gang member: its rank, the gang's size, and the locations of its peers."""
-    gang, job = allocation.spec.gang, allocation.id.job
+    gang = allocation.spec.gang
+    job = allocation.id.job
     if gang is None:
         return {}
     peers = (f"job{job}-{rank}" for rank in range(gang.size))
@@ -292,7 +294,9 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
 
 def _torch_environment(allocation: Allocation, gang: Gang) -> dict[str, str]:
     """Return the variables with which torchrun starts a process, so that `init_process_group` needs no launcher."""
-    job, rank, nodes = allocation.id.job, allocation.id.index, allocation.gang_nodes
+    job = allocation.id.job
+    rank = allocation.id.index
+    nodes = allocation.gang_nodes
     shares_ports = allocation.spec.network == HOST_NETWORK and bool(nodes)
     return {
         "RANK": str(rank),

@@ -81,7 +81,9 @@ class NodeHooks:
             await trio.sleep(self._settings.health_check_interval_s)
 
     def _task_variables(self, allocation: Allocation, gpus: str) -> dict[str, str]:
-        spec, id_, values = allocation.spec, allocation.id, file_values(allocation, self._node)
+        spec = allocation.spec
+        id_ = allocation.id
+        values = file_values(allocation, self._node)
         variables = {
             "FOFOCA_JOB_ID": str(id_.job),
             "FOFOCA_TASK_INDEX": str(id_.index),

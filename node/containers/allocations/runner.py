@@ -337,7 +337,8 @@ class AllocationRunner:
 
     async def _fill_work_directory(self, live: _LiveContainer, image: ImageStack | None) -> None:
         """Fetch and extract a task's uploads and inputs. A request to stop the task cancels this."""
-        allocation, host_user = live.allocation, live.allocation.spec.user
+        allocation = live.allocation
+        host_user = live.allocation.spec.user
         user = host_user or (image.user(allocation.spec.security.user) if image is not None else None)
         uid, gid = (user.uid, user.gid) if user is not None else (0, 0)
         base = 0 if host_user else await self._user_base(allocation)
@@ -412,7 +413,8 @@ class AllocationRunner:
 
         Return "" on success, or the reason why the previous limits remain in effect.
         """
-        services, current = self._services, self._services.limiter.spec(str(allocation.id))
+        services = self._services
+        current = self._services.limiter.spec(str(allocation.id))
         if current is None:
             return "it is not running"
         limits = base_limits(allocation.spec, services.settings, services.offered)
@@ -430,7 +432,8 @@ class AllocationRunner:
         return ""
 
     async def _watch(self, live: _LiveContainer, container: RecoveredContainer | None) -> Exit:
-        id, started_unix_s = live.allocation.id, (container and container.started_unix_s) or time.time()
+        id = live.allocation.id
+        started_unix_s = (container and container.started_unix_s) or time.time()
         live.started = True
         await self._renew(live)
         network = self._services.network
@@ -450,7 +453,8 @@ class AllocationRunner:
         If the check comes from the image, that is reported immediately. Other nodes cannot see the check, and would
         assume that the task is healthy.
         """
-        id, spec = live.allocation.id, live.allocation.spec
+        id = live.allocation.id
+        spec = live.allocation.spec
         images = self._images.get(str(id)) if uses_image_check(spec) else None
         image_check = self._services.images.stack(images).config.health if images else None
         if image_check is not None:
@@ -463,7 +467,8 @@ class AllocationRunner:
 
     async def _watch_health(self, live: _LiveContainer, check: Health | None) -> None:
         """Check a container's health while it runs. After an internal error, its health state stays unchanged."""
-        id, network = live.allocation.id, self._services.network
+        id = live.allocation.id
+        network = self._services.network
         if live.stop_grace_s is not None:
             return
         addresses = network.endpoint_of(str(id)).addresses if network is not None else (LOOPBACK,)
@@ -521,7 +526,9 @@ class AllocationRunner:
         await live.committed.wait()
         if live.stop_grace_s is not None:
             return
-        name, job, devices = str(live.allocation.id), live.allocation.spec, self._services.devices
+        name = str(live.allocation.id)
+        job = live.allocation.spec
+        devices = self._services.devices
         live.needs_epilog = True
         await devices.assign(name, job.request, all_gpus=has_all_gpus(job))
         self.conditions.set(live.allocation.id, activity="running the node's prolog")
@@ -555,14 +562,16 @@ class AllocationRunner:
         A container on the host's file system uses a separate range. The host's files appear in it as owned by its root
         user, so user code must never run as that root, as it does in the owner's other containers.
         """
-        ranges, spec = self._services.ranges, allocation.spec
+        ranges = self._services.ranges
+        spec = allocation.spec
         if spec.user is not None:
             await ranges.reserve((spec.user.uid, spec.user.gid, *spec.user.groups))
         owner_base = await ranges.base(allocation.owner)
         return await ranges.base(f"{allocation.owner}+host") if spec.image == HOST_IMAGE else owner_base
 
     async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
-        runtime, timeout_s = self._services.runtime, self._services.settings.start_timeout_s
+        runtime = self._services.runtime
+        timeout_s = self._services.settings.start_timeout_s
         with trio.move_on_after(timeout_s) as limit:
             await runtime.prepare(spec)
             if not live.committed.is_set() or live.allocation.awaits_gang:
@@ -601,7 +610,8 @@ class AllocationRunner:
         digests = live.allocation.spec.image_digest
         if not digests or "rootfs" not in self._services.runtime.features:
             return None
-        images, wanted = self._services.images, split_stack(digests)
+        images = self._services.images
+        wanted = split_stack(digests)
         with live.fetching, nullcontext() if images.has(wanted) else self._reporting_fetches(live.allocation):
             try:
                 held = await images.acquire(wanted, str(live.allocation.id))
@@ -624,7 +634,8 @@ class AllocationRunner:
             self.conditions.set(allocation.id, activity="")
 
     async def _report_fetches(self, allocation: Allocation, scope: trio.CancelScope) -> None:
-        spec, images = allocation.spec, self._services.images
+        spec = allocation.spec
+        images = self._services.images
         named = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
         with scope:
             while True:

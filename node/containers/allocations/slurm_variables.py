@@ -24,7 +24,8 @@ NODE_INDEX_VARIABLE = "FOFOCA_NODE_PLACE"
 
 def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int = 0) -> dict[str, str]:
     """Return the Slurm variables for one task, or none if its job has no script. `cores` is the node's total."""
-    spec, script = allocation.spec, allocation.spec.script
+    spec = allocation.spec
+    script = allocation.spec.script
     if script is None:
         return {}
     nodes = _nodes(allocation, node)
@@ -106,7 +107,8 @@ def _rerun_variables(allocation: Allocation) -> dict[str, str]:
 
 def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:
     """Infer the request variables for a script whose client did not send them."""
-    spec, script = allocation.spec, allocation.spec.script
+    spec = allocation.spec
+    script = allocation.spec.script
     assert script is not None
     return {
         "NTASKS": script.tasks,
@@ -124,7 +126,8 @@ def _positive_int_or_one(text: str) -> int:
 
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     """Return the values of the file name placeholders for a task (see `script.PLACEHOLDERS`)."""
-    job, index = str(allocation.spec.original_job or allocation.id.job), str(allocation.id.index)
+    job = str(allocation.spec.original_job or allocation.id.job)
+    index = str(allocation.id.index)
     in_array = allocation.spec.array is not None
     rank = index if allocation.spec.gang is not None else "0"
     nodes = _nodes(allocation, node)
@@ -151,10 +154,12 @@ def default_output(allocation: Allocation) -> str:
 
 def slurm_job_id(allocation: Allocation) -> int:
     """Return the job's id, or the unique id of the array element. A rerun has that of the job it continues."""
-    job, array = allocation.id.job, allocation.spec.array
+    job = allocation.id.job
+    array = allocation.spec.array
     origin = allocation.spec.origin
     if origin is not None and origin.job:
-        job, array = origin.job, origin.array
+        job = origin.job
+        array = origin.array
     return id_of_element(job, allocation.id.index, array) if array is not None else job
 
 

@@ -33,10 +33,12 @@ class TaskCredentials:
         """Return the spec with the socket and a new token, if the job requests them."""
         if not _needs_token(allocation):
             return spec
-        directory, files = self._socket.parent, spec.files
+        directory = self._socket.parent
+        files = spec.files
         if self._mounted:
             mount = VolumeMount(VolumeRoot("api", directory.parent), "", directory.name, TARGET, False)
-            directory, files = Path(TARGET), replace(files, volumes=(*files.volumes, mount))
+            directory = Path(TARGET)
+            files = replace(files, volumes=(*files.volumes, mount))
         variables = {
             "FOFOCA_API": f"unix://{directory / self._socket.name}",
             _TOKEN: TASK_PREFIX + secrets.token_hex(32),

@@ -69,7 +69,9 @@ class WorkDirectories:
 
         `ids` is the task's (uid, gid) in its container, and `host_ids` is the same user on the host.
         """
-        requested, name, owner = allocation.spec.files, str(allocation.id), allocation.owner
+        requested = allocation.spec.files
+        name = str(allocation.id)
+        owner = allocation.owner
         inputs: Archives = []
         for job_input in requested.inputs:
             inputs += await self._artifacts_of(owner, job_input)
@@ -123,7 +125,8 @@ class WorkDirectories:
             await self._extract(key, directory)
 
         path = await self._cache.acquire(container, key, extract_readable)
-        root, folder = VolumeRoot("content", path.parent, writable=False), str(Path(path.name, content.file))
+        root = VolumeRoot("content", path.parent, writable=False)
+        folder = str(Path(path.name, content.file))
         return VolumeMount(root, "", folder, content.target, False, bool(content.file))
 
     async def _count_shared(self, owner: str, uploads: tuple[str, ...]) -> int:
@@ -135,7 +138,8 @@ class WorkDirectories:
         return count if count and await self._cache.is_available() else 0
 
     async def _add_layers(self, allocation: Allocation, digests: tuple[str, ...], ids: tuple[int, int] | None) -> None:
-        name, layers = str(allocation.id), []
+        name = str(allocation.id)
+        layers = []
         for digest in reversed(dict.fromkeys(reversed(digests))):  # The kernel rejects a repeated layer.
             key = LayerKey(allocation.owner, digest, ids)
             layers.append(await self._cache.acquire(name, key, partial(self._extract, key)))
@@ -166,11 +170,13 @@ class WorkDirectories:
             spec = replace(spec, files=replace(spec.files, volumes=(*spec.files.volumes, *contents)))
         if not requested.has_work_directory:
             return spec
-        path, files = str(visible_path(self._root.absolute() / spec.name)), spec.files
+        path = str(visible_path(self._root.absolute() / spec.name))
+        files = spec.files
         if self._mounted:
             root = VolumeRoot("work", self._root, writable=True, shares_root_limit=True)
             mount = VolumeMount(root, "", spec.name, WORK_TARGET, True, layers=self._layers.get(spec.name, ()))
-            path, files = WORK_TARGET, replace(files, volumes=(*files.volumes, mount))
+            path = WORK_TARGET
+            files = replace(files, volumes=(*files.volumes, mount))
         variables = {**dict(spec.env), VARIABLE: path, "PWD": path}
         return replace(spec, files=files, workdir=path, env=tuple(variables.items()))
 
@@ -180,7 +186,8 @@ class WorkDirectories:
         A task that would have succeeded fails if an artifact is missing or cannot be stored. In a gang, only the first
         task must produce the artifacts.
         """
-        directory, patterns = visible_path(self._root / str(allocation.id)), allocation.spec.files.artifacts
+        directory = visible_path(self._root / str(allocation.id))
+        patterns = allocation.spec.files.artifacts
         if not runs_script(allocation):
             return result
         digest = problem = ""

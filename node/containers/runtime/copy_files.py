@@ -30,8 +30,11 @@ from fofoca.tar.extraction import copy_into, decode_path, rename_top
 from fofoca.tar.members import ArchiveMember, EntryKind, NotATar, TarError
 from fofoca.tar.reader import TarReader
 
-CLONE_NEWNS, CLONE_NEWUSER = 0x00020000, 0x10000000
-PR_SET_DUMPABLE, PR_SET_PDEATHSIG, SIGKILL = 4, 1, 9
+CLONE_NEWNS = 0x00020000
+CLONE_NEWUSER = 0x10000000
+PR_SET_DUMPABLE = 4
+PR_SET_PDEATHSIG = 1
+SIGKILL = 9
 BLOCK_BYTES = 64 * 1024
 
 

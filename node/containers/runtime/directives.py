@@ -51,7 +51,8 @@ async def send_directive(directory: ContainerDirectory, name: str, text: str) ->
 
     The supervisor accepts a directive by removing its file. Otherwise the directive is withdrawn.
     """
-    path, accepted = directory.path / name, True
+    path = directory.path / name
+    accepted = True
     directory.write(name, text.encode())
     try:
         with trio.move_on_after(DIRECTIVE_TIMEOUT_S):

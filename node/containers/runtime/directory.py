@@ -263,7 +263,8 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         text = fields.get(key, "0")
         return int(text) if text.lstrip("-").isdigit() else 0
 
-    code, started_unix_ms = number("exit_code"), number("started_unix_ms")
+    code = number("exit_code")
+    started_unix_ms = number("started_unix_ms")
     counted = "stdout_bytes" in fields
     was_signalled = 128 < code < 128 + 65 and not number("exited")
     return Exit(

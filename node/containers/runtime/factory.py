@@ -24,7 +24,8 @@ RuntimeKind = Literal["auto", "lxc", "process"]
 
 def lxc_problems() -> list[str]:
     """Return the problems that prevent LXC from running on this host, each with its fix."""
-    problems, layout = [], detect()
+    problems = []
+    layout = detect()
     if problem := privileges.probe().problem:
         problems.append(problem)
     if bundled_programs.find("lxc-execute") is None:

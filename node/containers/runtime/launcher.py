@@ -14,7 +14,9 @@ JOB_DIRECTORY = "/run/job"
 """The directory in a container that holds the launcher, its input file and the job's script."""
 AGENT_DIRECTORY = "/run/fofoca"
 """The directory in a container that holds the node's socket for users. The path is the same as on the host."""
-PROGRAM, SESSION_FILE, SCRIPT = f"{JOB_DIRECTORY}/launch", f"{JOB_DIRECTORY}/session", f"{JOB_DIRECTORY}/slurm_script"
+PROGRAM = f"{JOB_DIRECTORY}/launch"
+SESSION_FILE = f"{JOB_DIRECTORY}/session"
+SCRIPT = f"{JOB_DIRECTORY}/slurm_script"
 SCRIPT_ALIAS = "script"
 """A second name for the script, in the same directory.
 

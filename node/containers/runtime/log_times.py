@@ -30,7 +30,8 @@ LINE_BYTES_MAX = 1 << 16
 """Longer lines are split."""
 
 
-_offset, _unix_ms = attrgetter("offset"), attrgetter("unix_ms")
+_offset = attrgetter("offset")
+_unix_ms = attrgetter("unix_ms")
 
 
 class TimeMark(NamedTuple):
@@ -109,7 +110,8 @@ def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
     end = segments[-1][0] + segments[-1][1] if segments else 0
     if not lines:
         return end
-    remaining, at = lines, end
+    remaining = lines
+    at = end
     for first, length, _ in reversed(segments):
         if first + length < at:
             return at  # the output in the gap was dropped
@@ -144,7 +146,8 @@ def add_timestamps(
             line += b"\n"
         position = max(0, bisect_right(marks, offset + used, key=_offset) - 1)
         lines.append(_format_timestamp(marks[position].unix_ms if marks else 0) + line)
-        used, size = end, size + len(lines[-1])
+        used = end
+        size = size + len(lines[-1])
     return b"".join(lines), used
 
 

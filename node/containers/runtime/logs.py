@@ -88,7 +88,8 @@ def list_segments(directory: Path, stream: Stream) -> list[tuple[int, int, Path]
 
 def _scan_segments(directory: Path, stream: Stream) -> tuple[list[tuple[int, int, Path]], bool]:
     """Return the segments and whether the list is complete. It is not if the tail rotated during the scan."""
-    segments, complete = [], True
+    segments = []
+    complete = True
     for entry in os.scandir(directory):
         name, _, start = entry.name.partition(".")
         if name == stream and (start.isdigit() or not start):

@@ -153,7 +153,8 @@ class Runtime(ABC):
         await self._run_blocking(spec.name, self._prepare, spec)
 
     def _prepare(self, spec: ContainerSpec) -> None:
-        directory, spare = self._index.directory(spec.name), self._spares.take()
+        directory = self._index.directory(spec.name)
+        spare = self._spares.take()
         try:
             directory.create(spec, spare)
         except OSError as error:

@@ -29,11 +29,16 @@ REQUEST = struct.Struct("<cQQdI")
 """The request header: the kind of request, two numbers, the time to wait, and the length of the data that follows."""
 RESPONSE = struct.Struct("<qII")
 """The response header: a number, and the lengths of the two byte strings that follow."""
-WRITE, READ, CONTROL, METADATA, END = b"w", b"r", b"c", b"a", b"e"
+WRITE = b"w"
+READ = b"r"
+CONTROL = b"c"
+METADATA = b"a"
+END = b"e"
 RUNNING = -1
 BUFFER_BYTES = PIPE_BYTES = 1 << 20
 DRAIN_S = 0.5
-LINGER_S, POLL_INTERVAL_S = 3600.0, 1.0
+LINGER_S = 3600.0
+POLL_INTERVAL_S = 1.0
 SOCKET_PATH = "/proc/self/fd/{}/{}"
 """A socket path that goes through the directory's descriptor, because socket paths are limited to 107 bytes."""
 
@@ -82,7 +87,8 @@ class SessionHolder:
     """The event loop that runs the command, buffers its streams and serves pending requests."""
 
     def __init__(self, listener: socket, metadata: bytes, argv: list[str], size: tuple[int, int]) -> None:
-        self.listener, self.about = listener, metadata
+        self.listener = listener
+        self.about = metadata
         self.terminal = size[0] > 0
         self.input: int | None
         self.sigchld_fd = _open_sigchld_pipe()
@@ -160,7 +166,8 @@ class SessionHolder:
             except BlockingIOError:
                 return
             except OSError:  # stdin is closed, so discard further input
-                self.input, count = None, len(data)
+                self.input = None
+                count = len(data)
             self.input_offset += count
             if count < len(data):
                 self.writing[0] = client, data[count:], last
@@ -236,7 +243,8 @@ class SessionHolder:
 
     def _respond_to_readers(self) -> None:
         finished = self.code != RUNNING and self._is_drained()
-        has_update, now_s = finished or any(buffer.data for buffer in self.buffers), time.monotonic()
+        has_update = finished or any(buffer.data for buffer in self.buffers)
+        now_s = time.monotonic()
         for client, until_s in self.reading:
             if has_update or now_s >= until_s:
                 texts = [bytes(buffer.data) for buffer in self.buffers]
@@ -281,10 +289,12 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
     if size[0]:
         ours, theirs = os.openpty()
         resize(ours, *size)
-        child_fds, parent_fds = (theirs, theirs, theirs), (ours, ours)
+        child_fds = (theirs, theirs, theirs)
+        parent_fds = (ours, ours)
     else:
         pipes = [os.pipe() for _ in range(3)]
-        child_fds, parent_fds = (pipes[0][0], pipes[1][1], pipes[2][1]), (pipes[0][1], pipes[1][0], pipes[2][0])
+        child_fds = (pipes[0][0], pipes[1][1], pipes[2][1])
+        parent_fds = (pipes[0][1], pipes[1][0], pipes[2][0])
     pid = os.fork()
     if not pid:
         try:

@@ -17,7 +17,8 @@ import msgspec
 from node.containers.runtime import compiler
 
 SRUN = compiler.Program("srun", shared=("kept_output.c", "sockets.c", "ulimits.c", "writer.c"))
-PROGRAM, FALLBACK_PROGRAM = "srun", "fofoca-slurm"
+PROGRAM = "srun"
+FALLBACK_PROGRAM = "fofoca-slurm"
 STEPS = "steps"
 """The file name of the list of steps, which is next to the job's script."""
 _HEAD = struct.Struct("<IIII")

@@ -23,7 +23,8 @@ from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import UnavailableError
 
 SUPERVISOR = compiler.Program("supervise", shared=("launch_report.c", "sockets.c", "writer.c"))
-STATUS_FD, LOCK_FD = 3, 4
+STATUS_FD = 3
+LOCK_FD = 4
 HIGH_FD = 10
 ALL_SIGNALS = frozenset(signal.valid_signals())
 POLL_INTERVAL_S = 0.002
@@ -189,7 +190,8 @@ def holds_lock(directory: ContainerDirectory, pid: int) -> bool:
     In another pid namespace, the same number can belong to an unrelated process, which must not be signalled.
     """
     try:
-        actual, expected = os.stat(f"/proc/{pid}/fd/{LOCK_FD}"), os.stat(f"{directory.path}/spec")
+        actual = os.stat(f"/proc/{pid}/fd/{LOCK_FD}")
+        expected = os.stat(f"{directory.path}/spec")
     except OSError:
         return False
     return os.path.samestat(actual, expected)

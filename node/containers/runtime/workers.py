@@ -61,7 +61,8 @@ class Workers(WorkerEnvironment):
     """
 
     def __init__(self, containers: Path, program: Sequence[str]) -> None:
-        self.containers, self.program = containers, program
+        self.containers = containers
+        self.program = program
         self._root = containers.with_name("ranges")
         self._root.mkdir(mode=0o700, exist_ok=True)
         finish_removals(self._root)

@@ -15,7 +15,8 @@ from node.gateway.proxy.site_request import HEADERS
 
 ADMIN = "unix/state/admin.sock"
 """Paths are relative to Caddy's working directory, because the path of a socket is limited to 107 bytes."""
-STORAGE, ACME_ROOT = "state/storage", "acme-root.pem"
+STORAGE = "state/storage"
+ACME_ROOT = "acme-root.pem"
 STREAM_CLOSE_DELAY = "168h"
 """How long a WebSocket survives a reload. Until it closes, it keeps the former configuration in Caddy's memory."""
 Json = dict[str, Any]

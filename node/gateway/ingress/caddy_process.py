@@ -29,7 +29,8 @@ from node.network.listening_ports import listening_ports
 PORTS = (80, 443)
 ACCOUNTS = ("caddy", "fofoca-ingress")
 """The accounts that Caddy's own package and Fofoca's package create."""
-TIMEOUT_S, POLL_S = 20.0, 0.05
+TIMEOUT_S = 20.0
+POLL_S = 0.05
 FILE_BYTES_MAX = 64 << 10
 SHARED_FILE = re.compile(r"(acme|certificates|pki)(/[\w@+-][\w@+.-]{0,254}){1,5}", re.ASCII)
 """The files of Caddy's storage that the cluster shares: ACME accounts, certificates and the internal CA."""
@@ -44,7 +45,8 @@ class CaddyProcess:
     """Caddy runs without root's privileges, and can write only to the subdirectory `state` of `directory`."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._config = directory, directory / "caddy.json"
+        self._directory = directory
+        self._config = directory / "caddy.json"
         self._storage = directory / STORAGE
         self._noted = directory / "noted"
         self.accepted_file = directory / "accepted"
@@ -197,7 +199,8 @@ class CaddyProcess:
 
     def shared_files(self) -> dict[str, bytes]:
         """Return the files of Caddy's storage that the cluster shares. Links are ignored. Raises OSError."""
-        files, root = {}, self._directory.resolve() / STORAGE
+        files = {}
+        root = self._directory.resolve() / STORAGE
         for path in self._storage.rglob("*"):
             name = path.relative_to(self._storage).as_posix()
             if SHARED_FILE.fullmatch(name) and path.is_file():
@@ -238,7 +241,8 @@ def _account(directory: Path) -> pwd.struct_passwd:
 
 
 def _unprivileged(directory: Path) -> list[str]:
-    account, capabilities = _account(directory), "-all,+net_bind_service"
+    account = _account(directory)
+    capabilities = "-all,+net_bind_service"
     identity = [f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--clear-groups", "--no-new-privs"]
     return ["setpriv", *identity, f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}"]
 

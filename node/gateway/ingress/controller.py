@@ -25,7 +25,8 @@ from node.peers.rpc import Peers
 from node.volumes.destinations import is_reachable_host
 from scheduler.scheduler import Scheduler
 
-CHECK_S, RETRY_S = 1.0, 5.0
+CHECK_S = 1.0
+RETRY_S = 5.0
 
 log = logs.get("ingress")
 
@@ -41,7 +42,10 @@ class IngressController:
         self, caddy: CaddyProcess, directory: IngressDirectory, machine: Scheduler, peers: Peers,
         address_of: Callable[[str], str], gateway: str | None, address: str,
     ) -> None:  # fmt: skip
-        self._directory, self._machine, self._peers, self._address_of = directory, machine, peers, address_of
+        self._directory = directory
+        self._machine = machine
+        self._peers = peers
+        self._address_of = address_of
         self._caddy = caddy
         self._gateway = gateway
         self._address = address
@@ -60,7 +64,8 @@ class IngressController:
     async def _run(self, nursery: trio.Nursery) -> None:
         me = self._peers.name
         while True:
-            self._changed, problem = trio.Event(), ""
+            self._changed = trio.Event()
+            problem = ""
             is_selected = me in self._directory.settings.nodes
             self._requests.cancel_outdated()
             try:
@@ -78,7 +83,8 @@ class IngressController:
                 await self._changed.wait()
 
     def _issuer(self) -> str:
-        now_s, nodes = trio.current_time(), self._directory.settings.nodes
+        now_s = trio.current_time()
+        nodes = self._directory.settings.nodes
         for node in nodes:
             status = self._machine.node_status(node)
             if node not in self._usable_s or (

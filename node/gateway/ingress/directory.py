@@ -23,7 +23,8 @@ from node.store.tables import Kind, Table
 from scheduler.model.job import JobSpec
 from scheduler.scheduler import Scheduler
 
-SETTINGS, HOST_NAMES = Kind("ingress", IngressSettings), Kind("host-names", str)
+SETTINGS = Kind("ingress", IngressSettings)
+HOST_NAMES = Kind("host-names", str)
 PROBLEMS = Kind("ingress-problems", str)
 """By node, why its Caddy does not run."""
 SITE_NAMES = Kind("site-host-names", str)
@@ -43,11 +44,14 @@ class IngressDirectory:
     """The ingress objects of the cluster. `names` has the owner of each host name."""
 
     def __init__(self, store: Store, credentials: Credentials, machine: Scheduler) -> None:
-        self.stored_settings, self.names = Table(store, SETTINGS), Table(store, HOST_NAMES)
-        self.problems, self._sites = Table(store, PROBLEMS), Table(store, SITE_NAMES)
+        self.stored_settings = Table(store, SETTINGS)
+        self.names = Table(store, HOST_NAMES)
+        self.problems = Table(store, PROBLEMS)
+        self._sites = Table(store, SITE_NAMES)
         self.reports = Table(store, REPORTS)
         self.attempts = Table(store, ATTEMPTS)
-        self.credentials, self._machine = credentials, machine
+        self.credentials = credentials
+        self._machine = machine
 
     @property
     def settings(self) -> IngressSettings:
@@ -190,7 +194,8 @@ class IngressDirectory:
         for directory, texts in directories.items():
             if directory.startswith("certificates/") and not certificates_in({path: files[path] for path in texts}):
                 continue  # Caddy is writing these files.
-            name, value = hashlib.sha256(directory.encode()).hexdigest()[:32], msgspec.json.encode(texts)
+            name = hashlib.sha256(directory.encode()).hexdigest()[:32]
+            value = msgspec.json.encode(texts)
             if self.credentials.get(group, name) != value:
                 await self.credentials.put(group, name, value)
 

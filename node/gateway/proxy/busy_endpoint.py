@@ -29,7 +29,8 @@ from scheduler.model.task import AllocationId
 CONNECTIONS_MAX = 64
 REQUEST_TIMEOUT_S = 10.0
 BODY_BYTES_MAX = 1_024
-PREFIX, SUFFIX = "/v1/sites/", "/busy"
+PREFIX = "/v1/sites/"
+SUFFIX = "/busy"
 
 log = logs.get("door")
 _decode = msgspec.json.Decoder(Busy).decode

@@ -75,7 +75,8 @@ class ClientConnection:
         if not begun:
             raise ClientGone
         entry = AccessLogEntry(self._address, started_s=trio.current_time())
-        received, sent = self._stream.received_bytes - len(self._stream.buffer), self._stream.sent_bytes
+        received = self._stream.received_bytes - len(self._stream.buffer)
+        sent = self._stream.sent_bytes
         try:
             return await self._serve_one(entry)
         except ClientGone:
@@ -94,7 +95,9 @@ class ClientConnection:
             request = read_request(head, self._state.config.fields_max)
         except Refused as refusal:
             return await self._refuse(refusal, None, False, entry)
-        entry.method, entry.host, entry.target = request.method, request.host, request.target
+        entry.method = request.method
+        entry.host = request.host
+        entry.target = request.target
         body = body_of(request.length)
         try:
             return await self._handle(request, body, entry)
@@ -125,7 +128,8 @@ class ClientConnection:
         wants_address = self._wants_address(request, sender)
         first = await self._first_chunks(request, body)
         awake = await self._state.waker.wake_site(request, sender, self._while_connected)
-        entry.site, entry.cold_ms = awake.view.key, awake.cold_ms
+        entry.site = awake.view.key
+        entry.cold_ms = awake.cold_ms
         if wants_address:
             return await self._send_address(request, body, awake, entry)
         forward_request = ForwardRequest(request, sender, body, first)
@@ -191,7 +195,8 @@ class ClientConnection:
         return await self._send_response(address_response(view, awake.cold_ms), request, body.done, entry)
 
     async def _refuse(self, refusal: Refused, request: Request | None, reusable: bool, entry: AccessLogEntry) -> bool:
-        entry.refused, entry.why = refusal.kind, refusal.detail
+        entry.refused = refusal.kind
+        entry.why = refusal.detail
         response = refusal_response(refusal, request, explained=self._is_operator(request))
         return await self._send_response(response, request, reusable, entry)
 

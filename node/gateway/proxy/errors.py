@@ -20,7 +20,8 @@ from node.base.errors import (
 from node.base.http.heads import HeadTooLarge, Malformed
 from scheduler.model.errors import Overloaded, SchedulerError, UnknownSite
 
-RETRY_S_MIN, RETRY_S_MAX = 1, 3_600
+RETRY_S_MIN = 1
+RETRY_S_MAX = 3_600
 
 
 class ClientGone(Exception):

@@ -118,7 +118,8 @@ class Forwarding:
         raise AssertionError("the retry loop for a proxied request ended without a result")
 
     def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> HttpExchange:
-        forward_request, config = self._forward_request, self._state.config
+        forward_request = self._forward_request
+        config = self._state.config
         response_timeout_s = self._state.waker.catalogue.response_timeout_s(view.application, config.answer_timeout_s)
         return HttpExchange(
             config=config,
@@ -190,7 +191,8 @@ class Forwarding:
         """
         config = self._state.config
         started_s = trio.current_time()
-        until_s, held_until_s = started_s + config.connect_timeout_s, started_s + config.hold_s
+        until_s = started_s + config.connect_timeout_s
+        held_until_s = started_s + config.hold_s
         while True:
             backend = None if fresh else self._state.backends.take(address_of(view))
             if backend is not None:

@@ -114,7 +114,9 @@ def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Re
     match = _REQUEST.fullmatch(line)
     if match is None:
         raise malformed("the request line is not `METHOD TARGET HTTP/1.1`")
-    method, target, version = match[1], match[2], match[3]
+    method = match[1]
+    target = match[2]
+    version = match[3]
     if version not in ("1.0", "1.1"):
         raise Refused(505, "version", f"HTTP/{version} is not supported. Use HTTP/1.1.")
     if len(target) > TARGET_LENGTH_MAX:
@@ -134,7 +136,8 @@ def read_response(head: bytes, method: str) -> Response:
         match = _STATUS_LINE.fullmatch(line)
         if match is None:
             raise malformed("the status line is invalid")
-        minor, status = int(match[1]), int(match[2])
+        minor = int(match[1])
+        status = int(match[2])
         length = _declared_length(fields)
     except Refused as error:
         raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
@@ -180,7 +183,8 @@ def _request_length(fields: Fields, minor: int) -> Length:
 
 
 def _declared_length(fields: Fields) -> Length | None:
-    codings, lengths = fields.values("transfer-encoding"), fields.values("content-length")
+    codings = fields.values("transfer-encoding")
+    lengths = fields.values("content-length")
     if codings and lengths:
         raise malformed("the message has both Content-Length and Transfer-Encoding")
     if codings:

@@ -17,8 +17,10 @@ class ConcurrencyLimits:
 
     def __init__(self, subject: str, setting: str, total_max: int, each_setting: str, each_max: int) -> None:
         self._subject = subject
-        self._setting, self._total_max = setting, total_max
-        self._each_setting, self._each_max = each_setting, each_max
+        self._setting = setting
+        self._total_max = total_max
+        self._each_setting = each_setting
+        self._each_max = each_max
         self._taken: Counter[str] = Counter()
         self._by_owner: Counter[str] = Counter()
         self.count = 0

@@ -51,7 +51,8 @@ HEADERS = {
 
 DOMAINS_MAX = 100
 INSTANCE_MAX = 9999
-MEMORY_MIB_MIN, MEMORY_MIB_MAX = 4, 1 << 20
+MEMORY_MIB_MIN = 4
+MEMORY_MIB_MAX = 1 << 20
 CPU_PERCENT_MAX = 25_600
 IDLE_MINUTES_MAX = 7 * 24 * 60
 WEIGHT_MAX = 1000
@@ -190,7 +191,10 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
 
 def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
     """Yield each numeric field that also has a header, and whether its value is in range."""
-    memory, cpu, idle, minimum = request.memory_mib, request.cpu_percent, request.idle_minutes, request.min_instances
+    memory = request.memory_mib
+    cpu = request.cpu_percent
+    idle = request.idle_minutes
+    minimum = request.min_instances
     yield "memory_mib", memory is None or MEMORY_MIB_MIN <= memory <= MEMORY_MIB_MAX
     yield "cpu_percent", cpu is None or 1 <= cpu <= CPU_PERCENT_MAX
     yield "idle_minutes", idle is None or 0 < idle <= IDLE_MINUTES_MAX

@@ -57,7 +57,8 @@ class SiteWaker:
     """Finds and wakes the sites of requests. `waiting_limits` limits the number of waiting requests."""
 
     def __init__(self, config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue) -> None:
-        self._hold_s, self._browser_hold_s = config.hold_s, min(config.hold_s, config.browser_hold_s)
+        self._hold_s = config.hold_s
+        self._browser_hold_s = min(config.hold_s, config.browser_hold_s)
         self._sites = sites
         self.catalogue = catalogue
         self._load_balancer = WeightedRoundRobin()

@@ -18,8 +18,11 @@ from scheduler.model.site import Site, SitePhase, SiteView
 
 SITE_TTL_S = 60.0
 """This must be shorter than the time for which controllers send updates to a gateway (`GATEWAY_SUBSCRIPTION_S`)."""
-HOST_TTL_S, NEGATIVE_TTL_S, PARTIAL_TTL_S = 30.0, 2.0, 0.5
-VIEWS_MAX, HOSTS_MAX = 50_000, 50_000
+HOST_TTL_S = 30.0
+NEGATIVE_TTL_S = 2.0
+PARTIAL_TTL_S = 0.5
+VIEWS_MAX = 50_000
+HOSTS_MAX = 50_000
 REQUESTS_MAX = 8
 """The number of requests cached per site. Reverse proxies repeat the same request, apart from the host name."""
 
@@ -75,7 +78,8 @@ class SiteCache:
 
         A response can be older than the last pushed update.
         """
-        cached, requests = self._sites.get(view.key), (site,) if site is not None else ()
+        cached = self._sites.get(view.key)
+        requests = (site,) if site is not None else ()
         if cached is not None:
             if cached.view.keeper == view.keeper and cached.view.revision > view.revision and self._fresh(view.key):
                 requests = requests if view.fingerprint == cached.view.fingerprint else ()
@@ -150,7 +154,8 @@ class SiteCache:
 
     def _orphans(self, host: str) -> list[SiteView]:
         """Return a host name's awake sites whose controller is unreachable. Their containers still serve requests."""
-        entry, controllers = self._hosts.get(host), set(self._controllers())
+        entry = self._hosts.get(host)
+        controllers = set(self._controllers())
         views = [self._sites[key].view for key in entry.keys if key in self._sites] if entry is not None else []
         return [view for view in views if view.keeper not in controllers and view.phase is SitePhase.AWAKE]
 

@@ -195,23 +195,28 @@ class SiteDirectory:
         request_for: Callable[[float], Request],
     ) -> SiteView:
         """Call the site's controller, following redirects, until the site has settled or the deadline has passed."""
-        target, hops, located = self._cache.controller_of(key), 0, False
+        target = self._cache.controller_of(key)
+        hops = 0
+        located = False
         while True:
             wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
             request = request_for(wait_s)
             try:
                 if target is None:
-                    target, located = await self._choose_controller(key, method), True
+                    target = await self._choose_controller(key, method)
+                    located = True
                 async with self._slot_at(target):
                     response = await self._call(target, method, request, wait_s + CALL_TIMEOUT_S)
             except (PeerError, Busy):
                 if deadline_s - trio.current_time() <= RETRY_S:
                     raise
-                target, hops = None, 0
+                target = None
+                hops = 0
                 await trio.sleep(RETRY_S)
                 continue
             if response.redirect and hops < HOPS_MAX:
-                target, hops = response.redirect, hops + 1
+                target = response.redirect
+                hops = hops + 1
                 continue
             if response.refusal == calls.UNKNOWN and not located:
                 self._cache.forget(key)
@@ -227,7 +232,8 @@ class SiteDirectory:
 
     async def _call_controller(self, key: str, method: Method[SiteKeyRequest, SiteResponse]) -> SiteView:
         """Call a site's controller. If the cached controller is missing or outdated, locate it first."""
-        target, request = self._cache.controller_of(key), SiteKeyRequest(key)
+        target = self._cache.controller_of(key)
+        request = SiteKeyRequest(key)
         if target is not None:
             try:
                 return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))

@@ -88,7 +88,8 @@ class LocalSites:
 
     async def _freeze(self, action: FreezeSiteTask) -> None:
         """Freeze a container. It counts as frozen unless its node refuses, because an unnecessary thaw is harmless."""
-        worked, use = True, None
+        worked = True
+        use = None
         try:
             response = await self._set_frozen(action.node, str(action.id), frozen=True)
             use = response.use
@@ -136,7 +137,8 @@ class LocalSites:
         waiters = self._waiters.get(change.key, {})
         for waiter in waiters:
             waiter.set()
-        now, view = trio.current_time(), self._view(change.key)
+        now = trio.current_time()
+        view = self._view(change.key)
         if view is not None and view.phase is SitePhase.AWAKE:
             self.on_awake(self._scheduler.site_spec(change.key).spec)
         responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
@@ -192,7 +194,8 @@ class LocalSites:
 
     def subscribe(self, gateway: str, keys: Iterable[str]) -> None:
         """Subscribe a gateway to changes of these sites for a limited time."""
-        now, subscribed = trio.current_time(), self._subscriptions[gateway]
+        now = trio.current_time()
+        subscribed = self._subscriptions[gateway]
         subscribed.update(dict.fromkeys(keys, now + GATEWAY_SUBSCRIPTION_S))
         if len(subscribed) > SITES_PER_GATEWAY_MAX:
             self._subscriptions[gateway] = {key: until_s for key, until_s in subscribed.items() if until_s > now}

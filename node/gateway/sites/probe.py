@@ -24,7 +24,8 @@ async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -
 
     Returns an empty string on success, or the reason for the failure after `ready_s`.
     """
-    pause_s, reason = FIRST_PAUSE_S, ""
+    pause_s = FIRST_PAUSE_S
+    reason = ""
     with trio.move_on_after(ready_s if ready_s > 0 else math.inf):
         while (reason := await _probe_once(address, port, path)) != "":
             await trio.sleep(pause_s)

@@ -10,7 +10,8 @@ from typing import Any
 
 from node.images.config import ImageConfig
 
-LAYER, CONFIG = "layer.tar", "config.json"
+LAYER = "layer.tar"
+CONFIG = "config.json"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 NS_PER_S = 10**9
 

@@ -21,7 +21,9 @@ from node.images.errors import ArchiveError
 FILES_MAX = 4_096
 LINKS_MAX = 8
 TEXT_BYTES_MAX = 4 * 2**20
-OCI_MARK, OCI_INDEX, DOCKER_MANIFEST = "oci-layout", "index.json", "manifest.json"
+OCI_MARK = "oci-layout"
+OCI_INDEX = "index.json"
+DOCKER_MANIFEST = "manifest.json"
 ROOTFS_DIRECTORY = re.compile(
     "bin|boot|dev|etc|home|lib|lib32|lib64|libx32|media|mnt|nix|opt|proc|root|run|sbin|srv|sys|tmp|usr|var"
 )
@@ -136,7 +138,8 @@ def _targets(name: str, member: ArchiveMember) -> tuple[str, str]:
 
 
 def _copy_member(member: ArchiveMember, name: str, path: Path, remaining_bytes: int) -> ArchiveFile:
-    digest, size_bytes = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size_bytes = 0
     with path.open("xb") as file:
         for chunk in member.content:
             size_bytes += len(chunk)

@@ -47,7 +47,8 @@ def host_platform() -> Platform:
 
 def rank(platform: Platform) -> int | None:
     """Return how well a platform matches this host: 0 for the best match, None if it is incompatible."""
-    host, machine = host_platform(), os.uname().machine
+    host = host_platform()
+    machine = os.uname().machine
     wanted = platform.architecture.lower()
     if platform.os.lower() not in ("", host.os) or ARCHITECTURES.get(wanted, wanted) not in ("", host.architecture):
         return None

@@ -49,7 +49,8 @@ def retry_after_s(value: str, date: str = "") -> float | None:
     """
     if value.isdigit() and value.isascii():
         return float(value[:9])
-    until_s, now_s = _unix_s(value), _unix_s(date)
+    until_s = _unix_s(value)
+    now_s = _unix_s(date)
     return None if until_s is None else max(0.0, until_s - (time.time() if now_s is None else now_s))
 
 

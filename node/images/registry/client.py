@@ -41,9 +41,12 @@ MANIFEST_BYTES_MAX = 4 << 20
 ERROR_BYTES_MAX = 16 << 10
 STEPS_MAX = 16
 """The maximum number of round trips for one request, including authentication, redirects and retries."""
-PAUSE_S, TOKEN_LIFE_S = 1.0, 60.0
-TIMEOUT_S, READ_TIMEOUT_S = 10.0, 60.0
-TOO_MANY_REQUESTS, RETRYABLE_STATUSES = 429, (408, 429, 500, 502, 503, 504)
+PAUSE_S = 1.0
+TOKEN_LIFE_S = 60.0
+TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 60.0
+TOO_MANY_REQUESTS = 429
+RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 
 log = logs.get("registries")
 
@@ -152,9 +155,11 @@ class RegistryClient:
         self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str], retry_for_s: float
     ) -> httpx.Response:
         """Send a request with authentication, redirects and retries. Return the response with its body unread."""
-        url, until_s = endpoint.url(path), trio.current_time() + retry_for_s
+        url = endpoint.url(path)
+        until_s = trio.current_time() + retry_for_s
         authorization = self._token(endpoint)
-        has_authenticated, pauses = False, 0
+        has_authenticated = False
+        pauses = 0
         for _ in range(STEPS_MAX):
             is_same_host = url.netloc == endpoint.url("").netloc
             sent = {**headers, "authorization": authorization} if authorization and is_same_host else dict(headers)
@@ -169,7 +174,9 @@ class RegistryClient:
                 elif response.status_code in RETRYABLE_STATUSES:
                     await _pause(endpoint, response, pauses, until_s)
                     # Start again, because the token or the signed URL of a redirect may have expired meanwhile.
-                    url, has_authenticated, pauses = endpoint.url(path), False, pauses + 1
+                    url = endpoint.url(path)
+                    has_authenticated = False
+                    pauses = pauses + 1
                 else:
                     raise await self._refusal(endpoint, path, response)
             finally:
@@ -188,7 +195,8 @@ class RegistryClient:
         try:
             return await client.send(client.build_request(method, url, headers=headers, data=form), stream=True)
         except httpx.HTTPError as error:
-            reason, host = first_message(error), registry.host
+            reason = first_message(error)
+            host = registry.host
             if "CERTIFICATE_VERIFY_FAILED" in reason:
                 hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
                 raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
@@ -201,7 +209,8 @@ class RegistryClient:
         known = self._clients.get((registry.host, proxy))
         if known is not None and known[0] == registry:
             return known[1]
-        context, timeout = client_tls_context(), httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S)
+        context = client_tls_context()
+        timeout = httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S)
         if registry.authorities:
             context.load_verify_locations(cadata=registry.certificates)
         try:
@@ -234,7 +243,8 @@ class RegistryClient:
         if challenge.scheme == "bearer":
             login, life_s = await self._bearer(endpoint, challenge, credentials)
         elif credentials is not None:
-            login, life_s = basic(credentials.username, credentials.secret), 3600.0
+            login = basic(credentials.username, credentials.secret)
+            life_s = 3600.0
         else:
             raise await self._refusal(endpoint, endpoint.repository, response)
         now_s = trio.current_time()
@@ -248,7 +258,8 @@ class RegistryClient:
 
     async def _credentials(self, endpoint: _RegistryEndpoint) -> Credentials | None:
         """Return the credentials from this node's helper, or else the cluster's stored login."""
-        registry, helper = endpoint.registry, self._helper(endpoint)
+        registry = endpoint.registry
+        helper = self._helper(endpoint)
         if helper and (credentials := await from_helper(helper, registry.host, self.node_suffix)) is not None:
             return credentials
         if not registry.user:
@@ -362,7 +373,8 @@ async def _build_refusal(
     endpoint: _RegistryEndpoint, path: str, response: httpx.Response, helper: str
 ) -> RegistryRefused:
     """Build the error for a rejected request, including the registry's own message if it has one."""
-    host, status = endpoint.registry.host, response.status_code
+    host = endpoint.registry.host
+    status = response.status_code
     try:
         errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
         detail = "; ".join(error.message or error.code for error in errors)[:300]

@@ -28,7 +28,8 @@ from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.sites.rendezvous import rendezvous_choice
 
-POLL_S, CALL_TIMEOUT_S = 1.0, 20.0
+POLL_S = 1.0
+CALL_TIMEOUT_S = 20.0
 PULLERS_MAX = 3
 PULLS_AT_ONCE_MAX = 3
 CONFIG_BYTES_MAX = 4 << 20

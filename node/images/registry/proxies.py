@@ -17,7 +17,8 @@ def proxy_for(scheme: str, host: str, port: int | None, environment: Mapping[str
     def variable(name: str) -> str:
         return (environment.get(name) or environment.get(name.upper(), "")).strip()
 
-    proxy, port = variable(f"{scheme}_proxy") or variable("all_proxy"), port or (443 if scheme == "https" else 80)
+    proxy = variable(f"{scheme}_proxy") or variable("all_proxy")
+    port = port or (443 if scheme == "https" else 80)
     exceptions = variable("no_proxy").lower().replace(",", " ").split()
     if not proxy or any(_matches(pattern, host.lower().rstrip("."), port) for pattern in exceptions):
         return ""

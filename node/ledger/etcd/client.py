@@ -115,7 +115,8 @@ class EtcdClient:
             except EtcdError as error:
                 if not self._access.user or error.code != UNAUTHENTICATED:
                     raise
-                self._token, last = None, error
+                self._token = None
+                last = error
         raise last
 
     async def close(self) -> None:

@@ -20,7 +20,8 @@ async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable
     gaps = list(zip([root, *map(after_prefix, known)], [*known, after_prefix(root)], strict=True))
     homes = []
     while gaps := [(start, end) for start, end in gaps if start < end]:
-        batch, gaps = gaps[:OPERATIONS_MAX], gaps[OPERATIONS_MAX:]
+        batch = gaps[:OPERATIONS_MAX]
+        gaps = gaps[OPERATIONS_MAX:]
         reads = [{"requestRange": {"key": a, "range_end": b, "limit": "1", "keys_only": True}} for a, b in batch]
         responses = (await etcd.call("/v3/kv/txn", {"success": reads}))["responses"]
         for (_, end), response in zip(batch, responses, strict=True):

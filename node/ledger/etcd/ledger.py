@@ -163,7 +163,8 @@ class EtcdLedger:
 
     async def close(self) -> None:
         """Finish the pending commits if etcd responds soon, and release the lock."""
-        self._deadline_s, self._waits_for_space = trio.current_time() + CLOSE_GRACE_S, False
+        self._deadline_s = trio.current_time() + CLOSE_GRACE_S
+        self._waits_for_space = False
         with trio.CancelScope(shield=True):
             await self._group.close()
             if not self._open:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-VARINT, BYTES = 0, 2
+VARINT = 0
+BYTES = 2
 ENUMS = {"EQUAL": 0, "CREATE": 1, "VALUE": 3}
 
 
@@ -47,13 +48,17 @@ class Message:
     def decode(self, message: bytes) -> dict[str, Any]:
         """Return the listed fields. etcd omits those with a default value, and uses no tag of more than one byte."""
         body: dict[str, Any] = {}
-        offset, size = 0, len(message)
+        offset = 0
+        size = len(message)
         while offset < size:
-            tag, value, shift = message[offset], message[offset + 1], 7
+            tag = message[offset]
+            value = message[offset + 1]
+            shift = 7
             offset += 2
             while value >> shift:  # The top bit of each byte announces another one.
                 value ^= (message[offset] ^ 1) << shift
-                offset, shift = offset + 1, shift + 7
+                offset = offset + 1
+                shift = shift + 7
             start = offset
             if tag & 7 == BYTES:
                 offset += value
@@ -87,7 +92,9 @@ class Call(NamedTuple):
     envelope: str = ""
 
 
-_KEY, _RANGE_END, _LEASE = Field("key", bytes), Field("range_end", bytes), Field("ID", int)
+_KEY = Field("key", bytes)
+_RANGE_END = Field("range_end", bytes)
+_LEASE = Field("ID", int)
 _RANGE = Message({
     1: _KEY, 2: _RANGE_END, 3: Field("limit", int), 4: Field("revision", int), 8: Field("keys_only", int),
     9: Field("count_only", int), 10: Field("min_mod_revision", int),

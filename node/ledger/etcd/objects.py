@@ -68,7 +68,8 @@ class EtcdObjects:
             try:
                 await self._read_changes(await self._client())
             except LedgerError as error:
-                self.failure, self._revision = str(error).rstrip("."), 0
+                self.failure = str(error).rstrip(".")
+                self._revision = 0
                 return None
             return dict(self._stored)
 
@@ -80,7 +81,8 @@ class EtcdObjects:
     async def _client(self) -> EtcdClient:
         """Return the client for the current etcd. Raises LedgerError if there is none."""
         if not is_same_location(self._access, self._locator.etcd):
-            self._access, self._revision = self._locator.etcd, 0
+            self._access = self._locator.etcd
+            self._revision = 0
             self._scanned.clear()
             await self.close()
         if self._locator.etcd is None:

@@ -14,7 +14,8 @@ from node.ledger.etcd.client import EtcdClient, after_prefix, data, get, transac
 from node.ledger.etcd.transactions import SPLIT, WHOLE, read_part_key, read_row_key
 from node.ledger.protocol import Content, LedgerCorrupt
 
-PAGE_ROWS_MIN, PAGE_ROWS_MAX = 8, 1_024
+PAGE_ROWS_MIN = 8
+PAGE_ROWS_MAX = 1_024
 PAGE_BYTES = 4 << 20
 _COPY = b" copy"
 
@@ -81,9 +82,12 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
     would take quadratic time. A page is therefore read from the keys that start like those of the previous page.
     """
     prefix = home.encode()
-    key, end = prefix + directory.encode(), after_prefix(prefix + (last or directory).encode())
+    key = prefix + directory.encode()
+    end = after_prefix(prefix + (last or directory).encode())
     pairs: list[tuple[bytes, bytes]] = []
-    revision, rows, shared = "0", PAGE_ROWS_MIN, b""
+    revision = "0"
+    rows = PAGE_ROWS_MIN
+    shared = b""
     while key < end:
         page_end = min(end, after_prefix(shared) or end)
         if key < page_end:
@@ -98,12 +102,14 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
                 size_bytes = sum(len(value) for _, value in page)
                 rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
                 continue
-        key, shared = max(key, page_end), shared[:-1]
+        key = max(key, page_end)
+        shared = shared[:-1]
     return pairs
 
 
 def _assemble_value(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
-    kind, rest = stored[:1], stored[1:]
+    kind = stored[:1]
+    rest = stored[1:]
     if kind == WHOLE:
         return rest
     if kind != SPLIT or rest != b"%d" % len(parts):

@@ -24,7 +24,8 @@ BYTES_MAX = 1 << 20
 """etcd's default limit is 1.5 MiB (--max-request-bytes)."""
 PART_BYTES = 512 << 10
 
-WHOLE, SPLIT = b"\x00", b"\x01"
+WHOLE = b"\x00"
+SPLIT = b"\x01"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[str, str, bytes | None]]).decode
 

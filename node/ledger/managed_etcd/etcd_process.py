@@ -54,7 +54,8 @@ class EtcdProcess:
         self._log = directory / "log"
         self._node = node
         self.quota_bytes = quota_bytes
-        self._listen, self._port = listen, port
+        self._listen = listen
+        self._port = port
         self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
@@ -76,7 +77,8 @@ class EtcdProcess:
     def _collect_exit(self) -> None:
         if self._process is None or (code := self._process.poll()) is None:
             return
-        self._process, output = None, ""
+        self._process = None
+        output = ""
         with suppress(FileNotFoundError), self._log.open("rb") as file:
             file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
             output = file.read().decode(errors="replace")
@@ -202,7 +204,8 @@ class EtcdProcess:
             self._log.unlink()
 
     def _arguments(self, membership: EtcdMembership) -> list[str]:
-        trusted, certificate = self._directory / AUTHORITIES, self._directory / NODE_CERTIFICATE
+        trusted = self._directory / AUTHORITIES
+        certificate = self._directory / NODE_CERTIFICATE
         listen = [f"https://{join_address(self._listen, port)}" for port in (self._port, self._port + 1)]
         certificates = [f"--{peer}{option}={path}" for peer in ("", "peer-") for option, path in
                         (("trusted-ca-file", trusted), ("cert-file", certificate), ("key-file",

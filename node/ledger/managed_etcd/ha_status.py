@@ -132,9 +132,11 @@ class HaStatusTable:
 
     def hosts(self) -> dict[str, HostView]:
         """Return every known host, including failed ones."""
-        alive, hosts = self.alive(), {}
+        alive = self.alive()
+        hosts = {}
         for member in self._members():
-            name, status = member.name, self.of(member.name)
+            name = member.name
+            status = self.of(member.name)
             port = status.port if status else 0
             client_url, peer_url = (
                 f"https://{join_address(member.address[0], url_port)}" for url_port in (port, port + 1)
@@ -150,7 +152,8 @@ class HaStatusTable:
 
     def status(self, location: LedgerLocation) -> ProtectionStatus:
         """Return the cluster-wide status."""
-        alive, statuses = self.alive(), self.all()
+        alive = self.alive()
+        statuses = self.all()
         members = [
             _member_status(name, statuses.get(name), is_alive=name in alive)
             for name, _ in (location.members if location.etcd else ())

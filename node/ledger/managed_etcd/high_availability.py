@@ -94,7 +94,8 @@ class HighAvailability:
             nursery.start_soon(self._follow_location)
             nursery.start_soon(self._follow_own_location)
             while True:
-                self._round_due, changed = trio.Event(), False
+                self._round_due = trio.Event()
+                changed = False
                 try:
                     changed = await self._run_round()
                     self._last_error = ""
@@ -168,7 +169,8 @@ class HighAvailability:
 
     async def _publish_status(self, stored_in: str | None) -> None:
         """Publish this node's status if it has changed, and record an event if the member has become broken."""
-        local, locator = self._local, self.place
+        local = self._local
+        locator = self.place
         reason, version = await trio.to_thread.run_sync(
             lambda: (local.ineligible_reason(), etcd_program.installed_version())
         )
@@ -181,7 +183,8 @@ class HighAvailability:
             etcd_version=version,
             lacks_space=local.lacks_space,
         )
-        status, former = local.supervisor.status(base, self._process.membership()), self.statuses.of(self._me)
+        status = local.supervisor.status(base, self._process.membership())
+        former = self.statuses.of(self._me)
         if status != former:
             self.statuses.publish(status)
         if status.lacks_space and not (former and former.lacks_space):
@@ -203,7 +206,8 @@ class HighAvailability:
             if not (has_changed or await trio.to_thread.run_sync(self._process.is_outdated)):
                 return
             self.place.refresh()
-            members, began = [name for name, _ in self.place.now.members], trio.current_time()
+            members = [name for name, _ in self.place.now.members]
+            began = trio.current_time()
             if self._process.membership() is not None:
                 turn = members.index(self._me) if self._me in members else 0  # A learner is no part of the quorum.
                 await trio.sleep(turn * RESTARTS_APART_S)
@@ -296,7 +300,8 @@ class HighAvailability:
         """
         async with self._command_lock:
             best, _ = await self.plan_recovery()
-            current, urls = self.place.now, self._member_urls()
+            current = self.place.now
+            urls = self._member_urls()
             try:
                 await self._peers.call(best, RECOVER_METHOD, None, START_TIMEOUT_S)
             except PeerError as error:

@@ -101,9 +101,11 @@ class LocalMember:
             return None
 
     async def _run_round(self, hosts: Mapping[str, HostView]) -> MemberProbe | None:
-        process, supervisor = self.process, self.supervisor
+        process = self.process
+        supervisor = self.supervisor
         await trio.to_thread.run_sync(self.repair)
-        location, membership = self.place.now, process.membership()
+        location = self.place.now
+        membership = process.membership()
         exited = await trio.to_thread.run_sync(process.take_exit)
         probe = await member_calls.probe(self.place, process.client_url) if membership else None
         self.lacks_space = space.lacks_space(probe, process.quota_bytes)
@@ -180,7 +182,8 @@ class LocalMember:
         """
         with self.exclusive(wait=True):
             await self.force_new_cluster()
-            current, survivor = self.place.now, {self._config.node_name: self.process.client_url}
+            current = self.place.now
+            survivor = {self._config.node_name: self.process.client_url}
             await self.place.adopt(current.successor(current.etcd, survivor, current.asked, unix_s=time.time()))
 
     def wipe(self) -> None:

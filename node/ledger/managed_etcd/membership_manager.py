@@ -65,7 +65,8 @@ class MembershipManager:
         members = await member_calls.list_members(etcd)
         probes = await member_calls.probe_members(self._locator, members)
         retiring = await member_calls.retiring_members(etcd)
-        hosts, removed = self._statuses.hosts(), self._statuses.removed()
+        hosts = self._statuses.hosts()
+        removed = self._statuses.removed()
         retiring = {*retiring, *(member.id for member in members if host_of(member, hosts) in removed)}
         view = ClusterView(self._locator.now, hosts, members, probes, leader, retiring)
         change = self._reconciler.step(trio.current_time(), view)

@@ -87,7 +87,8 @@ async def _step(
     member_id = membership.member_id if membership else ""
     member_id = member_id or next((member.id for member in members if member.name == config.node_name), "")
     probes = await member_calls.probe_members(local.place, members)
-    prefix, cluster = config.ledger.etcd_prefix, config.cluster.name
+    prefix = config.ledger.etcd_prefix
+    cluster = config.cluster.name
     homes = await list_homes(etcd, prefix, cluster, skip=[config.node_name])
     running = [home for home in homes if await has_holder(etcd, home_prefix(prefix, cluster, home))]
     step = retirement_step(member_id, members, probes, running, waited_s)

@@ -85,7 +85,8 @@ class WalReader:
                 frame = chunk[start : start + frame_bytes]
                 if frame[8:16] != salts or frames == frames_max:
                     return
-                frames, checksum = frames + 1, crc32(frame, checksum)
+                frames = frames + 1
+                checksum = crc32(frame, checksum)
                 if frame[:4] == _FIRST_PAGE:
                     self._changes = int.from_bytes(frame[_CHANGES])
                 if frame[4:8] != _NO_COMMIT:  # frames after the last commit were rolled back
@@ -104,7 +105,8 @@ class WalReader:
 def is_intact(path: Path) -> bool:
     """Return whether a log is valid and ends with a commit, as the log of a copied ledger does."""
     data = path.read_bytes()
-    header, ended = data[:HEADER_BYTES], False
+    header = data[:HEADER_BYTES]
+    ended = False
     frame_bytes = FRAME_HEADER_BYTES + int.from_bytes(header[8:12])
     if not _is_header(header) or (len(data) - HEADER_BYTES) % frame_bytes:
         return False

@@ -24,7 +24,8 @@ class FairSlots:
     """A pool of `capacity` slots, of which one container may hold at most `per_container_max`."""
 
     def __init__(self, capacity: int, per_container_max: int) -> None:
-        self._capacity, self._per_container_max = capacity, per_container_max
+        self._capacity = capacity
+        self._per_container_max = per_container_max
         self._held: dict[str, dict[str, dict[FairSlot, None]]] = {}
         """Slots by owner and container, oldest first."""
         self._owners: dict[str, int] = {}

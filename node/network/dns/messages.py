@@ -22,8 +22,15 @@ if TYPE_CHECKING:
     from dns.rdata import Rdata
     from dns.rrset import RRset
 
-A, AAAA, SRV, ANY = 1, 28, 33, 255
-NO_ERROR, SERVER_FAILED, NO_NAME, NOT_IMPLEMENTED, REFUSED = 0, 2, 3, 4, 5
+A = 1
+AAAA = 28
+SRV = 33
+ANY = 255
+NO_ERROR = 0
+SERVER_FAILED = 2
+NO_NAME = 3
+NOT_IMPLEMENTED = 4
+REFUSED = 5
 TTL_S = 5
 DATAGRAM_BYTES_MAX = 512
 HEADER_BYTES = 12
@@ -140,7 +147,8 @@ def _render(
 ) -> bytes:
     from dns import exception, flags, opcode, renderer
 
-    query, asked = question.query, question.query.question[0]
+    query = question.query
+    asked = question.query.question[0]
     copied = query.flags & flags.RD | opcode.to_flags(query.opcode())
     header = flags.QR | flags.AA | flags.RA | copied | (flags.TC if truncated else 0)
     response = renderer.Renderer(query.id, int(header) | code, bytes_max)

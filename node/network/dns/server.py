@@ -45,8 +45,10 @@ They lie above the published and ephemeral ports.
 """
 SERVICE_TTL_S = 1
 """The TTL is short because instances start and stop frequently."""
-QUERIES_MAX, QUERIES_PER_CONTAINER_MAX = 512, 64
-STREAMS_MAX, STREAMS_PER_CONTAINER_MAX = 256, 32
+QUERIES_MAX = 512
+QUERIES_PER_CONTAINER_MAX = 64
+STREAMS_MAX = 256
+STREAMS_PER_CONTAINER_MAX = 32
 WAIT_S = 2.5
 """Must be shorter than the retry timeout of a container's stub resolver (node/containers/runtime/lxc/network.py)."""
 POLL_S = 0.1
@@ -105,7 +107,8 @@ class DnsServer(ABC):
 
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
-        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
+        slots = trio.Semaphore(PIPELINED_MAX)
+        sending = trio.Lock()
 
         async def reply(message: bytes) -> None:
             response = await self.resolve(message, source, STREAM_BYTES_MAX)
@@ -163,7 +166,8 @@ class Resolver(DnsServer):
         """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
         limits.
         """
-        requester, question = self._requester_at(source), messages.parse(message)
+        requester = self._requester_at(source)
+        question = messages.parse(message)
         if requester is None or question is None:
             return None
         scope = trio.CancelScope()
@@ -208,7 +212,8 @@ class Resolver(DnsServer):
         return previous if previous.exists(previous.qualify(query, requester), requester.owner) else self._services
 
     async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
-        query, owner = parse_service(question.name), requester.owner
+        query = parse_service(question.name)
+        owner = requester.owner
         deadline = trio.current_time() + WAIT_S
         services = self._services_for(query, requester)
         while query is not None and not services.is_ready:
@@ -243,7 +248,8 @@ class Resolver(DnsServer):
         return response or messages.build_response(question, code)
 
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
-        requester, scope = self._requester_at(source), trio.CancelScope()
+        requester = self._requester_at(source)
+        scope = trio.CancelScope()
         slot = self._streams.acquire(requester.owner, source, scope.cancel) if requester is not None else None
         if slot is None:
             return

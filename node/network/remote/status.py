@@ -39,10 +39,12 @@ def overlapping_nodes(statuses: Mapping[str, bytes]) -> list[list[str]]:
             if status.routed:
                 spans += [(int(pool[0]), int(pool[-1]), node) for pool in map(ip_network, status.pools)]
     pairs = set()
-    covered_until, covering_node = -1, ""
+    covered_until = -1
+    covering_node = ""
     for first, last, node in sorted(spans):
         if first <= covered_until:
             pairs.add(frozenset((covering_node, node)))
         if last > covered_until:
-            covered_until, covering_node = last, node
+            covered_until = last
+            covering_node = node
     return sorted(sorted(pair) for pair in pairs)

@@ -60,7 +60,8 @@ class LoopbackPorts:
             log.info("cannot serve a service's port on loopback", address=address, port=port, why=str(error))
 
     async def _proxy(self, client: trio.SocketStream, port: int) -> None:
-        backends, turn = self._backends.get(port, ()), next(self._turn)
+        backends = self._backends.get(port, ())
+        turn = next(self._turn)
         for attempt in range(len(backends)):
             address, backend_port = backends[(turn + attempt) % len(backends)]
             with suppress(OSError), trio.move_on_after(CONNECT_S):

@@ -54,7 +54,9 @@ class ServiceAddresses:
 
         Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
         """
-        self._known, self._taken, self.displaced = {}, set(), {}
+        self._known = {}
+        self._taken = set()
+        self.displaced = {}
         for key, stored in steps.items():
             step, address = self._first_free(key, stored)
             self._known[key] = address

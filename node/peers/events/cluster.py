@@ -113,7 +113,8 @@ class ClusterEvents:
 
         An empty batch is yielded periodically as a heartbeat.
         """
-        seen, more = await self._delivered_keys(cursor), True
+        seen = await self._delivered_keys(cursor)
+        more = True
         with self._feed.subscribe() as reader:
             while not self.local.is_finishing:
                 if more or self._feed.has_gap(cursor):
@@ -183,7 +184,8 @@ class ClusterEvents:
         return EventPage([msgspec.structs.replace(event, source=node) for event in page.events], page.until)
 
     async def _on_call(self, _sender: str, query: EventQuery) -> EventPage:
-        limit, wait_s = min(query.limit, PAGE_MAX), min(query.wait_s, WAIT_S_MAX)
+        limit = min(query.limit, PAGE_MAX)
+        wait_s = min(query.wait_s, WAIT_S_MAX)
         try:
             return await self.local.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s))
         except EventsUnreadable as error:

@@ -117,7 +117,8 @@ class EventLog:
         self._wake.set()
 
     async def run(self) -> None:
-        unpruned, pruned_s = 0, trio.current_time()
+        unpruned = 0
+        pruned_s = trio.current_time()
         try:
             while True:
                 with trio.move_on_after(PRUNE_INTERVAL_S):
@@ -125,7 +126,8 @@ class EventLog:
                     await trio.sleep(GATHER_S)
                 unpruned += await self.flush()
                 if unpruned >= PRUNE_EVENTS or trio.current_time() - pruned_s >= PRUNE_INTERVAL_S:
-                    unpruned, pruned_s = 0, trio.current_time()
+                    unpruned = 0
+                    pruned_s = trio.current_time()
                     await self._in_thread(self._prune)
         finally:
             self.close()

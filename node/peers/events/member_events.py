@@ -46,7 +46,8 @@ class MemberEvents:
 
     def on_member(self, change: MemberChanged) -> None:
         """Handle a membership change. A member that this agent sees for the first time produces no event."""
-        member, former = change.member, self._absent.get(change.member.name)
+        member = change.member
+        former = self._absent.get(change.member.name)
         if change.new is None:
             self._unconfirmed.pop(member.name, None)
         elif member.state in _ABSENCE_EVENTS:

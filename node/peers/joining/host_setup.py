@@ -162,7 +162,8 @@ def _hosts_of(seeds: tuple[str, ...]) -> list[str]:
 def _initial_config() -> AgentConfig:
     """Return the configuration of a new host. Its container ids are above the subordinate ids of local users."""
     config = AgentConfig()
-    runtime, host = replace(config.runtime, first_user_id=FIRST_USER_ID), replace(config.host, isolation=LOGIN)
+    runtime = replace(config.runtime, first_user_id=FIRST_USER_ID)
+    host = replace(config.host, isolation=LOGIN)
     return replace(config, runtime=runtime, host=host, limits=replace(config.limits, strict_defaults=True))
 
 

@@ -90,7 +90,8 @@ class Invitation(msgspec.Struct, frozen=True):
 
     def decrypt(self, encrypted: bytes, kind: type[Message]) -> Message:
         """Decrypt a message. Raises InvalidValue if it was not encrypted with this invitation."""
-        nonce, ciphertext = encrypted[ID_BYTES : ID_BYTES + NONCE_BYTES], encrypted[ID_BYTES + NONCE_BYTES :]
+        nonce = encrypted[ID_BYTES : ID_BYTES + NONCE_BYTES]
+        ciphertext = encrypted[ID_BYTES + NONCE_BYTES :]
         try:
             return msgspec.msgpack.decode(
                 AESGCM(self.secret).decrypt(nonce, ciphertext, kind.__name__.encode()), type=kind

@@ -77,7 +77,8 @@ class Invitations:
                 f"Cannot create an invitation: this node already has {ACTIVE_MAX:,} active invitations. "
                 "Wait for some to expire."
             )
-        invitation, until = Invitation.new(), self._clock() + valid_s
+        invitation = Invitation.new()
+        until = self._clock() + valid_s
         self._issued[invitation.id] = _Given(invitation, hosts, until)
         return invitation, until
 

@@ -137,7 +137,8 @@ class NewAllocation:
         self._releasing = threading.Event()
         self.revoked = threading.Event()
         """Set if the nodes are lost before they are released."""
-        send_request, program = make_requester(agents), nodes.program
+        send_request = make_requester(agents)
+        program = nodes.program
         self.job = nodes.submit_with(
             send_request, lambda body, may_wait: submit(send_request, body, FAILED[program], may_wait)
         )
@@ -160,7 +161,9 @@ class NewAllocation:
                 signal.signal(number, handler)
 
     def _wait(self, program: str, quiet: bool, within_s: float | None) -> None:
-        began_s, pause_s, reported_queued = time.monotonic(), POLL_S, False
+        began_s = time.monotonic()
+        pause_s = POLL_S
+        reported_queued = False
         last_response_s = began_s
         while True:
             try:
@@ -197,7 +200,8 @@ class NewAllocation:
     def release(self, code: int) -> None:
         """Release the nodes. The job exits with `code`."""
         self._releasing.set()
-        session, pending_input = self._session, [b"%d\n" % code]
+        session = self._session
+        pending_input = [b"%d\n" % code]
         try:
             if session is not None:
                 session.feed(lambda _: pending_input.pop() if pending_input else b"").join()

@@ -42,7 +42,8 @@ def main() -> NoReturn:
     The process exits without interpreter shutdown, which would take as long as the command itself.
     """
     retain_modules()
-    name, arguments = os.path.basename(sys.argv[0]), sys.argv[1:]
+    name = os.path.basename(sys.argv[0])
+    arguments = sys.argv[1:]
     if name not in COMMANDS and arguments:
         name, *arguments = arguments
     _restore_locale()
@@ -132,7 +133,8 @@ def _tight_limits() -> str:
 
 def _report_invalid_value(name: str, error: InvalidValue) -> int:
     """Print an invalid value's error and return the exit code. The submission commands add Slurm's own message."""
-    message, code = str(error), 1
+    message = str(error)
+    code = 1
     if name in ("sbatch", "srun", "salloc"):
         from node.slurm.options.submission_messages import invalid_option_message
 

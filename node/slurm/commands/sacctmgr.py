@@ -169,7 +169,8 @@ def _user(tree: AccountTree, user: str) -> dict[str, str]:
 def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator[Row]:
     for account, user in tree.pairs:
         inherits = flags.isdisjoint(("wolimits", "woplimits"))
-        path, of_account = tree.path(account), tree.fields("account", account)
+        path = tree.path(account)
+        of_account = tree.fields("account", account)
         fields = {"shares": 1} | (tree.effective(account, user) if inherits else tree.own(account, user))
         fields["description"] = of_account.get("description") or account
         fields["organization"] = of_account.get("organization") or of_account.get("parent") or account

@@ -39,7 +39,9 @@ class Command:
     """The words of a command: the entries that it selects, and the values that it assigns."""
 
     def __init__(self, verb: str, kind: str, words: Sequence[str], tree: AccountTree) -> None:
-        self.verb, self.kind, self.tree = verb, kind, tree
+        self.verb = verb
+        self.kind = kind
+        self.tree = tree
         self.names: list[str] = []
         self.accounts: list[str] = []
         self.default_account = ""
@@ -55,7 +57,8 @@ class Command:
                 self.names += self._names(kind, word)
 
     def _read(self, name: str, operator: str, text: str, is_setting: bool) -> None:
-        key, selects = name.lower().removesuffix("s"), self.verb == "add" or not is_setting
+        key = name.lower().removesuffix("s")
+        selects = self.verb == "add" or not is_setting
         if key == "cluster":
             if text.lower() not in (GENERIC_NAME, cluster_name().lower()):
                 print(f"sacctmgr: Cluster={text} is ignored: there is only one cluster", file=sys.stderr)
@@ -208,7 +211,8 @@ def _coordinators(command: Command) -> Iterator[Change]:
 
 
 def _writes(command: Command) -> Iterator[Change]:
-    tree, kind = command.tree, command.kind
+    tree = command.tree
+    kind = command.kind
     if command.verb == "modify" and not (command.assignments or command.default_account):
         raise OptionError("error: You didn't give me anything to set. Put changes after the word `set`.")
     if kind == "user":
@@ -308,7 +312,8 @@ def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
 
 
 def _delete_users(command: Command) -> Iterator[Change]:
-    tree, selected = command.tree, _selected(command)
+    tree = command.tree
+    selected = _selected(command)
     staying = {account for account, user in tree.pairs if user and account not in selected.get(user, ())}
     closed: dict[str, Fields] = {}
     for name in sorted({account for accounts in selected.values() for account in accounts} - staying):

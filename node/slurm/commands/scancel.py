@@ -39,7 +39,8 @@ OPTIONS = table_of(
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
 )
 _STEP = re.compile(r"(\d{1,19}(?:_\d{1,10})?)\.(\d{1,9})", re.ASCII)
-START_TIMEOUT_S, POLL_S = 5.0, 0.1
+START_TIMEOUT_S = 5.0
+POLL_S = 0.1
 FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
 
 
@@ -111,7 +112,8 @@ def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobS
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
     selectors = by_job(ResolvedIds(jobs).current_runs(*ids))
-    given, in_states = filters(parsed, empty_counts=True), _states(parsed)
+    given = filters(parsed, empty_counts=True)
+    in_states = _states(parsed)
     if "me" in parsed:
         given["user uid"] = [current_user()]
     selected: list[JobSelector] = []

@@ -249,7 +249,8 @@ def _update(words: Sequence[str]) -> int:
 
     Names may be abbreviated to three letters.
     """
-    given, rest = dict[str, str](), list(words)
+    given = dict[str, str]()
+    rest = list(words)
     while rest:
         name, equals, value = rest.pop(0).partition("=")
         bare = name.rstrip("+-")
@@ -337,7 +338,8 @@ def _set_down(name: str, reason: str) -> None:
 
 def _update_node(names: str, given: dict[str, str]) -> int:
     given = _expand_names(given, NODE_FIELDS)
-    state, reason = given.get("State", "").lower(), given.get("Reason", "")
+    state = given.get("State", "").lower()
+    reason = given.get("Reason", "")
     actions: dict[str, NodeAction] = {
         "drain": "drain",
         "down": "drain",

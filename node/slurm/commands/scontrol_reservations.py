@@ -24,7 +24,8 @@ def create(words: Sequence[str]) -> int:
     """Create a reservation and print its name."""
     if words and "=" not in words[0] and "reservation".startswith(words[0].lower()):
         words = words[1:]
-    fields, agent = _fields(words), AgentClient()
+    fields = _fields(words)
+    agent = AgentClient()
     body = reservation_body(fields, time.time())
     if fields["Nodes"].upper() == "ALL":
         body["nodes"] = [node["name"] for node in agent.list_nodes()]
@@ -40,7 +41,8 @@ def create(words: Sequence[str]) -> int:
 
 def delete(words: Sequence[str]) -> int:
     """Delete a reservation, given as `ReservationName=NAME` or `reservation NAME`."""
-    name, agent = _fields(["=".join(words)]).get("ReservationName", ""), AgentClient()
+    name = _fields(["=".join(words)]).get("ReservationName", "")
+    agent = AgentClient()
     if name not in _existing_names(agent):
         raise OptionError(f"error: There is no reservation {name!r}. Use `scontrol delete ReservationName=NAME`.")
     agent.remove_setting("reservation", name)

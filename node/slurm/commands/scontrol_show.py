@@ -81,11 +81,13 @@ def _topology(wanted: str) -> str:
     members: dict[tuple[int, str], list[str]] = {}
     children: dict[tuple[int, str], set[str]] = {}
     for node in AgentClient().list_nodes():
-        level, below = 0, ""
+        level = 0
+        below = ""
         while name := node["labels"].get(f"switch{level + 1}" if level else "switch"):
             members.setdefault((level, name), []).append(node["name"])
             children.setdefault((level, name), set()).add(below)
-            level, below = level + 1, name
+            level = level + 1
+            below = name
     shown = [
         f"SwitchName={name} Level={level} LinkSpeed=1 Nodes={compress_hosts(nodes)}"
         + (f" Switches={compress_hosts(sorted(children[level, name]))}" if level else "")
@@ -128,7 +130,8 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
         shown = list(map(entries.licence_entry, licences))
     else:
         nodes = agent.list_nodes()
-        all_partitions, names = partitions(nodes, settings), set(expand_hosts(value))
+        all_partitions = partitions(nodes, settings)
+        names = set(expand_hosts(value))
         if kind == "partition":
             named_partitions = [partition for partition in all_partitions if value in ("", partition.name)]
             chosen = named_partitions

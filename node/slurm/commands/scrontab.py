@@ -34,7 +34,8 @@ EXAMPLE = (
 def main(arguments: Sequence[str]) -> int:
     """Install, edit, list or remove the user's crontab. Operators can list and remove other users' crontabs."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    agent, user = AgentClient(), parsed.get("user") or current_user()
+    agent = AgentClient()
+    user = parsed.get("user") or current_user()
     owner = user if "user" in parsed else None
     installed = _installed(agent, user)
     if "list" in parsed:

@@ -93,14 +93,16 @@ def _show_reservations(settings: Iterable[SettingDocument], *, header: bool) -> 
     if header:
         print(form.format("RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"))
     for reservation in reservations:
-        start_s, end_s = reservation["start_unix_s"], reservation["end_unix_s"]
+        start_s = reservation["start_unix_s"]
+        end_s = reservation["end_unix_s"]
         state = "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE"
         span = (format_timestamp(start_s), format_timestamp(end_s), format_elapsed(end_s - start_s))
         print(form.format(reservation["name"], state, *span, compress_hosts(reservation["nodes"])))
 
 
 def _passes_filters(parsed: ParsedOptions, node: NodeDocument) -> bool:
-    wanted, state = parsed.each("states"), state_of(node)
+    wanted = parsed.each("states")
+    state = state_of(node)
     alive = node["state"] in ("alive", "suspect")
     try:
         in_states = not wanted or any(in_state(node, word) for word in wanted)

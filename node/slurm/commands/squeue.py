@@ -69,7 +69,8 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _show(parsed: ParsedOptions) -> int:
-    agent, as_json = AgentClient(), "json" in parsed or "yaml" in parsed
+    agent = AgentClient()
+    as_json = "json" in parsed or "yaml" in parsed
     fields = () if as_json else _fields(parsed)
     wanted = [_job(word) for word in _words(parsed, "jobs")]
     query = _query(parsed, wanted)
@@ -118,7 +119,8 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
     """Yield the running steps, optionally only those selected by step ID or job ID."""
     from node.slurm.output.accounting import running_steps
 
-    named, steps_of = parsed.each("steps"), StepFetcher(agent)
+    named = parsed.each("steps")
+    steps_of = StepFetcher(agent)
     for line in shown:
         for row in running_steps(line, steps_of):
             if not named or row.id in named or line.id in named:
@@ -128,7 +130,9 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
 def _words(parsed: ParsedOptions, name: str) -> list[str]:
     """Split an option's values at commas outside brackets."""
     text = ",".join(parsed.lists.get(name, ()))
-    words, depth, start = [], 0, 0
+    words = []
+    depth = 0
+    start = 0
     for position, letter in enumerate(f"{text},"):
         depth += (letter == "[") - (letter == "]")
         if letter == "," and depth <= 0:
@@ -170,7 +174,8 @@ def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
 
 
 def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: Iterable[JobRow]) -> Iterator[JobRow]:
-    given, named = filters(parsed), by_job(wanted)
+    given = filters(parsed)
+    named = by_job(wanted)
     if "me" in parsed:
         given["user uid"] = [current_user()]
     in_states = {"PENDING"} & states(parsed) if "start" in parsed else states(parsed)

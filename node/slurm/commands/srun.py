@@ -63,7 +63,8 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         parsed.values.pop("verbose", None)  # MPICH 4.0 always starts its daemons with -v.
     if "verbose" in parsed:
         print_messages(describe_options(parsed))
-    agents, is_current_job = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
+    agents = _agents()
+    is_current_job = "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
     if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
         allocation = SlurmAllocation.read(os.environ)
     else:

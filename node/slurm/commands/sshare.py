@@ -77,7 +77,8 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 def main(arguments: Sequence[str]) -> int:
     """Print accounts and their users, with their configured shares and their decayed usage."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
+    agent = AgentClient()
+    default_format = LONG if "long" in parsed else DEFAULT
     tree = AccountTree(agent.list_settings())
     caller = current_user()
     shares = [row for row in _rows(tree, agent.get_shares()) if _passes_filters(parsed, row, caller)]
@@ -103,7 +104,9 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
             spent.setdefault(quota["quota"], {})[quota["dimension"].removesuffix("-minutes")] = round(quota["used"])
     has_root = tree.has("account", ROOT)  # It then represents the cluster.
     for pair in pairs[has_root:]:
-        (account, user), used_s, above = pair, used.get(pair, 0), parents.get(pair, "")
+        (account, user) = pair
+        used_s = used.get(pair, 0)
+        above = parents.get(pair, "")
         yield Share(
             account,
             user,
@@ -135,7 +138,8 @@ def _hidden(parents: Mapping[tuple[str, str], str], used: Mapping[tuple[str, str
 
 
 def _passes_filters(parsed: ParsedOptions, row: Share, caller: str) -> bool:
-    users, accounts = parsed.each("users"), parsed.each("accounts")
+    users = parsed.each("users")
+    accounts = parsed.each("accounts")
     if "Users" in parsed:  # omit account rows and users without an account
         return bool(row.account) and row.user in (users or [caller])
     if not users and "all" not in parsed and not accounts:

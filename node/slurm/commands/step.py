@@ -65,8 +65,10 @@ class StepClaim:
             assert self._process.stdout is not None
             line = self._process.stdout.readline()
         else:
-            self._process, self._session = None, containers.session(0, words)
-            output, line = self._session.output(), b""
+            self._process = None
+            self._session = containers.session(0, words)
+            output = self._session.output()
+            line = b""
             while not line.endswith(b"\n"):
                 out, err, code = next(output)
                 line += out
@@ -130,7 +132,8 @@ def _for_mpi_launcher(request: StepRequest) -> StepRequest:
 
 def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
     """Run a step and return its highest exit code."""
-    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
+    containers = JobContainers(agents, allocation)
+    request = step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
     kind = _mpi_type(parsed, request, is_in_job=containers.local_index is not None)
     if kind:

@@ -238,7 +238,8 @@ def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[
 
     def forward_signal(number: int, _frame: FrameType | None) -> None:
         nonlocal last_s
-        should_abort, last_s = quit_on_interrupt or time.monotonic() - last_s < ABORT_S, time.monotonic()
+        should_abort = quit_on_interrupt or time.monotonic() - last_s < ABORT_S
+        last_s = time.monotonic()
         for part in parts:
             if number == signal.SIGTERM:
                 part.terminate()

@@ -185,7 +185,8 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_
             except ApiProblem as problem:
                 if problem.type != WOULD_WAIT:
                     raise
-                warnings, codes = problem.document["warnings"], problem.document["warning_codes"]
+                warnings = problem.document["warnings"]
+                codes = problem.document["warning_codes"]
                 nodes = _FunctionApi(send_request).list_nodes()
                 subjects = problem.document.get("warning_subjects", ())
                 rejection = unschedulable_rejection(warnings, nodes, failed, codes, body, subjects)

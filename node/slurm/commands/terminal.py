@@ -30,12 +30,13 @@ def on_terminal(
 
 def pty_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
     """Run a command as an `srun --pty` step: one task on the first selected node. Other steps may overlap with it."""
-    containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
+    containers = JobContainers(agents, allocation)
+    request = step_request(parsed, allocation)
     single_task = StepRequest(tasks=1, node_count=1, nodes=request.nodes[:1] or (0,))
-    claim, code = (
-        StepClaim(containers, single_task, parsed.get("job-name") or os.path.basename(parsed.words[0]), overlaps=True),
-        1,
+    claim = StepClaim(
+        containers, single_task, parsed.get("job-name") or os.path.basename(parsed.words[0]), overlaps=True
     )
+    code = 1
     try:
         code = _run(containers, single_task.nodes[0], parsed.words, parsed.get("chdir", os.getcwd()), environment)
     finally:
@@ -50,7 +51,8 @@ def _run(
         with ignore_ctrl_c():
             code = subprocess.call(words, env=environment, cwd=directory)
         return code if code >= 0 else 128 - code
-    size, tty = shutil.get_terminal_size(), sys.stdin.isatty()
+    size = shutil.get_terminal_size()
+    tty = sys.stdin.isatty()
     tty_options: ExecBody = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
     wrapper = ["/bin/sh", "-c", REMOTE_WRAPPER, "sh", directory, environment.get("TERM", "dumb")]
     return attach(containers.session(node_index, [*wrapper, *words], **tty_options), interactive=True, tty=tty)

@@ -46,7 +46,8 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
     """
     first = components[0]
     all_sizes = []
-    layouts, inherited = [], {name: first[name] for name in INHERITED if name in first}
+    layouts = []
+    inherited = {name: first[name] for name in INHERITED if name in first}
     for options in components:
         for name in MUST_MATCH:
             if _differs(name, options, first):

@@ -47,7 +47,9 @@ class CrontabEntry(NamedTuple):
 def entries(text: str) -> Iterator[CrontabEntry]:
     """Yield the entries of a crontab. The last entry's `source` includes any trailing text. Raises OptionError."""
     variables: dict[str, str] = {}
-    words, options, source = list[str](), ParsedOptions(), ""
+    words = list[str]()
+    options = ParsedOptions()
+    source = ""
     lines = text.splitlines(keepends=True)
     last = max((number for number, line in enumerate(lines, 1) if _is_entry(line)), default=0)
     for number, line in enumerate(lines, 1):

@@ -65,7 +65,8 @@ def change_body(
 def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> dict[str, Any]:
     """Convert size changes. Slurm counts cores across all nodes, whereas Fofoca's amounts are per node."""
     body: dict[str, Any] = {}
-    nodes, cores = spec.get("nodes") or 1, max(1, spec.get("cpu_milli", 0) // 1000)
+    nodes = spec.get("nodes") or 1
+    cores = max(1, spec.get("cpu_milli", 0) // 1000)
     if "NumNodes" in fields:
         nodes = _number("NumNodes", fields["NumNodes"].partition("-")[0])
         if nodes > nodes_max:

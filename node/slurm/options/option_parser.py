@@ -191,7 +191,8 @@ class OptionTable:
     def _short_options(self, letters: str, rest: list[str], parsed: ParsedOptions) -> None:
         """Parse short options. Several may share one dash, and the last may be followed by its value."""
         while letters:
-            letter, letters = letters[0], letters[1:]
+            letter = letters[0]
+            letters = letters[1:]
             option = self._short.get(letter)
             if option is None:
                 raise OptionSyntaxError(f"invalid option -- '{letter}'")

@@ -150,7 +150,8 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
 
 def submission_warnings(options: Mapping[str, str]) -> Iterator[str]:
     """Yield warnings about probable mistakes that do not prevent the submission."""
-    minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
+    minimum = options.get("nodes", "").partition("-")[0]
+    tasks = options.get("ntasks", "")
     if minimum.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(minimum):
         yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
 

@@ -41,7 +41,8 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
     Raises InvalidValue for an invalid option.
     """
     nodes = node_range(options["nodes"])[0] if "nodes" in options else None
-    per_node, tasks = number(options, "ntasks-per-node"), number(options, "ntasks")
+    per_node = number(options, "ntasks-per-node")
+    tasks = number(options, "ntasks")
     if nodes is None:
         nodes = -(-tasks // per_node) if tasks and per_node else 1
     nodes = min(nodes, tasks or nodes)
@@ -94,11 +95,13 @@ def _node_counts(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> t
         return [], range(0)
     minimum, maximum = node_range(options.get("nodes", NODES_ANY))
     size, tasks = sizes({**options, "nodes": "1"} if "nodes" in options else options)
-    extra, counts = size["extra"].get(GPU, 0), set[int]()
+    extra = size["extra"].get(GPU, 0)
+    counts = set[int]()
     memory_bytes = 0 if "mem" in options else size["memory_bytes"]
     for node in nodes:
         allocatable = node.get("allocatable", {})
-        cores, gpus = allocatable.get("cpu_milli", 0), allocatable.get("extra", {}).get(GPU, 0)
+        cores = allocatable.get("cpu_milli", 0)
+        gpus = allocatable.get("extra", {}).get(GPU, 0)
         if node["state"] != "alive" or not cores or (extra and not gpus):
             continue
         needed = max(

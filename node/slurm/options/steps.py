@@ -122,7 +122,8 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     if "time" in parsed:
         parse_time(parsed.get("time"))  # validate before a step ID is used up
     named = _named_nodes(parsed, allocation)
-    nodes, per_node = _number(parsed, "nodes"), _number(parsed, "ntasks-per-node")
+    nodes = _number(parsed, "nodes")
+    per_node = _number(parsed, "ntasks-per-node")
     cpus = _number(parsed, "cpus-per-task")
     fills_nodes = bool(cpus) and not (per_node or allocation.tasks or "ntasks" in parsed)
     if fills_nodes:

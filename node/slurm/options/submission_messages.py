@@ -111,7 +111,9 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
 
 def _with_option_name(problem: ApiProblem) -> str:
     """Return the problem's message with Slurm's option in place of the API field."""
-    text, field, value = str(problem), str(problem.document.get("field")), problem.document.get("value")
+    text = str(problem)
+    field = str(problem.document.get("field"))
+    value = problem.document.get("value")
     if field not in _OPTIONS_BY_FIELD or not text.startswith(f"{field}: "):
         return text
     if field == "time_limit_s" and isinstance(value, int | float) and value > 0:

@@ -33,7 +33,8 @@ def number(value: float | None) -> dict[str, Any]:
 
 def job_document(line: JobRow) -> dict[str, Any]:
     """Return the JSON object for one row, with the field names of both squeue and sacct."""
-    job, spec = line.job, line.asked
+    job = line.job
+    spec = line.asked
     limit_s = spec.get("time_limit_s")
     in_array = bool(spec.get("array"))
     return {

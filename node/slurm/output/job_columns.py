@@ -19,7 +19,8 @@ ISO = "%Y-%m-%dT%H:%M:%S"
 
 def _relative(unix_s: float) -> str:
     """Return the strftime format for `SLURM_TIME_FORMAT=relative`, which depends on the distance from today."""
-    then, today = time.localtime(unix_s), time.localtime()
+    then = time.localtime(unix_s)
+    today = time.localtime()
     days = 1000 * (then.tm_year - today.tm_year) + then.tm_yday - today.tm_yday
     near = {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days)
     if near is not None or 0 < days < 7:
@@ -55,7 +56,8 @@ def memory(size: int) -> str:
 
 def expected_end(line: JobRow) -> float:
     """Return when a job finished or will reach its time limit, or 0 if that is unknown."""
-    limit_s, start_unix_s = line.asked.get("time_limit_s"), line.shown_start_unix_s
+    limit_s = line.asked.get("time_limit_s")
+    start_unix_s = line.shown_start_unix_s
     return line.end_unix_s or (start_unix_s + limit_s + line.suspended_s() if start_unix_s and limit_s else 0.0)
 
 
@@ -63,7 +65,8 @@ def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
     from scheduler.model.spec.script import expand_file_pattern as named  # imported lazily: few tables need it
 
-    spec, index = line.asked, "" if line.index is None else str(line.index)
+    spec = line.asked
+    index = "" if line.index is None else str(line.index)
     default_pattern = "" if field == "stdin" else "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
     pattern = spec.get(field) or (spec.get("stdout") if field == "stderr" else "") or default_pattern
     if not pattern or not spec.get("directory"):
@@ -95,7 +98,8 @@ def _nodes_or_reason(line: JobRow) -> str:
 
 def dependencies(line: JobRow) -> str:
     """Format a job's remaining dependencies with their states. As in Slurm, satisfied dependencies are omitted."""
-    after, is_any = line.asked.get("after", ()), line.asked.get("after_any")
+    after = line.asked.get("after", ())
+    is_any = line.asked.get("after_any")
     states = dict(zip(after, line.job.get("dependency_states", ()), strict=False))
     if line.start_unix_s:
         return "(null)"
@@ -148,7 +152,8 @@ def requested(line: JobRow) -> str:
 
 
 def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> str:
-    counts, billing = tuple(sorted(extra.items())), cpus
+    counts = tuple(sorted(extra.items()))
+    billing = cpus
     former = line.job.get("former_billing_weights", {})
     current_weights = former.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
     if weights := line.result.get("billing_weights", current_weights):

@@ -21,7 +21,8 @@ def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, A
     busy = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
     address, _, port = node["address"].rpartition(":")
     node_features = [feature for feature in features(node).split(",") if feature]
-    offered, taken = int(megabytes(node, "allocatable")), int(megabytes(node, "committed"))
+    offered = int(megabytes(node, "allocatable"))
+    taken = int(megabytes(node, "committed"))
     return {
         "name": node["name"],
         "hostname": node["name"],
@@ -70,7 +71,9 @@ def _states(node: NodeDocument) -> list[str]:
 def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
     """Return one sinfo entry, for a node in one of its partitions."""
     whole = node_document(node, [partition])
-    total, busy, state = whole["cpus"], whole["alloc_cpus"], state_of(node)
+    total = whole["cpus"]
+    busy = whole["alloc_cpus"]
+    state = state_of(node)
     used = state in ("allocated", "mixed", "draining")
 
     counts = {"allocated": int(used), "idle": int(state == "idle"), "total": 1}

@@ -35,7 +35,8 @@ def in_state(node: PartialNodeDocument, word: str) -> bool:
 
     `drain` matches any node that accepts no new tasks, whether it is busy or not.
     """
-    wanted, state = word.lower().rstrip("*"), state_of(node)
+    wanted = word.lower().rstrip("*")
+    state = state_of(node)
     short = {compact: state for state, compact in COMPACT.items() if compact != "drain"}
     wanted = short.get(wanted) or next(
         (candidate for candidate in STATES if len(wanted) > 1 and candidate.startswith(wanted)), ""
@@ -219,10 +220,8 @@ def tmp_disk(node: PartialNodeDocument) -> str:
 def totals(nodes: Iterable[NodeDocument], of: AmountsField = "allocatable") -> str:
     """Format the nodes' combined resources as Slurm's trackable resources (TRES)."""
     amounts = [node[of] for node in nodes]
-    cpus, size = (
-        sum(-(-amount["cpu_milli"] // 1000) for amount in amounts),
-        sum(amount["memory_bytes"] for amount in amounts),
-    )
+    cpus = sum(-(-amount["cpu_milli"] // 1000) for amount in amounts)
+    size = sum(amount["memory_bytes"] for amount in amounts)
     names = sorted({name for amount in amounts for name in amount.get("extra", {})})
     extra = "".join(
         f",gres/{name.replace('/', ':')}={sum(e.get('extra', {}).get(name, 0) for e in amounts)}" for name in names
@@ -295,7 +294,8 @@ def reason(node: PartialNodeDocument) -> str:
 
 
 def _free(node: PartialNodeDocument) -> str:
-    allocatable, used = node.get("allocatable", {}), node.get("used", {})
+    allocatable = node.get("allocatable", {})
+    used = node.get("used", {})
     return str((allocatable.get("memory_bytes", 0) - used.get("memory_bytes", 0)) >> 20)
 
 

@@ -109,7 +109,9 @@ class _Columns(dict[str, str], Generic[Item]):
 
     def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **own: object) -> None:
         super().__init__({name: printable(str(value)) for name, value in own.items() if value is not None})
-        self._explicit, self._columns, self._item = own, columns, item
+        self._explicit = own
+        self._columns = columns
+        self._item = item
 
     def __missing__(self, name: str) -> str:
         if name in self._explicit:
@@ -128,7 +130,8 @@ def _fill_template(template: str, values: Mapping[str, str]) -> Entry:
 
 def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     """Return the entry for a job or array element. `details` adds its resources on each node."""
-    job, spec = line.job, line.asked
+    job = line.job
+    spec = line.asked
     extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
     last = max(1, line.cpus // line.node_count) - 1
     node_details = {
@@ -186,7 +189,8 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     node_partitions = [
         partition for partition in known if any(other["name"] == node["name"] for other in partition.nodes)
     ]
-    used, state = -(-node["committed"]["cpu_milli"] // 1000), shown_state(node).upper()
+    used = -(-node["committed"]["cpu_milli"] // 1000)
+    state = shown_state(node).upper()
     taken = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used else ""
     attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]" if node.get("closed_for") else ""
     values = _Columns(
@@ -221,7 +225,8 @@ def partition_entry(partition: Partition) -> Entry:
 
 
 def reservation_entry(reservation: ReservationDocument) -> Entry:
-    start_s, end_s = reservation["start_unix_s"], reservation["end_unix_s"]
+    start_s = reservation["start_unix_s"]
+    end_s = reservation["end_unix_s"]
     values = {
         "name": reservation["name"],
         "start": format_timestamp(start_s),

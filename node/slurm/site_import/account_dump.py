@@ -83,7 +83,8 @@ class _Reader:
         return fields
 
     def _inherited_qos(self) -> list[str]:
-        name, seen = self._parent, set[str]()
+        name = self._parent
+        seen = set[str]()
         while name and name not in seen:
             fields = self.settings.get(("account", name)) or self._tree.fields("account", name)
             if fields.get("qos"):
@@ -101,8 +102,10 @@ class _Reader:
         self._coordinators += [(account.lower(), user) for account in own.get("coordinator", "").split(",") if account]
         if not self._has("account", self._parent):
             self._entry("account", ROOT).update(members_only=True)
-        name, partition = f"{self._parent}:{user}", own.get("partition", "")
-        limits, earlier = self._limits("association", words), self.settings.get(("association", name))
+        name = f"{self._parent}:{user}"
+        partition = own.get("partition", "")
+        limits = self._limits("association", words)
+        earlier = self.settings.get(("association", name))
         entry = self._entry("association", name)
         if earlier is None:
             entry.update(limits, partitions=[partition] if partition else [])
@@ -133,7 +136,9 @@ def attach_to_root(settings: Settings, tree: AccountTree) -> None:
 
 def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
     """Return the settings that a dump adds to `tree` or changes, and what they lack. Raises InvalidValue."""
-    reader, clusters, first_lines = _Reader(tree), set[str](), dict[str, int]()
+    reader = _Reader(tree)
+    clusters = set[str]()
+    first_lines = dict[str, int]()
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue

@@ -56,7 +56,8 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
     known = {(setting["kind"], setting["name"]): setting for setting in site.settings}
     skipped: Counter[str] = Counter()
     for row in sorted(rows, key=lambda row: bool(row.get("Partition"))):
-        account, user = row["Account"], row["User"]
+        account = row["Account"]
+        user = row["User"]
         cluster = row.get("Cluster") or site.name
         if site.name and cluster.lower() != site.name.lower():
             skipped[f"the cluster is {cluster}, but ClusterName in slurm.conf is {site.name}"] += 1
@@ -88,7 +89,8 @@ def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> 
     """Convert a row's columns to a setting's fields, and count the values that have no equivalent in `skipped`."""
     fields: Fields = {}
     for column, value in row.items():
-        text, name = value.removesuffix(".0"), column.replace(" ", "")
+        text = value.removesuffix(".0")
+        name = column.replace(" ", "")
         if not text or column in _IDENTITY or (name, text) in _DEFAULTS:
             continue
         if name.lower() in ("share", "fairshare") and text == "0":

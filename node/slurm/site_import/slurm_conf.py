@@ -107,7 +107,8 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     """
     site = SlurmSite()
     defaults: dict[str, dict[str, str]] = {"nodename": {}, "partitionname": {}}
-    partitions, rules = site.partitions, site.rules
+    partitions = site.partitions
+    rules = site.rules
     sets: dict[str, dict[str, str]] = {}
     down: list[str] = []
     for line in _with_included(text, included):
@@ -217,7 +218,8 @@ def _lines(text: str) -> Iterator[str]:
 
 def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator[str]:
     """Yield the lines, with each Include directive replaced by the lines of its file."""
-    remaining, files = [*_lines(text)][::-1], 0
+    remaining = [*_lines(text)][::-1]
+    files = 0
     while remaining:
         line = remaining.pop()
         more = included(line[8:].strip()) if line.lower().startswith("include ") else None
@@ -294,10 +296,8 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     processors = parse_number(pairs, "cpus", 0) or parse_number(pairs, "procs", 0) or cores
     entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
     matches = [match for entry in entries if (match := _GRES_GPU.fullmatch(entry))]
-    gpus, models = (
-        sum(int(gpu_match[2] or 1) for gpu_match in matches),
-        {(gpu_match[1] or "").lower() for gpu_match in matches},
-    )
+    gpus = sum(int(gpu_match[2] or 1) for gpu_match in matches)
+    models = {(gpu_match[1] or "").lower() for gpu_match in matches}
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
     if others := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
@@ -400,7 +400,8 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
 
 def _worth_s(rules: Mapping[str, str], name: str) -> float:
     """Return the seconds of waiting that a factor of 1 with the weight `name` is worth."""
-    age, weight = parse_number(rules, "priorityweightage", 0), parse_number(rules, name, 0)
+    age = parse_number(rules, "priorityweightage", 0)
+    weight = parse_number(rules, name, 0)
     max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
     return min(1e9, max_age_s * weight / age) if age else 1e9 * bool(weight)
 

@@ -92,7 +92,8 @@ def check(gang: Gang, request: Resources) -> None:
     wait_s = gang.within_wait_s
     require(0 <= wait_s <= WAIT_S_MAX, "gang.within_wait_s", wait_s, f"Use 0 to {WAIT_S_MAX:.0f} seconds.")
     require(not wait_s or gang.within, "gang.within_wait_s", wait_s, "This option requires within.")
-    names, has_rule = gang.including, gang.within or gang.prefer_within or gang.components
+    names = gang.including
+    has_rule = gang.within or gang.prefer_within or gang.components
     expected = f"Name up to {gang.nodes} different nodes, or increase the number of nodes."
     require(len(set(names)) == len(names) <= gang.nodes and all(names), "gang.including", ",".join(names), expected)
     expected = "This option cannot be combined with within, prefer_within or components."
@@ -102,7 +103,8 @@ def check(gang: Gang, request: Resources) -> None:
 
 
 def _check_components(gang: Gang, request: Resources) -> None:
-    field, counts = "gang.components", [component.nodes for component in gang.components]
+    field = "gang.components"
+    counts = [component.nodes for component in gang.components]
     require(len(counts) <= COMPONENTS_MAX, field, len(counts), f"Use at most {COMPONENTS_MAX} components.")
     expected = f"Each component needs at least one node, and the counts must add up to gang.nodes ({gang.nodes})."
     require(min(counts) >= 1 and sum(counts) == gang.nodes, field, counts, expected)
@@ -113,5 +115,6 @@ def _check_components(gang: Gang, request: Resources) -> None:
             is_valid = _RESOURCE.fullmatch(name) and name not in ("cpu", "memory", WHOLE_NODE, EXCLUSIVE_CORES)
             require(is_valid, f"{field}.extra", name, "Use the name of a custom resource, such as gpu.")
         for name in dict((*request.items(), *component.request.items())).keys() - {WHOLE_NODE}:
-            amount, expected = component.request.get(name), f"Use at least the job's own request of {name}."
+            amount = component.request.get(name)
+            expected = f"Use at least the job's own request of {name}."
             require(request.get(name) <= amount <= AMOUNT_MAX, field, amount, expected)

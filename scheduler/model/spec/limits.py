@@ -108,7 +108,8 @@ def _check_memory(limits: Limits) -> None:
 
 
 def _check_cpu(limits: Limits) -> None:
-    weight, period = limits.cpu_weight, limits.cpu_period_us
+    weight = limits.cpu_weight
+    period = limits.cpu_period_us
     require(
         weight is None or 1 <= weight <= 10_000,
         "limits.cpu_weight",

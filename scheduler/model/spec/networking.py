@@ -29,14 +29,16 @@ HOST_GATEWAY = "host-gateway"
 """Docker's name for the address at which a container reaches its host."""
 MTU_MIN, MTU_MAX = 1280, 65_535
 """The minimum MTU that IPv6 requires, and the maximum packet size."""
-RATE_BYTES_MIN, RATE_BYTES_MAX = 1_000, 1 << 37
+RATE_BYTES_MIN = 1_000
+RATE_BYTES_MAX = 1 << 37
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 HOSTNAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252})")
 SYSCTL = re.compile(r"net(\.[\w-]{1,64}){1,6}=[\w.:,-]([\w.:, \t-]{0,254}[\w.:,-])?", re.ASCII)
 """Matches the sysctls of a network namespace. The kernel hides or rejects any that would affect the host."""
 _MAC = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
-LOCAL_BIT, GROUP_BIT = 0x02, 0x01
+LOCAL_BIT = 0x02
+GROUP_BIT = 0x01
 
 
 class Protocol(enum.StrEnum):
@@ -98,7 +100,9 @@ def check(networking: Networking) -> None:
         require(
             valid, f"networking.{field}", rate, f"Use at least {RATE_BYTES_MIN} bytes per second, or 0 for no limit."
         )
-    mac, mtu, networks = networking.mac, networking.mtu, networking.networks
+    mac = networking.mac
+    mtu = networking.mtu
+    networks = networking.networks
     require(
         not mac or _is_local_unicast(mac),
         "networking.mac",

@@ -37,7 +37,8 @@ class Notify(Part, frozen=True):
 
 
 def check(notify: Notify) -> None:
-    url, mail = notify.url, notify.mail
+    url = notify.url
+    mail = notify.mail
     valid = not url or (len(url) <= URL_LENGTH_MAX and URL.fullmatch(url) is not None)
     require(valid, "notify.url", url[:80], "Use an http:// or https:// URL without a user name or a fragment.")
     valid = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses or [mail] * bool(mail)))

@@ -84,7 +84,8 @@ def check(script: Script) -> None:
             path[:80],
             f"Use a path of at most {PATH_LENGTH_MAX} characters without line breaks.",
         )
-    title, comment = script.title, script.comment
+    title = script.title
+    comment = script.comment
     require(
         len(title) <= TITLE_LENGTH_MAX and "\n" not in title,
         "script.title",
@@ -123,7 +124,8 @@ def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:
     """
     if "\\" in pattern:  # As in Slurm, a backslash disables expansion.
         return pattern.replace("\\", "")
-    name, rest = "", pattern
+    name = ""
+    rest = pattern
     while rest:
         before, percent, rest = rest.partition("%")
         name += before

@@ -52,7 +52,8 @@ class World:
     def tick(self) -> None:
         for name, member in self.members.items():
             silent_s = member.silent_s + STEP_S if name in self.off | self.blank else 0.0
-            learned, lost = member.is_learner and not silent_s, name in self.blank
+            learned = member.is_learner and not silent_s
+            lost = name in self.blank
             self.members[name] = EtcdMember(name, name, member.is_learner, learned, silent_s, lost)
         if self.spare() < 0:
             return

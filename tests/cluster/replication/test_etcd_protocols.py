@@ -77,7 +77,8 @@ def test_member_that_responds_without_a_leader_is_replaced() -> None:
 
 
 def test_another_host_is_tried_after_a_learner_has_failed() -> None:
-    reconciler, learner = Reconciler(3_600.0), ListedMember("id-n4", "peer-n4", is_learner=True)
+    reconciler = Reconciler(3_600.0)
+    learner = ListedMember("id-n4", "peer-n4", is_learner=True)
     short = view(host("n4"), host("n5"), retiring=["id-n3"])
     assert reconciler.step(0.0, replace(short, members=[*MEMBERS, learner])) is None
     assert isinstance(reconciler.step(200.0, replace(short, members=[*MEMBERS, learner])), Remove)
@@ -87,7 +88,8 @@ def test_another_host_is_tried_after_a_learner_has_failed() -> None:
 
 
 def test_broken_member_keeps_its_data_until_etcd_has_removed_it() -> None:
-    member, failing = Supervisor("n2"), LocalView(location=LOCATION, membership=MEMBERSHIP, exit=Fault.DAMAGED)
+    member = Supervisor("n2")
+    failing = LocalView(location=LOCATION, membership=MEMBERSHIP, exit=Fault.DAMAGED)
     for now_s in range(0, 1_000, 5):
         assert member.step(now_s, failing) == [Action.START]
     assert (member.state, member.status(HaNodeStatus(), MEMBERSHIP).member_of) == (State.BROKEN, "")
@@ -102,7 +104,8 @@ def test_member_never_starts_without_its_data() -> None:
 
 
 def test_member_takes_the_leadership_from_a_host_without_an_agent() -> None:
-    member, known = Supervisor("n2"), hosts(replace(host("n1"), alive=False))
+    member = Supervisor("n2")
+    known = hosts(replace(host("n1"), alive=False))
     serving = LocalView(location=LOCATION, membership=MEMBERSHIP, probe=PROBES["id-n2"], hosts=known)
     assert member.step(0.0, serving) == []
     assert member.step(supervisor.UNMANAGED_S + 1, serving) == [Action.TAKE_LEADERSHIP]

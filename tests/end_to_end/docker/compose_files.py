@@ -16,7 +16,8 @@ from node.cli.compose.service import DEFAULT_MEMORY_LIMIT
 from tests.references import read_parts, write_reference
 
 HERE = Path(__file__).with_name("reference")
-FILES, UNDERSTOOD = HERE / "compose.txt", HERE / "compose.json"
+FILES = HERE / "compose.txt"
+UNDERSTOOD = HERE / "compose.json"
 REFUSED = "refused"
 Table = dict[str, Any]
 
@@ -97,7 +98,8 @@ def of_request(body: Mapping[str, Any]) -> Table:
     parts: dict[str, Table] = {
         name: body.get(name) or {} for name in ("networking", "files", "limits", "life", "limit")
     }
-    check, memory_limit = parts["life"].get("health"), parts["limit"].get("memory_bytes")
+    check = parts["life"].get("health")
+    memory_limit = parts["limit"].get("memory_bytes")
     argv = body.get("argv") or ["ENTRYPOINT", *(body.get("arguments") or ["CMD"])]
     return _clean({
         "image": body["image"],

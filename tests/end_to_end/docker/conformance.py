@@ -73,7 +73,8 @@ def run_cases(engine: Engine, directory: Path) -> Answers:
     engine.up(directory / "compose.yaml")
     _wait(engine, questions)
     engine.stop()
-    logs, codes = _logs(engine), engine.codes()
+    logs = _logs(engine)
+    codes = engine.codes()
     answers = {}
     for name, commands in questions.items():
         text = logs.get(name, "")
@@ -100,7 +101,8 @@ def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
     """
 
     def unanswered() -> list[str]:
-        logs, codes = _logs(engine), engine.codes()
+        logs = _logs(engine)
+        codes = engine.codes()
         return [
             name
             for name, commands in questions.items()

@@ -71,7 +71,8 @@ class Engine:
     """Runs the project. The subclasses implement the operations that Compose does not have."""
 
     def __init__(self, compose: list[str], directory: Path) -> None:
-        self._compose, self.directory = compose, directory
+        self._compose = compose
+        self.directory = directory
         self.environment = {**os.environ, "VERSION": "1"}
 
     def run(self, *command: str, stdin: bytes = b"", check: bool = True) -> bytes:
@@ -145,7 +146,8 @@ class Podman(Engine):
             cleanup.callback(subprocess.run, [PODMAN_SCRIPT, "down", top], check=False, capture_output=True)
         self.run(str(PODMAN_SCRIPT), "up", str(top))
         self.environment |= {"DOCKER_HOST": f"unix://{top}/podman.sock", "CONTAINERS_CONF": f"{top}/containers.conf"}
-        stopped, checker = threading.Event(), cleanup.enter_context(ThreadPoolExecutor(1))
+        stopped = threading.Event()
+        checker = cleanup.enter_context(ThreadPoolExecutor(1))
         cleanup.callback(stopped.set)
         checker.submit(self._check_health, stopped)
 

@@ -72,7 +72,8 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     print(f"seed {options.seed}", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="fofoca-endurance.") as directory:
-        old, links = Path(directory) / "released", Path(directory) / "links"
+        old = Path(directory) / "released"
+        links = Path(directory) / "links"
         links.mkdir()
         old.mkdir()
         Path(directory).chmod(0o755)
@@ -114,7 +115,8 @@ def main(arguments: list[str]) -> int:
 
 def endure(lab: MixedLab, user: User, options: argparse.Namespace) -> list[str]:
     """Apply load and faults, repair all faults, and return the differences that the final audit finds."""
-    rng, duration_s = random.Random(options.seed), parse_duration(options.lasts)
+    rng = random.Random(options.seed)
+    duration_s = parse_duration(options.lasts)
     load = Load(lab, user, random.Random(rng.random()))
     state = StateLoad(lab, load, random.Random(rng.random()), enabled=options.protected)
     faults: Faults
@@ -124,7 +126,8 @@ def endure(lab: MixedLab, user: User, options: argparse.Namespace) -> list[str]:
     else:
         faults = Faults(lab, load, random.Random(rng.random()), mixed=options.mixed)
     schedule = ScheduleLoad(lab, load, enabled=options.protected)
-    services, samples = ServiceLoad(lab, load, random.Random(rng.random())), Samples(lab, load)
+    services = ServiceLoad(lab, load, random.Random(rng.random()))
+    samples = Samples(lab, load)
     queries = Queries(lab, load, Path(user.commands), random.Random(rng.random()))
     reservations = Reservations(lab, load, random.Random(rng.random()))
     parts = load, services, reservations, queries, schedule, state, faults

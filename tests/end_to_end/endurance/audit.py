@@ -111,7 +111,8 @@ class Audit:
         return [line for path in paths if path.exists() for line in path.read_text(errors="replace").splitlines()]
 
     def _check_final_state(self, submission: Submission, task: dict[str, Any], lines: list[str]) -> Iterator[str]:
-        state, reason = task["state"], task["reason"]
+        state = task["state"]
+        reason = task["reason"]
         if state == "succeeded" and submission.kind != "service":
             outcomes = [State.SUCCEEDED for line in lines if line.startswith("end ")]
             yield from (f"lost: {error}" for error in result_errors(State.SUCCEEDED, outcomes))

@@ -165,7 +165,8 @@ class Faults:
     def worker(self, node: str) -> None:
         """Kill a range's worker while it runs tasks, and sometimes the agent as well."""
         self._load.submit("short", node)
-        until_s, of_lab = time.monotonic() + APPEARS_S, f"--range\0{Path(self._lab.node(node).data).parent}/".encode()
+        until_s = time.monotonic() + APPEARS_S
+        of_lab = f"--range\0{Path(self._lab.node(node).data).parent}/".encode()
         while not (workers := list(_processes_with(of_lab))) and time.monotonic() < until_s:
             time.sleep(0.02)
         for pid in workers[:1]:
@@ -186,7 +187,9 @@ class Faults:
     def lost_directory(self, node: str) -> None:
         """Restart the host with an empty data directory, and later possibly with its old one again."""
         self._lab.fofoca("lab", "kill", node, "--host")
-        data, number, former = Path(self._lab.node(node).data), next(self._directories), self._load.directories[node]
+        data = Path(self._lab.node(node).data)
+        number = next(self._directories)
+        former = self._load.directories[node]
         aside = data.with_name(f"{node}.{number}")
         _move(data, aside)
         self._load.record_directory_change(node, number)
@@ -238,8 +241,10 @@ class Faults:
 
     def firewall(self, node: str) -> None:
         """Flush the node's firewall, as loading another ruleset would, which removes the agent's rules."""
-        before, others = Firewall(self._lab, self._load, node), self.counts.total()
-        alone, recently_disturbed = self.affected == {node}, time.monotonic() < self._healed_s + DISTURBED_S
+        before = Firewall(self._lab, self._load, node)
+        others = self.counts.total()
+        alone = self.affected == {node}
+        recently_disturbed = time.monotonic() < self._healed_s + DISTURBED_S
 
         def verify() -> None:
             self.differences += before.differences(
@@ -280,7 +285,8 @@ class Faults:
 
     def _small_disk(self, node: str) -> None:
         data = Path(self._lab.node(node).data)
-        disk, large = data.with_name("disk"), data.with_name(f"{node}.large")
+        disk = data.with_name("disk")
+        large = data.with_name(f"{node}.large")
         self._lab.fofoca.ok("lab", "kill", node, "--host")
         data.rename(large)
         data.mkdir(mode=0o711)

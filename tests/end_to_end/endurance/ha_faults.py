@@ -211,7 +211,8 @@ class HaFaults(Faults):
     def key_rotation(self, node: str) -> None:
         """Replace the cluster key as the manual describes."""
         self.before_key_removal()
-        lab, at = self._lab, ("--node-api", self._lab.url(node))
+        lab = self._lab
+        at = ("--node-api", self._lab.url(node))
         (old,) = {
             key for node_keys in self._load.request(node, "GET", "/v1/keys")[1]["nodes"] for key in node_keys["ids"]
         }

@@ -136,7 +136,8 @@ class Queries:
                 self._record_problem(query, problem, result)
 
     def _problems(self, query: Query, result: CommandResult) -> Iterator[str]:
-        submission, command = query.submission, query.command
+        submission = query.submission
+        command = query.command
         if "Traceback" in result.err or "unexpected error" in result.err.lower():
             yield "is answered by an error of the program"
         if DENIAL.search(result.err + result.out) and not (command == "squeue" and self._has_finished(submission)):

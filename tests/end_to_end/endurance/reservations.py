@@ -20,7 +20,8 @@ NOW_S = 20.0
 STARTS_S_MAX = 30.0
 MONTH_S = 30 * 86_400.0
 DAY_S = 86_400.0
-NEXT_MONTH, NOW = "next-month", "now"
+NEXT_MONTH = "next-month"
+NOW = "now"
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 

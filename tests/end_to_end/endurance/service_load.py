@@ -66,7 +66,8 @@ class ServiceLoad:
         if self._visitor is None and self._rng.random() < 0.4:
             self._visitor = self._lab.fofoca.start(*self._visit_command(self._rng.choice(SITES)))
             return
-        replicas, broken = self._rng.randint(1, REPLICAS_MAX), self._rng.random() < 0.2
+        replicas = self._rng.randint(1, REPLICAS_MAX)
+        broken = self._rng.random() < 0.2
         accepted = self._deploy(self._rng.choice(SERVICES), replicas, BROKEN if broken else SERVE)
         self.counts["versions" if accepted else "versions not taken"] += 1
 

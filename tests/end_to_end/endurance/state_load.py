@@ -31,7 +31,10 @@ class StateLoad:
     """The objects of one lab. It does nothing unless it is `enabled`."""
 
     def __init__(self, lab: MixedLab, load: Load, rng: random.Random, *, enabled: bool) -> None:
-        self._lab, self._load, self._rng, self._enabled = lab, load, rng, enabled
+        self._lab = lab
+        self._load = load
+        self._rng = rng
+        self._enabled = enabled
         self._possible: defaultdict[tuple[str, str], set[Any]] = defaultdict(lambda: {None})
         """The values that each object can have, by kind and name. None means that it does not exist."""
         self._tokens: dict[str, str] = {}
@@ -48,7 +51,8 @@ class StateLoad:
         if not self._enabled or now < self._next_s:
             return
         self._next_s = now + self._rng.expovariate(1 / EVERY_S)
-        node, name = self._rng.choice(self._lab.nodes), f"state{self._rng.randrange(NAMES)}"
+        node = self._rng.choice(self._lab.nodes)
+        name = f"state{self._rng.randrange(NAMES)}"
         changes = self._change_setting, self._change_secret, self._change_service, self._suspend, self._revoke
         self._rng.choice(changes)(node, name)
         self._usage |= self._usage_at(node)

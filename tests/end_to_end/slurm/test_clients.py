@@ -33,7 +33,8 @@ def user_of(users: tuple[User, User], name: str) -> User:
 
 def start(users: tuple[User, User], name: str) -> subprocess.Popen[str]:
     """Start a workflow in a directory of its own."""
-    user, path = user_of(users, name), WORKFLOWS[name]
+    user = user_of(users, name)
+    path = WORKFLOWS[name]
     directory = user.home / name
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()

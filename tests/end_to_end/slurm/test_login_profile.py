@@ -15,7 +15,8 @@ from tests.end_to_end.slurm.accounts import SMALL, User, enter_node
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 PROFILE = "echo $FOFOCA_ISOLATION $(grep NoNewPrivs /proc/self/status)"
-LOGIN, SANDBOX = "login NoNewPrivs: 0\n", "sandbox NoNewPrivs: 1\n"
+LOGIN = "login NoNewPrivs: 0\n"
+SANDBOX = "sandbox NoNewPrivs: 1\n"
 
 
 def on_node(user: User, line: str) -> str:

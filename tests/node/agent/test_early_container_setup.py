@@ -17,7 +17,8 @@ from scheduler.model.task import Allocation
 from tests.node.conftest import ALLOCATION_ID, Disk
 from tests.node.ledger.memory_ledger import MemoryLedger
 
-SET_UP, RUN = ("prepare", str(ALLOCATION_ID)), ("start", str(ALLOCATION_ID))
+SET_UP = ("prepare", str(ALLOCATION_ID))
+RUN = ("start", str(ALLOCATION_ID))
 
 
 def commit_and_start(

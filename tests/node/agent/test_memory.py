@@ -54,7 +54,8 @@ class Node:
 @pytest.fixture(autouse=True)
 def as_before() -> Iterator[None]:
     """Restore the garbage collector's settings after each test."""
-    thresholds, callbacks = gc.get_threshold(), list(gc.callbacks)
+    thresholds = gc.get_threshold()
+    callbacks = list(gc.callbacks)
     yield
     gc.callbacks[:] = callbacks
     gc.set_threshold(*thresholds)

@@ -10,7 +10,8 @@ from node.agent import services
 from node.agent.services import NodeServices
 from node.network.services.service_ports import ServiceRoute
 
-SSH, WEB = ("tcp", 22), ("tcp", 8088)
+SSH = ("tcp", 22)
+WEB = ("tcp", 8088)
 ROUTES = {SSH: ServiceRoute((("10.77.1.2", 22),)), WEB: ServiceRoute((("10.77.1.2", 80),))}
 
 

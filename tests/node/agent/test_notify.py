@@ -296,7 +296,8 @@ def test_submission_with_disallowed_recipient_is_rejected(
 
 
 def test_missing_sendmail_produces_warning(tmp_path: Path):
-    home, program = Home(Notify(mail="ana@example.org")), tmp_path / "sendmail"
+    home = Home(Notify(mail="ana@example.org"))
+    program = tmp_path / "sendmail"
     sender = notifier(tmp_path, home, NotifySection(sendmail=str(program)))
     assert sender.warning(home.job) == f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
     program.touch()

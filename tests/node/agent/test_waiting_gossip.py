@@ -29,7 +29,8 @@ def settings(name: str, *seeds: Address, directory: Path | None = None) -> Gossi
 async def test_copy_of_a_running_host_is_refused_but_its_predecessor_is_not(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    original, copy = tmp_path / "original", tmp_path / "copy"
+    original = tmp_path / "original"
+    copy = tmp_path / "copy"
     original.mkdir()
     running = GossipService(settings("n1", directory=original))
     address = await nursery.start(running.run)

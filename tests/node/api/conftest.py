@@ -119,7 +119,9 @@ class FakeJobs:
         policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())
         self.partition_groups = policy.partition_groups
         self.check_new_work = partial(check_new_work, policy)
-        self.name, self.number, self.others = name, number, others
+        self.name = name
+        self.number = number
+        self.others = others
         self.specs: dict[int, tuple[str, JobSpec]] = {}
         self.held_summaries: list[JobSummary] = []
         self.elements: dict[int, tuple[int, int]] = {}
@@ -219,7 +221,9 @@ class FakeJobs:
         return []
 
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
-        job_id, spec, tasks = change.job_id, change.spec, change.tasks
+        job_id = change.job_id
+        spec = change.spec
+        tasks = change.tasks
         await trio.lowlevel.checkpoint()
         validate(spec)
         self.amended.append((job_id, spec, tasks))
@@ -569,11 +573,9 @@ def _make_node(
     key: bytes | None,
     bounds: dict[str, float],
 ) -> FakeNode:
-    jobs, logs, images = (
-        FakeJobs(name, number, [peer for peer in numbers if peer[0] != name]),
-        FakeLogs(),
-        FakeImages(name),
-    )
+    jobs = FakeJobs(name, number, [peer for peer in numbers if peer[0] != name])
+    logs = FakeLogs()
+    images = FakeImages(name)
     peers = Peers(name, body_cipher(name, KeyRing(key, label="test") if key else None), wire)  # type: ignore[arg-type]
     wire.peers[f"{name}:8642"] = peers
     for other, other_number in numbers:
@@ -582,7 +584,8 @@ def _make_node(
     usage: dict[str, Usage] = {}
     alive = lambda: [other for other, _ in numbers if other != name and f"{other}:8642" not in wire.cut]  # noqa: E731
     store = Store(None, peers, alive)
-    tokens, suspensions = TokenRegistry(None, store), Suspensions(store)
+    tokens = TokenRegistry(None, store)
+    suspensions = Suspensions(store)
 
     gossip = SimpleNamespace(
         states=states.copy,

@@ -68,7 +68,8 @@ def names_used(source, function):
     functions = {
         node.name: node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     }
-    names, pending = set(), [function]
+    names = set()
+    pending = [function]
     while pending:
         for node in (node for statement in functions[pending.pop()].body for node in ast.walk(statement)):
             name = node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
@@ -82,10 +83,12 @@ def names_used(source, function):
 
 
 def test_every_route_that_changes_work_calls_admit():
-    bypassing, exempt = [], set()
+    bypassing = []
+    exempt = set()
     for path, methods in ROUTES.items():
         for method, route in methods.items():
-            request, module = f"{method} {path}", route.handler.__module__
+            request = f"{method} {path}"
+            module = route.handler.__module__
             names = names_used(inspect.getsource(sys.modules[module]), route.handler.__name__)
             is_exempt = method == "GET" or request in ROUTES_WITHOUT_WORK or module.startswith(MODULES_WITHOUT_WORK)
             exempt |= {request} & ROUTES_WITHOUT_WORK

@@ -58,7 +58,8 @@ async def test_code_survives_a_call_between_nodes():
         async def post(self, _address, body, *_):
             return await callee.handle(body)
 
-    callee, caller = rpc.Peers("n2", rpc.PlainBodies("n2")), rpc.Peers("n1", rpc.PlainBodies("n1"), Wire())
+    callee = rpc.Peers("n2", rpc.PlainBodies("n2"))
+    caller = rpc.Peers("n1", rpc.PlainBodies("n1"), Wire())
     caller.set_address("n2", "n2:1")
     callee.register(raw("fail"), fail)
     with pytest.raises(PeerRefused) as refused:
@@ -82,7 +83,8 @@ def test_unknown_outcome_does_not_invite_a_retry():
 @pytest.mark.parametrize(("repeatable", "sent"), [(False, 1), (True, 2)])
 def test_client_repeats_only_an_idempotent_request_after_an_unknown_outcome(repeatable, sent):
     cluster = Failover(Agents([parse_address("unix:///agent.sock")], None))
-    operation, changes = cluster.call(Request("POST", "/v1/change"), repeatable=repeatable), 0
+    operation = cluster.call(Request("POST", "/v1/change"), repeatable=repeatable)
+    changes = 0
     step = next(operation)
     with pytest.raises(StopIteration if repeatable else fofoca.OutcomeUnknown):  # noqa: PT012 (runs a generator)
         while True:

@@ -81,7 +81,8 @@ async def test_stream_resumes_after_last_event_id(cluster, way: str, monkeypatch
         for job in (1, 2, 3):
             await emit(cluster, "n1", ended(job, "ana"))
 
-        follow, last_sent = services.events.follow, trio.Event()
+        follow = services.events.follow
+        last_sent = trio.Event()
 
         async def observed_follow(*arguments):
             async with aclosing(follow(*arguments)) as batches:

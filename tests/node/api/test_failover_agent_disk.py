@@ -26,7 +26,8 @@ def failed_over(cluster, tmp_path, monkeypatch):
     for name, node in cluster.nodes.items():
         node.states.update(dict.fromkeys(cluster.nodes, "alive"))
         store = lone_store()
-        registry, quotas = VolumeRegistry(store), VolumeQuotas(store)
+        registry = VolumeRegistry(store)
+        quotas = VolumeQuotas(store)
         registry.merge([UserVolume("ana", "data", "n3", 1, created=True)])
         volumes = UserVolumes(registry, quotas, tmp_path / "volumes", 0, node.peers, len, has_disk=name != "n3")
         object.__setattr__(node.services, "volumes", volumes)

@@ -41,10 +41,12 @@ class App:
         if scope["path"] == "/forged":
             await Response("x", headers={"x": "y\r\nset-cookie: z"})(scope, receive, send)
             return
-        body, more = b"", scope["path"] != "/unread"
+        body = b""
+        more = scope["path"] != "/unread"
         while more:
             message = await receive()
-            body, more = body + message["body"], message["more_body"]
+            body = body + message["body"]
+            more = message["more_body"]
         echoed = f"{scope['method']} {scope['path']} {scope['query_string'].decode()} {len(body)}\n"
         await Response(echoed)(scope, receive, send)
 

@@ -38,7 +38,8 @@ async def test_omitted_fields_are_unchanged_through_any_node(cluster, asked):
 
 
 async def test_time_limit_priority_and_array_throttle_can_be_updated(cluster):
-    job, alone = await submit_job(cluster, array="0-9%2", time_limit_s=60), await submit_job(cluster)
+    job = await submit_job(cluster, array="0-9%2", time_limit_s=60)
+    alone = await submit_job(cluster)
     async with cluster["n1"].client() as client:
         await client.patch(f"/v1/jobs/{job}", json={"time_limit_s": None, "priority": -5, "at_once": 4})
         response = await client.patch(f"/v1/jobs/{alone}", json={"at_once": 4})
@@ -58,7 +59,8 @@ async def test_begin_time_can_be_updated_but_hold_cannot(cluster):
 
 
 async def test_update_waits_for_another_update_and_keeps_its_change(cluster, monkeypatch):
-    job, jobs = await submit_job(cluster), cluster["n1"].jobs
+    job = await submit_job(cluster)
+    jobs = cluster["n1"].jobs
 
     async def finish_other_update(_change):
         monkeypatch.undo()

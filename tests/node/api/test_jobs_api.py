@@ -365,17 +365,16 @@ async def test_error_for_unreachable_home_describes_tasks_on_other_nodes(cluster
     async with cluster["n2"].client() as client:
         await client.post("/v1/jobs", json=JOB)
     there = HeldTask(1002, 0, 1, "job", "ana", "n2", True, 1_700_000_000.0, 100, 1, "", "its home, n2, is not in reach")
-    foreign, ended = replace(there, owner="eve", index=7), replace(there, index=1, ended="exit code 3")
+    foreign = replace(there, owner="eve", index=7)
+    ended = replace(there, index=1, ended="exit code 3")
     cluster["n3"].jobs.held = [there, foreign, ended, replace(there, job=2002)]
     cluster.wire.cut.add("n2:8642")
     async with cluster["n1"].client() as client:
         seen = (await client.get("/v1/nodes/n3/tasks?job=1002")).json()
         for path in ("", "/explain"):
             detail = problem(await client.get(f"/v1/jobs/1002{path}"), 503, "node-unreachable")["detail"]
-            first, second = (
-                "task 0 has been running on n3 since 2023-11-14 22:13:20 UTC",
-                "task 1 finished on n3: exit code 3",
-            )
+            first = "task 0 has been running on n3 since 2023-11-14 22:13:20 UTC"
+            second = "task 1 finished on n3: exit code 3"
             assert detail.endswith(f"({first}; {second})")
         cluster["n3"].jobs.held = []
         detail = problem(await client.get("/v1/jobs/1002"), 503, "node-unreachable")["detail"]

@@ -52,7 +52,8 @@ class FakeKeys:
 @pytest.fixture
 def keys(cluster: Any) -> FakeKeys:
     """Rebuild n1's API with a `FakeKeys`, and return the fake."""
-    node, fake = cluster["n1"], FakeKeys()
+    node = cluster["n1"]
+    fake = FakeKeys()
     node.peers._methods.clear()
     node.provide({KeyRotation: fake, Store: lone_store()})
     node.states |= {"n1": "alive", "n2": "alive", "n3": "down", "n4": "left"}

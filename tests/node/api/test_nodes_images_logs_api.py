@@ -208,7 +208,8 @@ async def test_task_output_is_readable_through_any_node(cluster):
     job_id = await submit_job(cluster, "n2")
     cluster["n2"].jobs.move(job_id, State.SUCCEEDED, "n3", 2, 0)
     written = cluster["n3"].logs.written
-    written[f"{job_id}.0.2", "stdout"], written[f"{job_id}.0.2", "stderr"] = b"out", b"err"
+    written[f"{job_id}.0.2", "stdout"] = b"out"
+    written[f"{job_id}.0.2", "stderr"] = b"err"
     cluster["n3"].logs.ended.add(f"{job_id}.0.2")
     for node in cluster.nodes.values():
         async with node.client() as client:
@@ -228,7 +229,9 @@ async def test_both_streams_resume_from_single_offset(cluster):
     name = f"{job_id}.0.1"
     cluster["n2"].logs.written |= {(name, "stdout"): b"a" * 10, (name, "stderr"): b"b" * 10}
     cluster["n2"].logs.ended.add(name)
-    text, offset, ended = b"", "0", "0"
+    text = b""
+    offset = "0"
+    ended = "0"
     async with cluster["n3"].client() as client:
         for _ in range(100):
             response = await client.get(f"/v1/jobs/{job_id}/logs?limit=3&offset={offset}")
@@ -334,7 +337,10 @@ async def test_attempts_are_read_in_order_across_nodes(cluster):
     write(cluster, "n1", f"{job_id}.0.4", b"third")
     previous = (previous_attempt(1, "n2", 5, 0), previous_attempt(3, "n3", 6, 0))
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "n1", 4, 0, previous=previous)
-    read, offset, attempt, ended = [], "0", "1", "0"
+    read = []
+    offset = "0"
+    attempt = "1"
+    ended = "0"
     async with cluster["n2"].client() as client:
         while ended == "0":
             response = await client.get(f"/v1/jobs/{job_id}/logs?offset={offset}&attempt={attempt}")

@@ -54,10 +54,8 @@ def padded(size: int, build: Callable[[str], JobSpec]) -> JobSpec:
 
 
 def set_schedule(size: int) -> None:
-    cluster, spec = (
-        ScheduleCluster(nodes=1),
-        padded(size, lambda text: replace(SPEC, argv=(), script=Script(text=f"#!{text}"))),
-    )
+    cluster = ScheduleCluster(nodes=1)
+    spec = padded(size, lambda text: replace(SPEC, argv=(), script=Script(text=f"#!{text}")))
     schedule = Schedule("ana", "tick", 0, "", spec, "1h", "UTC")
     cluster.agent("n1").handle(cluster.world.hosts["n1"].clock(), SetSchedule(schedule, 1e9))
 

@@ -6,7 +6,8 @@ import pytest
 
 from node.api.framework import rolling_cache
 
-NODES, CALLS_MAX = 13, 4
+NODES = 13
+CALLS_MAX = 4
 
 
 @pytest.fixture

@@ -62,7 +62,8 @@ class FakeSites:
 
 @pytest.fixture
 def sites(cluster: Any) -> FakeSites:
-    node, fake = cluster["n1"], FakeSites()
+    node = cluster["n1"]
+    fake = FakeSites()
     node.provide({SiteDirectory: fake}, peers=_StubPeers())
     return fake
 

@@ -54,7 +54,8 @@ def write_certificate(
         .sign(key, hashes.SHA256())
     )
     (directory / f"{name}.pem").write_bytes(made.public_bytes(serialization.Encoding.PEM))
-    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    form = serialization.PrivateFormat.PKCS8
     (directory / f"{name}.key").write_bytes(key.private_bytes(pem, form, encryption))
 
 
@@ -71,10 +72,12 @@ async def counting(scope: Scope, receive: Receive, send: Send) -> None:
     """Respond with the size of the request body, followed by a large payload for `/big`."""
     if scope["type"] != "http":
         return
-    count, more = 0, True
+    count = 0
+    more = True
     while more:
         message = await receive()
-        count, more = count + len(message.get("body", b"")), message.get("more_body", False)
+        count = count + len(message.get("body", b""))
+        more = message.get("more_body", False)
     body = str(count).encode() + (BIG if scope["path"] == "/big" else b"")
     await send({"type": "http.response.start", "status": 200, "headers": []})
     await send({"type": "http.response.body", "body": body})
@@ -115,7 +118,8 @@ async def test_https_with_trusted_certificate_carries_large_bodies(files: Path, 
 
 async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> None:
     async with api(files, tmp_path / "s") as port:
-        secure, plain = f"https://127.0.0.1:{port}", f"http://127.0.0.1:{port}"
+        secure = f"https://127.0.0.1:{port}"
+        plain = f"http://127.0.0.1:{port}"
         for ca_file in (None, files / "other.pem"):
             why = await error_message(lambda: agents(secure, ca_file).get("/"), AgentUnreachable)  # noqa: B023
             assert "not trusted" in why

@@ -15,7 +15,8 @@ from tests.node.store.nodes import lone_store
 
 
 async def test_backup_gives_up_soon_on_a_host_that_does_not_respond(autojump_clock: trio.testing.MockClock) -> None:
-    wire, config = Wire(delay_s=1_000.0), AgentConfig().with_node_name("n1")
+    wire = Wire(delay_s=1_000.0)
+    config = AgentConfig().with_node_name("n1")
     collector = BackupCollector(
         config, [], lone_store(), ConfiguredLocator(config.ledger), wire.join("n1"), lambda: None
     )

@@ -13,7 +13,8 @@ from scheduler.model.spec.transfers import Input
 from scheduler.model.task import Result
 from tests.node.shell import SPEC, CountingLedger, running
 
-NAMED, OTHER = "sha256:" + "1" * 64, "sha256:" + "2" * 64
+NAMED = "sha256:" + "1" * 64
+OTHER = "sha256:" + "2" * 64
 
 
 async def test_only_unfinished_jobs_whose_data_is_lost_are_named(autojump_clock):
@@ -29,9 +30,11 @@ async def test_only_unfinished_jobs_whose_data_is_lost_are_named(autojump_clock)
         node.effects.post(ContainerStarted(start.allocation.id, 1.0))
         node.effects.post(ContainerEnded(start.allocation.id, Result(0, artifacts=OTHER)))
         await trio.sleep(5)
-        step, pending = await hold(files=Files(inputs=(Input(finished),))), await hold(image="a", image_digest=NAMED)
+        step = await hold(files=Files(inputs=(Input(finished),)))
+        pending = await hold(image="a", image_digest=NAMED)
         await hold(files=Files(inputs=(Input(pending),)), image="a", image_digest=f"a:1@{OTHER}")
-        upload, unnamed = await hold(files=Files(uploads=(OTHER,))), await hold(image="a", image_digest=OTHER)
+        upload = await hold(files=Files(uploads=(OTHER,)))
+        unnamed = await hold(image="a", image_digest=OTHER)
         await node.effects.request(CancelJob(await hold(files=Files(uploads=(OTHER,))), 0.0))
     needs = find_needs([ledger.durable], 100.0, {NAMED})
     assert find_stranded(needs) == Stranded([f"job {upload}"], [f"job {step}"], [f"job {unnamed}"])

@@ -73,11 +73,13 @@ async def test_shutdown_closes_idle_connections_and_gives_active_ones_a_grace_pe
     async def at_end() -> None:
         assert connections.shutting_down
 
-    connections, ending = ServerConnections(serve, 60.0, grace_s, logs.get("test")), trio.Event()
+    connections = ServerConnections(serve, 60.0, grace_s, logs.get("test"))
+    ending = trio.Event()
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     with fail_on_hang():
         async with listener, trio.open_nursery() as nursery:
-            idle, busy = await dial(listener), await dial(listener)
+            idle = await dial(listener)
+            busy = await dial(listener)
             await idle.send_all(b"idle")
             await busy.send_all(b"busy")
 

@@ -55,7 +55,8 @@ def test_content_length_must_be_single_integer(text: bytes | str) -> None:
 
 async def test_fragmented_http_headers_are_reassembled_and_malformed_ones_fail_early() -> None:
     async def next_of(sent: bytes, piece: int, bytes_max: int = 100) -> tuple[bytes | None, bytes]:
-        buffer, pieces = bytearray(), iter([sent[at : at + piece] for at in range(0, len(sent), piece)])
+        buffer = bytearray()
+        pieces = iter([sent[at : at + piece] for at in range(0, len(sent), piece)])
 
         async def more() -> bool:
             await trio.lowlevel.checkpoint()
@@ -85,7 +86,8 @@ def test_pathological_http_headers_are_parsed_quickly(piece: bytes) -> None:
 
 
 def test_accepted_http_headers_parse_identically_in_h11() -> None:
-    rng, same = random.Random(3), 0
+    rng = random.Random(3)
+    same = 0
     pieces = (b"\r\n", b"\n", b"\r", b" ", b"\t", b":", b"\0", b"\x7f", b"\xe9", b"\x85", b"\xa0", b"\x0b", b"", b",")
     for _ in range(4_000):
         head = bytearray(HEAD)

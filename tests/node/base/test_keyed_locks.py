@@ -11,7 +11,9 @@ from node.base.keyed_locks import KeyedLocks
 
 
 async def test_lock_is_granted_in_fifo_order(autojump_clock: trio.testing.MockClock) -> None:
-    locks, order, inside = KeyedLocks(), list[int](), list[int]()
+    locks = KeyedLocks()
+    order = list[int]()
+    inside = list[int]()
 
     async def contend(number: int) -> None:
         await trio.sleep(number / 10)
@@ -41,7 +43,8 @@ async def test_different_keys_have_independent_locks(autojump_clock: trio.testin
 async def test_waiter_proceeds_without_lock_at_deadline(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    locks, log = KeyedLocks(), list[str]()
+    locks = KeyedLocks()
+    log = list[str]()
 
     async def hold() -> None:
         async with locks.acquire("a"):

@@ -14,7 +14,8 @@ from node.base import logs
 @pytest.fixture
 def written():
     root = logging.getLogger()
-    before, level = root.handlers[:], root.level
+    before = root.handlers[:]
+    level = root.level
     streams = []
 
     def configure(**options: str) -> io.StringIO:

@@ -110,7 +110,8 @@ def test_invalid_role_or_lifetime_is_explained():
 
 
 def test_token_is_signed_with_primary_key_and_verified_with_any_key():
-    old, new = KEY, bytes([7]) * 32
+    old = KEY
+    new = bytes([7]) * 32
     before = Tokens(old).create("ana", "user", NOW)
     both = Tokens(new, old)
     assert both.read(before, NOW).name == "ana"

@@ -32,7 +32,8 @@ def test_nodes_shows_utilization(fofoca: Callable[..., Any], agent: Any) -> None
 
 
 def test_nodes_marks_plain_process_and_failed_over_nodes(fofoca: Callable[..., Any], agent: Any) -> None:
-    plain, failover = {"runtime": "process"}, {"runtime": "process", "stand-in": "n1"}
+    plain = {"runtime": "process"}
+    failover = {"runtime": "process", "stand-in": "n1"}
     lost = {**NODE, "state": "failed", "labels": failover}
     nodes = [
         {**NODE, "labels": plain},

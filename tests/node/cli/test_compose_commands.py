@@ -131,7 +131,8 @@ def test_renamed_service_does_not_start_beside_its_predecessor(compose: Compose,
 
 def test_down_stops_dependents_first_and_spares_orphans(compose: Compose, agent: Any) -> None:
     assert compose(TWO, "down").code == 0
-    stops, removals = changes(agent)[:2], changes(agent)[2:]
+    stops = changes(agent)[:2]
+    removals = changes(agent)[2:]
     assert stops == ["POST services/p-web/scale", "POST services/p-db/scale"]
     assert removals == ["DELETE services/p-db", "DELETE services/p-web"]
 

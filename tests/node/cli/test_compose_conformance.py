@@ -28,7 +28,8 @@ DIFFERS = {
 """The Compose files that Fofoca interprets differently, each with the row of the manual that explains the
 difference.
 """
-PARTS, REFERENCE = read_parts(FILES), read_reference(UNDERSTOOD)
+PARTS = read_parts(FILES)
+REFERENCE = read_reference(UNDERSTOOD)
 
 
 @pytest.mark.parametrize("title", PARTS)

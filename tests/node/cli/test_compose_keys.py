@@ -114,7 +114,8 @@ def test_every_key_is_honoured_reported_or_refused(
     (tmp_path / "quoted").write_text('A="c"\n')
     (tmp_path / "quoted").chmod(0o644)
     (tmp_path / "other.yaml").write_text("services: {base: {image: x, user: '2'}}")
-    file, unaccounted = tmp_path / "compose.yaml", {}
+    file = tmp_path / "compose.yaml"
+    unaccounted = {}
     for key in sorted(set(KEYS) - GROUPS - NO_EFFECT.keys()):
         before = translate(file, document(key, with_key=False))
         capsys.readouterr()

@@ -131,7 +131,8 @@ def test_file_is_replaced_only_when_complete_and_its_links_keep_their_content(
 
 def test_archive_with_hard_links_can_be_extracted_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link = tarfile.TarInfo("b")
-    link.type, link.linkname = tarfile.LNKTYPE, "a"
+    link.type = tarfile.LNKTYPE
+    link.linkname = "a"
     for content in (b"first", b"second"):
         data = archive(a=content)[:1024] + link.tobuf() + archive()
         assert extract(tmp_path, monkeypatch, data) == {"a": content, "b": content}

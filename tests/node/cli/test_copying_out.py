@@ -14,7 +14,9 @@ from node.cli.commands.cp import TarExtractor
 
 def entry(name: str, kind: bytes = tarfile.REGTYPE, link: str = "", mode: int = 0o644) -> tarfile.TarInfo:
     made = tarfile.TarInfo(name)
-    made.type, made.linkname, made.mode = kind, link, mode
+    made.type = kind
+    made.linkname = link
+    made.mode = mode
     made.size = 4 if kind == tarfile.REGTYPE else 0
     return made
 

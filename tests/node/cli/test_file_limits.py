@@ -15,7 +15,8 @@ from tests.node.cli.test_service_commands import service
 
 Files = dict[str, str]
 WEB = "services: {web: {image: x}}\n"
-WEB_VALUES, WEB_CHARACTERS = 7, len("serviceswebimagex")
+WEB_VALUES = 7
+WEB_CHARACTERS = len("serviceswebimagex")
 
 
 def web(fields: str) -> str:
@@ -97,7 +98,8 @@ def deploy(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> Callable[[
 @pytest.mark.parametrize("name", LIMITS)
 def test_a_file_is_read_at_the_limit_and_refused_past_it(deploy: Any, tmp_path: Path, name: str) -> None:
     limit, message, files = LIMITS[name]
-    accepted, refused = deploy(files(limit)), deploy(files(limit + 1))
+    accepted = deploy(files(limit))
+    refused = deploy(files(limit + 1))
     assert accepted.code == 0, accepted.err
     assert (refused.code, message in refused.err, str(tmp_path) in refused.err) == (2, True, True), refused.err
 

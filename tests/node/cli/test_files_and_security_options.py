@@ -104,7 +104,8 @@ def test_unset_security_options_are_omitted() -> None:
 
 @pytest.mark.slow
 def test_node_check_has_text_and_json_output(fofoca: Callable[..., Any]) -> None:
-    shown, as_json = fofoca("node", "check", "--all"), fofoca("node", "check", "--json")
+    shown = fofoca("node", "check", "--all")
+    as_json = fofoca("node", "check", "--json")
     findings = json.loads(as_json.out)
     assert {"name", "severity", "found", "meaning", "fix"} == set(findings[0])
     assert all(finding["name"] in shown.out for finding in findings)

@@ -50,7 +50,8 @@ def option_names(command):
 
 def unknown_word(invocation):
     """Return the first command or long option of an invocation that does not exist, or "" if all exist."""
-    command, words = program, re.split(r" -- | \| |; ", invocation)[0].split()
+    command = program
+    words = re.split(r" -- | \| |; ", invocation)[0].split()
     while words and isinstance(command, click.Group) and re.fullmatch(r"[a-z][a-z-]*", words[0]):
         command = command.get_command(click.Context(command), word := words.pop(0))
         if command is None:

@@ -33,7 +33,8 @@ def test_invite_prints_join_command(agent, fofoca):
 @pytest.fixture
 def welcoming(monkeypatch):
     """Fake a cluster that accepts one invitation, and a host that passes its checks and has no service manager."""
-    invitation, join_requests = Invitation.new(), []
+    invitation = Invitation.new()
+    join_requests = []
 
     def respond(self, path, body, **query):
         join_requests.append(invitation.decrypt(body, Newcomer))
@@ -171,7 +172,8 @@ def test_manual_config_example_matches_generated_config(tmp_path):
     page = (Path(__file__).parents[3] / "docs/operations/install.md").read_text()
     by_hand = re.search(r"^ {4}\[node\]\n.*?^(?=\w)", page, re.MULTILINE | re.DOTALL)[0]
     (tmp_path / "by-hand.toml").write_text(textwrap.dedent(by_hand))
-    path, seeds = tmp_path / "agent.toml", ("192.168.1.11:7946", "192.168.1.12:7946")
+    path = tmp_path / "agent.toml"
+    seeds = ("192.168.1.11:7946", "192.168.1.12:7946")
     welcome = Welcome(
         "main", KEY, seeds, 7946, 8642, "10.77.1.0/24", routed=True, dedicated_cores=True, login_profile=True
     )

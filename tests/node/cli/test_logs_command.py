@@ -144,7 +144,8 @@ def test_logs_fail_immediately_if_first_request_fails(fofoca: Callable[..., Any]
 def test_slow_reader_gets_all_output_and_sends_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_output, "KEEPALIVE_INTERVAL_S", 0.02)
     read_end, write_end = os.pipe()
-    notified, received = threading.Event(), bytearray()
+    notified = threading.Event()
+    received = bytearray()
 
     def read() -> None:
         notified.wait(10)  # read nothing before the first keepalive

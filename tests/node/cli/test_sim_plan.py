@@ -31,7 +31,8 @@ PartitionName=gpu Nodes=g1
 """
 HEADER = "JobID|User|Account|Partition|Submit|Eligible|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n"
 BEGIN = 1_793_000_000
-CPU, GPU = "cpu:cpu=16,memory=64G,price=9", "gpu:cpu=16,memory=128G,gpus=2,price=60"
+CPU = "cpu:cpu=16,memory=64G,price=9"
+GPU = "gpu:cpu=16,memory=128G,gpus=2,price=60"
 PLAN = ("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", CPU, "--node-type", GPU)
 TARGET = ("--target", "max_wait<1m")
 
@@ -46,7 +47,8 @@ def write_dump(*jobs: tuple[str, str], eligible_s: int = 0, wait_s: int = 0) -> 
     Path("dump").write_text(HEADER + "".join(rows))
 
 
-WHOLE, ON_GPU = ("batch", "cpu=16,mem=8G"), ("gpu", "cpu=2,mem=8G,gres/gpu:a100=2")
+WHOLE = ("batch", "cpu=16,mem=8G")
+ON_GPU = ("gpu", "cpu=2,mem=8G,gres/gpu:a100=2")
 
 
 @pytest.fixture(autouse=True)
@@ -179,7 +181,8 @@ def test_cost_range_mentions_models_in_which_no_purchase_suffices() -> None:
 
 
 def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
-    rng, shapes = Random(1), ["cpu=8,mem=16G", "cpu=2,mem=60G", "cpu=16,mem=32G", "cpu=4,mem=16G,gres/gpu=1"]
+    rng = Random(1)
+    shapes = ["cpu=8,mem=16G", "cpu=2,mem=60G", "cpu=16,mem=32G", "cpu=4,mem=16G,gres/gpu=1"]
     rows = (f"{job}|u{job % 5}|||{BEGIN + job * 300}|||{rng.randint(600, 7000)}|120|{rng.choice(shapes)},node=1\n"
             for job in range(80))  # fmt: skip
     Path("dump").write_text(HEADER + "".join(rows))
@@ -300,7 +303,8 @@ def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
     fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sim.purchase.study.FAST_JOBS_MIN", 8)
-    fast, exact = planned(fofoca, *TARGET), planned(fofoca, *TARGET, "--exact")
+    fast = planned(fofoca, *TARGET)
+    exact = planned(fofoca, *TARGET, "--exact")
     assert fast["recommendation"] == exact["recommendation"]
     assert ["--exact" in str(result["assumed"]) for result in (fast, exact)] == [True, False]
 

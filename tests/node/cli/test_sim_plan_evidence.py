@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-BEGIN, HOUR, DAY = 1_793_000_000, 3600, 86_400
+BEGIN = 1_793_000_000
+HOUR = 3600
+DAY = 86_400
 HEADER = "JobID|User|Partition|Submit|Eligible|Start|End|ElapsedRaw|TimelimitRaw|AllocTRES|ReqTRES\n"
 NODE = "new:cpu=16,memory=64G,price=1"
 
@@ -19,7 +21,8 @@ def files(tmp_path, monkeypatch):
 
 
 def ran(job, submit_s, wait_s, run_s, cores=16):
-    submit, resources = BEGIN + submit_s, f"cpu={cores},mem=1G,node=1"
+    submit = BEGIN + submit_s
+    resources = f"cpu={cores},mem=1G,node=1"
     start = submit + wait_s
     return f"{job}|ana|p|{submit}|{submit}|{start}|{start + run_s}|{run_s}|{run_s // 60}|{resources}|{resources}\n"
 

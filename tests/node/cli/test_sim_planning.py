@@ -135,7 +135,8 @@ def test_overcommit_ratios_are_compared_and_swept(fofoca: Callable[..., Any], tm
 
 
 def test_ctrl_c_shows_sizes_tried(fofoca: Callable[..., Any], trace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, sizes = BatchInputs.run, set()
+    real = BatchInputs.run
+    sizes = set()
 
     def pressed_at_the_third(self: BatchInputs, number: int, processors: int, *args: Any) -> Any:
         sizes.add(processors)
@@ -180,7 +181,8 @@ def test_history_processor_count_covers_cluster_and_peak_usage(
 def test_learned_overcommit_is_compared_with_other_rules_on_recorded_usage(
     fofoca: Callable[..., Any], tmp_path: Path
 ) -> None:
-    cluster, directory = tmp_path / "c.toml", tmp_path / "recorded"
+    cluster = tmp_path / "c.toml"
+    directory = tmp_path / "recorded"
     cluster.write_text(CLUSTER)
     directory.mkdir()
     (directory / "a").write_text("10\n20\n" * 10)

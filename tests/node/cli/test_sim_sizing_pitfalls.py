@@ -26,7 +26,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ignored_memory_is_reported(fofoca: Fofoca) -> None:
-    pooled, placed = fofoca(*SIZE, *STANDARD, "--policy", "easy", "--json"), fofoca(*SIZE, *STANDARD, "--json")
+    pooled = fofoca(*SIZE, *STANDARD, "--policy", "easy", "--json")
+    placed = fofoca(*SIZE, *STANDARD, "--json")
     assert [json.loads(result.out)["nodes"]["std"] for result in (pooled, placed)] == [3, 12]
     assert "ignores the jobs' memory" in pooled.err
     assert "ignores the jobs' memory" not in placed.err

@@ -13,7 +13,8 @@ import sim.faults.world
 
 def test_same_seed_gives_identical_gossip_output(fofoca: Callable[..., Any]) -> None:
     words = ["sim", "gossip", "--nodes", "8", "--duration", "20", "--seed", "7", "--json"]
-    first, second = fofoca(*words), fofoca(*words)
+    first = fofoca(*words)
+    second = fofoca(*words)
     assert first == second
     assert json.loads(first.out)["nodes"] == 8
     assert "8 nodes, seed 7" in fofoca(*words[:-1]).out

@@ -80,7 +80,8 @@ def test_applications_are_listed_and_shown(fofoca: Callable[..., Any], agent: An
 
 
 def test_catalogue_is_checked_without_agent(fofoca: Callable[..., Any], tmp_path: Path) -> None:
-    good, bad = tmp_path / "good.toml", tmp_path / "bad.toml"
+    good = tmp_path / "good.toml"
+    bad = tmp_path / "bad.toml"
     good.write_text('[app.web]\nimage = "busybox"\nport = 80\n')
     bad.write_text('[app.web]\nimage = "busybox"\nport = 80\nready_path = "no slash"\n')
     assert fofoca("app", "check", str(good)).out.endswith("is valid: demo, web\n")

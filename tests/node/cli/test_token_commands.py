@@ -27,7 +27,8 @@ def test_create_prints_revoke_hint(fofoca: Callable[..., Any], agent: Any, tmp_p
     create_key(tmp_path / "key")
     agent.prepare("POST", "/v1/tokens", TOKEN)
     made = fofoca("token", "create", "ana", "--role", "admin", "--key", str(tmp_path / "key"))
-    token, id_ = made.out.strip(), id_of(made.out.strip())
+    token = made.out.strip()
+    id_ = id_of(made.out.strip())
     assert agent.requests[-1][2]["id"] == id_
     assert token not in str(agent.requests)
     assert made.out == f"{token}\n"

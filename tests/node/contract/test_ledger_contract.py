@@ -224,7 +224,8 @@ async def test_random_commits_match_dictionary_model(store: Store, seed: int) ->
     for _ in range(60):
         changes: list[Put | Delete] = []
         for _ in range(rng.randrange(6)):
-            table, key = rng.choice("ab"), str(rng.randrange(5))
+            table = rng.choice("ab")
+            key = str(rng.randrange(5))
             if rng.random() < 0.6:
                 value = rng.randbytes(rng.randrange(2000))
                 changes.append(Put(table, key, value))

@@ -140,7 +140,8 @@ async def backend(kind_and_program: tuple[str, tuple[str, ...]], busybox_image: 
     kind, program = kind_and_program
     root = Path(tempfile.mkdtemp(prefix="fofoca-runtime."))
     root.chmod(0o711)
-    host, cgroup_root = FakeHost(), f"fofoca-test-{os.getpid()}/{root.name[-8:]}"
+    host = FakeHost()
+    cgroup_root = f"fofoca-test-{os.getpid()}/{root.name[-8:]}"
     match kind:
         case "fake":
             backend = Backend(kind, lambda: FakeRuntime(host), {})
@@ -208,7 +209,8 @@ async def test_exit_code_is_passed_through(backend: Backend, code: int) -> None:
 async def test_container_umask_is_independent_of_agent_umask(
     backend: Backend,
 ) -> None:
-    runtime, spec = backend.open(), backend.spec("1.1.1", backend.prints_umask())
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.prints_umask())
     await runtime.prepare(spec)
     before = os.umask(0o077)
     try:
@@ -446,7 +448,8 @@ async def test_signal_reaches_selected_processes(backend: Backend, step_target: 
     """
     if not backend.kind.startswith("lxc"):
         pytest.skip("whose processes can't be told apart")
-    runtime, loop = backend.open(), "while :; do sleep 0.05; echo {} >&2; done"
+    runtime = backend.open()
+    loop = "while :; do sleep 0.05; echo {} >&2; done"
     child = f"sh -c \"trap 'echo child' USR1; echo deaf; {loop.format('child')}\" &"
     step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop.format('step')}\" &"
     line = f"{STEP}; trap 'echo main' USR1; {child} {step} {loop.format('main')}"
@@ -616,7 +619,8 @@ async def test_remove_kills_and_forgets_container(backend: Backend) -> None:
 
 
 async def test_reserved_container_runs_normally(backend: Backend) -> None:
-    runtime, spec = backend.open(), backend.spec("1.1.1", backend.exits(5))
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.exits(5))
     await runtime.reserve(spec)
     assert (await run(runtime, spec)).exit_code == 5
     await runtime.remove(spec.name)
@@ -625,7 +629,8 @@ async def test_reserved_container_runs_normally(backend: Backend) -> None:
 
 
 async def test_removing_container_releases_resources_reserved_in_advance(backend: Backend) -> None:
-    runtime, spec = backend.open(), backend.spec("1.1.1", backend.exits(5))
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.exits(5))
     await runtime.reserve(spec)
     await runtime.remove(spec.name)
     assert await backend.open().recover() == []
@@ -754,7 +759,8 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     if backend.kind == "fake":
         pytest.skip("it has no supervisor")
     monkeypatch.setattr("node.containers.runtime.directives.DIRECTIVE_TIMEOUT_S", 0.1)
-    runtime, spec = backend.open(), backend.spec("1.1.1", backend.sleeps(1), time_limit_s=600.0)
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.sleeps(1), time_limit_s=600.0)
     await runtime.prepare(spec)
     supervisor = await runtime.start(spec)
     os.kill(supervisor, signal.SIGSTOP)

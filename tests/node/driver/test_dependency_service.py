@@ -19,9 +19,11 @@ from tests.node.images.test_image_garbage_collection import Cluster
 from tests.node.shell import SPEC, CountingLedger, Wire, running
 from tests.node.store.nodes import lone_store
 
-OLD_KEY, NEW_KEY = b"o" * 32, b"n" * 32
+OLD_KEY = b"o" * 32
+NEW_KEY = b"n" * 32
 HELD = replace(SPEC, queueing=replace(SPEC.queueing, hold=True))
-UPLOAD, ARTIFACTS = "sha256:" + "1" * 64, "sha256:" + "2" * 64
+UPLOAD = "sha256:" + "1" * 64
+ARTIFACTS = "sha256:" + "2" * 64
 
 
 def encrypted(ring):
@@ -29,7 +31,9 @@ def encrypted(ring):
 
 
 async def test_pending_and_finished_jobs_need_only_the_new_key_after_a_rotation(autojump_clock):
-    ring, wire, ledger = KeyRing(OLD_KEY), Wire(), CountingLedger()
+    ring = KeyRing(OLD_KEY)
+    wire = Wire()
+    ledger = CountingLedger()
     async with running(ledger) as node:
         DependencyService(node.effects, lone_store(), wire.join("n1"), list, ring)
         wire.join("previous")

@@ -33,7 +33,8 @@ def ledger(*, finished: bool):
 
 class Remover:
     def __init__(self, read):
-        self.store, self.machine = lone_store(), Scheduler(SchedulerConfig(), "n2", 2, 1, 0)
+        self.store = lone_store()
+        self.machine = Scheduler(SchedulerConfig(), "n2", 2, 1, 0)
         self.machine.restore(trio.current_time(), 0.0, {})
         self.driver = SchedulerDriver(self.machine, None)
         self.hosts, usage = HostList(self.store, None, lambda: {"n1"}), UsageCopies(self.store, self.driver)

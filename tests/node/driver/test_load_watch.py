@@ -34,7 +34,8 @@ def test_load_history_interval_sums_its_samples_and_next_interval_starts_empty()
 
 @given(st.lists(st.tuples(st.integers(-90_000, 90_000), st.integers(0, 9)), max_size=60))
 def test_load_history_stays_ordered_and_bounded_despite_clock_jumps(moves: list[tuple[int, int]]) -> None:
-    trend, now_s = Trend(), AT_S
+    trend = Trend()
+    now_s = AT_S
     for move_s, ended in moves:
         now_s += move_s
         trend.add(now_s, LoadSample(ended=ended))
@@ -67,7 +68,8 @@ class SharedGossip:
 
 class NodeGossip:
     def __init__(self, gossip: SharedGossip, name: str) -> None:
-        self._gossip, self._name = gossip, name
+        self._gossip = gossip
+        self._name = name
 
     def set_state(self, key: str, value: bytes | None, often: bool = False) -> None:
         assert value is not None
@@ -83,7 +85,8 @@ def cluster() -> Cluster:
 
 
 async def test_every_node_stores_cluster_and_local_load_across_restart(cluster: Cluster, tmp_path: Path) -> None:
-    gossip, names = SharedGossip(), ("n1", "n2", "n3")
+    gossip = SharedGossip()
+    names = ("n1", "n2", "n3")
     watches = {name: LoadHistory(tmp_path / name, cluster.agent(name), gossip.of(name), lambda: AT_S) for name in names}
 
     def sample_all() -> None:

@@ -164,7 +164,8 @@ def test_down_failed_left_and_return_each_produce_their_event(state: Status, eve
 
 @pytest.mark.parametrize("state", [Status.LEFT, Status.DOWN])
 async def test_retirement_removes_the_host_unless_it_has_restarted(state: Status) -> None:
-    network, removals = FakeGossipNetwork(), []
+    network = FakeGossipNetwork()
+    removals = []
     *others, retiring = nodes = [network.join(name) for name in ("n1", "n2", "n3")]
 
     async def remove_host(name: str) -> None:
@@ -350,7 +351,8 @@ async def test_rebooted_node_receives_instances_if_its_digest_arrives_before_it_
     digest = running.agent._parts.services.definitions.map.digest
 
     network = FakeGossipNetwork()
-    observer, starting = network.join(running.name), network.join(rebooted.name)
+    observer = network.join(running.name)
+    starting = network.join(rebooted.name)
     observer.connect()
     starting.set_state(SERVICES, digest)
     starting.members_.publish(rebooted.number, rebooted.boot_epoch + 1, settled=True)
@@ -369,7 +371,8 @@ async def test_rebooted_node_receives_instances_if_its_digest_arrives_before_it_
 
 
 async def test_replicated_data_is_exchanged_only_if_it_differs_from_the_announced_digest():
-    network, data = FakeGossipNetwork(), {"n1": b"old", "n2": b"old"}
+    network = FakeGossipNetwork()
+    data = {"n1": b"old", "n2": b"old"}
     for number, name in enumerate(data, start=1):
         node = network.join(name)
         node.peers.replicated.include("map", lambda name=name: data[name])

@@ -34,7 +34,8 @@ async def no_backlog() -> None:
 def pair(wire: Wire, nursery: trio.Nursery) -> tuple[Outbox, ReceivedMessages]:
     """Return n1's outbox and a list of the messages that either node receives."""
     delivered: ReceivedMessages = []
-    first, second = wire.join("n1"), wire.join("n2")
+    first = wire.join("n1")
+    second = wire.join("n2")
     Outbox(
         second,
         lambda sender, *messages: delivered.extend((sender, message) for message in messages),
@@ -129,7 +130,8 @@ class EchoScheduler:
     """A fake scheduler that echoes each message after a commit delay of `commit_s`."""
 
     def __init__(self, nursery: trio.Nursery, commit_s: float) -> None:
-        self.nursery, self.commit_s = nursery, commit_s
+        self.nursery = nursery
+        self.commit_s = commit_s
         self.outbox: Outbox | None = None
 
     def received(self, sender: str, *messages: bytes) -> trio.Event:
@@ -148,7 +150,8 @@ class EchoScheduler:
 def replying_pair(wire: Wire, nursery: trio.Nursery, commit_s: float) -> tuple[Outbox, EchoScheduler, list[bytes]]:
     """Return n1's outbox, n2's scheduler and a list of the messages that n1 receives."""
     delivered: list[bytes] = []
-    first, second = wire.join("n1"), wire.join("n2")
+    first = wire.join("n1")
+    second = wire.join("n2")
     machine = EchoScheduler(nursery, commit_s)
     machine.outbox = Outbox(second, machine.received, no_backlog, nursery)
     return Outbox(first, lambda _, *messages: delivered.extend(messages), no_backlog, nursery), machine, delivered
@@ -191,7 +194,8 @@ async def test_reply_does_not_overtake_messages_in_flight(
 
 async def test_malformed_response_is_dropped(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
     wire = Wire()
-    first, second = wire.join("n1"), wire.join("n2")
+    first = wire.join("n1")
+    second = wire.join("n2")
 
     async def nonsense(sender: str, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -214,7 +218,9 @@ async def test_timeout_grows_until_slow_node_can_respond(nursery: trio.Nursery, 
 
 
 async def test_other_tasks_run_between_large_batches(nursery: trio.Nursery) -> None:
-    wire, turns, received_at = Wire(), [0], []
+    wire = Wire()
+    turns = [0]
+    received_at = []
     Outbox(wire.join("home"), lambda *_: received_at.append(turns[0]), no_backlog, nursery)
     senders = [Outbox(wire.join(f"n{number}"), lambda *_: None, no_backlog, nursery) for number in range(20)]
     for sender in senders:

@@ -127,7 +127,8 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         with pytest.raises(LedgerUnreachable, match="Nothing was changed"):
             await node.effects.request(CancelJob(existing_job, 0.0))
         await trio.sleep(200)
-        ledger._commit_delay_s, node.effects._write_error = 0.0, lambda: None
+        ledger._commit_delay_s = 0.0
+        node.effects._write_error = lambda: None
         await trio.sleep(200)
         assert node.of(StartContainer) == []
         taken = await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
@@ -141,7 +142,8 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
     autojump_clock: trio.abc.Clock,
 ) -> None:
     """Otherwise the second caller would receive the id of a job that never runs."""
-    ledger, responses = CountingLedger(), list[object]()
+    ledger = CountingLedger()
+    responses = list[object]()
     async with running(ledger) as node:
         await node.effects.flush()
         ledger._commit_delay_s = 3.0

@@ -83,7 +83,8 @@ async def test_operator_labels_take_precedence_and_are_sorted() -> None:
 
 
 async def test_measuring_continues_after_error(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
-    containers, posted = Containers(), list[Event]()
+    containers = Containers()
+    posted = list[Event]()
     nursery.start_soon(UsageMeter(INVENTORY, {}, None, containers).run, posted.append)
     await trio.sleep(3.5 * INTERVAL_S)
     containers.failing = True
@@ -97,7 +98,8 @@ async def test_measuring_continues_after_error(nursery: trio.Nursery, autojump_c
 async def test_hanging_disk_is_reported_without_blocking_measurements(
     nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    resume, posted = threading.Event(), list[ResourcesMeasured]()
+    resume = threading.Event()
+    posted = list[ResourcesMeasured]()
 
     def check_disk() -> str:
         if posted:

@@ -42,7 +42,8 @@ def cluster(directory: Path, wire: Wire, nursery: trio.Nursery) -> dict[str, Fil
 async def test_download_continues_and_second_copy_returns_after_a_node_fails(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    wire, content = Wire(), os.urandom(READ_BYTES + 10)
+    wire = Wire()
+    content = os.urandom(READ_BYTES + 10)
     nodes = cluster(tmp_path, wire, nursery)
     digest, (_, second) = await nodes["n1"].add("ana", chunks_of(content))
     (third,) = set(NAMES) - {"n1", second}

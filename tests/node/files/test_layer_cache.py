@@ -38,7 +38,9 @@ def cache_of(tmp_path: Path, store: FileStore) -> LayerCache:
 
 
 async def test_tasks_of_one_owner_share_a_layer(tmp_path: Path, store: FileStore) -> None:
-    cache, key, paths = cache_of(tmp_path, store), await upload(store, b"a"), set[Path]()
+    cache = cache_of(tmp_path, store)
+    key = await upload(store, b"a")
+    paths = set[Path]()
 
     async def acquire(container: str) -> None:
         paths.add(await cache.acquire(container, key, extract))
@@ -51,7 +53,8 @@ async def test_tasks_of_one_owner_share_a_layer(tmp_path: Path, store: FileStore
 
 
 async def test_only_unused_layers_are_evicted(tmp_path: Path, store: FileStore) -> None:
-    cache, keys = cache_of(tmp_path, store), [await upload(store, content) for content in (b"a", b"b")]
+    cache = cache_of(tmp_path, store)
+    keys = [await upload(store, content) for content in (b"a", b"b")]
     first, second = [await cache.acquire(key.digest, key, extract) for key in keys]
     assert (first.exists(), second.exists()) == (True, True)
     for key in keys:
@@ -63,7 +66,8 @@ async def test_only_unused_layers_are_evicted(tmp_path: Path, store: FileStore) 
 
 
 async def test_next_agent_retains_a_layer_only_for_its_running_task(tmp_path: Path, store: FileStore) -> None:
-    old, keys = cache_of(tmp_path, store), [await upload(store, content) for content in (b"a", b"b")]
+    old = cache_of(tmp_path, store)
+    keys = [await upload(store, content) for content in (b"a", b"b")]
     used, unused = [await old.acquire("1", key, extract) for key in keys]
     cache = cache_of(tmp_path, store)
     await cache.recover({"1": [keys[0].digest]})

@@ -148,7 +148,9 @@ class Backend:
     async def _serve(self, stream: trio.SocketStream) -> None:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20)
         while True:
-            request, digest, size = None, hashlib.sha256(), 0
+            request = None
+            digest = hashlib.sha256()
+            size = 0
             while True:
                 event = connection.next_event()
                 if event is h11.NEED_DATA:

@@ -379,7 +379,8 @@ async def test_idempotent_request_fails_over_from_silent_host(
         backend() as next_one,
         run_gateway(sites_at(gone.port), front_ends=local) as gateway,
     ):
-        reader, writer = await gateway.connect(), await gateway.connect()
+        reader = await gateway.connect()
+        writer = await gateway.connect()
         await reader.send(f"GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode())
         await writer.send(f"POST / HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: 1\r\n\r\nx".encode())
         await until(lambda: len(gone.requests) == 2)
@@ -407,7 +408,8 @@ async def test_pooled_connection_closed_by_backend_is_not_reused() -> None:
 async def test_request_waits_during_controller_failover() -> None:
     async with backend() as upstream, run_gateway(sites_at(upstream.port)) as gateway:
         gateway.sites.add(port=upstream.port, phase="frozen")
-        gateway.sites.failing, gateway.sites.failures = PeerUnreachable("n1", "gone"), 2
+        gateway.sites.failing = PeerUnreachable("n1", "gone")
+        gateway.sites.failures = 2
         client = await gateway.connect()
         await client.send(GET)
         status, headers, _ = await client.read_response()
@@ -423,7 +425,8 @@ async def test_shutdown_lets_open_requests_finish() -> None:
         await send_response(connection, stream, b"{}")
 
     async with backend(slowly) as upstream, run_gateway(sites_at(upstream.port), stop_grace_s=PATIENCE_S) as gateway:
-        idle, busy = await gateway.connect(), await gateway.connect()
+        idle = await gateway.connect()
+        busy = await gateway.connect()
         await busy.send(GET)
         await until(lambda: len(upstream.requests) == 1)
         gateway.scope.cancel()

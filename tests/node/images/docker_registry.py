@@ -27,7 +27,8 @@ from tests.node.images.packing import digest
 from tests.waiting import eventually
 
 PROGRAM = shutil.which("docker-registry")
-USER, PASSWORD = "ana", "secret"
+USER = "ana"
+PASSWORD = "secret"
 HASHED = f"{USER}:$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n"
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 INDEX = "application/vnd.oci.image.index.v1+json"

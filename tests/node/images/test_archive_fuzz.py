@@ -31,7 +31,9 @@ def sample_tar() -> bytearray:
     with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for name, kind in (("bin", tarfile.DIRTYPE), ("bin/" + "long" * 40, tarfile.REGTYPE), ("l", tarfile.SYMTYPE)):
             info = tarfile.TarInfo(name)
-            info.type, info.mtime, info.linkname = kind, 1.5, "bin"
+            info.type = kind
+            info.mtime = 1.5
+            info.linkname = "bin"
             info.size = 10 if kind == tarfile.REGTYPE else 0
             archive.addfile(info, io.BytesIO(b"0123456789"))
     return bytearray(file.getvalue())
@@ -85,7 +87,8 @@ def test_corrupt_tar_is_read_or_rejected(damage: list[tuple[int, int, bytes]]) -
 @example(b"00000009 a=b\n")
 def test_any_extended_header_is_read_or_rejected(text: bytes) -> None:
     info = tarfile.TarInfo("pax")
-    info.type, info.size = b"x", len(text)
+    info.type = b"x"
+    info.size = len(text)
     archive = info.tobuf(tarfile.USTAR_FORMAT) + text + bytes(-len(text) % 512) + bytes(SAMPLE)
     assert "\n" not in read_error(archive)
 
@@ -93,7 +96,8 @@ def test_any_extended_header_is_read_or_rejected(text: bytes) -> None:
 def test_extended_header_with_many_records_is_read_in_linear_time() -> None:
     text = b"4 =\n" * 250_000
     info = tarfile.TarInfo("pax")
-    info.type, info.size = b"x", len(text)
+    info.type = b"x"
+    info.size = len(text)
     archive = info.tobuf(tarfile.USTAR_FORMAT) + text + bytes(-len(text) % 512) + bytes(SAMPLE)
     assert len(list(TarReader(io.BytesIO(archive)).members())) == 3
 

@@ -82,7 +82,8 @@ def test_tar_reader_reads_archives_written_by_tarfile(listed: list[RootfsEntry])
         with tarfile.open(fileobj=file, mode="w", format=form, encoding="utf-8", errors="surrogateescape") as archive:
             for entry in listed:
                 info = tarfile.TarInfo(os.fsdecode(entry.path))
-                info.type, info.mode = b"%d" % entry.kind, entry.mode
+                info.type = b"%d" % entry.kind
+                info.mode = entry.mode
                 info.uid, info.gid, info.mtime = entry.uid, entry.gid, abs(entry.mtime_s)
                 info.linkname = os.fsdecode(entry.target)
                 archive.addfile(info)

@@ -36,7 +36,9 @@ from tests.node.images.packing import (
 )
 
 SMALL = ArchiveLimits(entries_max=60, total_bytes_max=2**20, depth_max=20, ratio_max=20, ratio_free_bytes=64 * 1024)
-DIR, LINK, HARD = tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
+DIR = tarfile.DIRTYPE
+LINK = tarfile.SYMTYPE
+HARD = tarfile.LNKTYPE
 
 
 async def chunks(content: bytes) -> AsyncIterator[bytes]:
@@ -169,7 +171,8 @@ async def test_run_config_affects_digest_and_survives_export(tmp_path: Path) -> 
 async def test_symlinks_in_older_docker_archives_resolve_within_archive(tmp_path: Path) -> None:
     layer = tar(*OLD)
     text = configuration([layer, layer])
-    real, alias = "a" * 64, "b" * 64
+    real = "a" * 64
+    alias = "b" * 64
     manifest = [{"Config": f"{digest(text)[7:]}.json", "Layers": [f"{real}/layer.tar", f"{alias}/layer.tar"]}]
     archive = tar(
         entry(f"{real}/layer.tar", layer),

@@ -151,7 +151,8 @@ async def test_build_output_is_bounded_in_line_length_and_count(
 
 def test_build_uses_host_package_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ubuntu 24.04 stores its sources in `ubuntu.sources` and leaves only a comment in `sources.list`."""
-    old, ubuntu = tmp_path / "sources.list", tmp_path / "ubuntu.sources"
+    old = tmp_path / "sources.list"
+    ubuntu = tmp_path / "ubuntu.sources"
     old.write_text("# Ubuntu sources have moved; noble is in ubuntu.sources\n")
     ubuntu.write_text(
         "Types: deb\nURIs: http://mirror.internal/ubuntu\nSuites: noble noble-updates\nComponents: main\n"

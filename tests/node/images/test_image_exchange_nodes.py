@@ -162,8 +162,11 @@ async def test_fetch_fails_over_to_next_holder(cluster: Cluster) -> None:
 async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.images.transfer.READ_BYTES_MAX", 1024)
     digest = await cluster.put("n1", text="x" * 20_000)
-    source, fetching = cluster.nodes["n1"], cluster.nodes["n2"]
-    reads, stalled, resume = iter(range(1000)), trio.Event(), trio.Event()
+    source = cluster.nodes["n1"]
+    fetching = cluster.nodes["n2"]
+    reads = iter(range(1000))
+    stalled = trio.Event()
+    resume = trio.Event()
 
     async def slow(sender: str, payload: bytes) -> bytes:
         if next(reads) == 3:

@@ -109,7 +109,8 @@ async def test_prune_leaves_two_copies_of_a_needed_image(cluster: Cluster, monke
 
 
 async def test_removed_image_stays_while_a_home_node_is_down(cluster: Cluster) -> None:
-    digest, node = await cluster.put("n1", "app"), cluster.nodes["n1"]
+    digest = await cluster.put("n1", "app")
+    node = cluster.nodes["n1"]
     cluster.homes = ["n1", "n2", "down"]
     await node.remove("app", "latest")
     assert await node.prune(0, dry_run=False) == []
@@ -170,7 +171,8 @@ async def test_image_stack_is_acquired_completely_or_not_at_all(cluster: Cluster
 
 async def test_image_being_fetched_is_listed_with_progress(cluster: Cluster) -> None:
     digest = await cluster.put("n1", "app", text="x" * 100_000)
-    node, seen = cluster.nodes["n2"], []
+    node = cluster.nodes["n2"]
+    seen = []
     stream = node._stream
 
     async def slow(*args: object, **more: object):  # type: ignore[no-untyped-def]

@@ -39,7 +39,8 @@ def entry_set(names: ImageNames) -> set[tuple[str, str, int]]:
 @given(st.lists(entries, max_size=12).flatmap(lambda some: st.tuples(st.just(some), st.permutations(some))))
 def test_newest_entry_wins_in_any_merge_order(both: tuple[list[NamedImage], list[NamedImage]]) -> None:
     received, permuted = both
-    all_at_once, one_by_one = empty_names(), empty_names()
+    all_at_once = empty_names()
+    one_by_one = empty_names()
     all_at_once.merge(received)
     for entry in permuted:
         one_by_one.merge([entry])
@@ -53,7 +54,8 @@ def test_newest_entry_wins_in_any_merge_order(both: tuple[list[NamedImage], list
 
 @given(st.lists(entries, max_size=12), st.lists(entries, max_size=12))
 def test_name_exchange_converges_and_is_idempotent(one: list[NamedImage], other: list[NamedImage]) -> None:
-    first, second = empty_names(), empty_names()
+    first = empty_names()
+    second = empty_names()
     first.merge(one)
     second.merge(other)
     second.merge(decode(encode_list(first.entries())))
@@ -63,7 +65,8 @@ def test_name_exchange_converges_and_is_idempotent(one: list[NamedImage], other:
 
 
 async def test_stale_entry_does_not_restore_removed_name() -> None:
-    names, assigned = empty_names(), NamedImage("busybox:latest", DIGESTS[0], NOW, 10)
+    names = empty_names()
+    assigned = NamedImage("busybox:latest", DIGESTS[0], NOW, 10)
     names.merge([assigned])
     await names.put(NamedImage("busybox:latest", "", 0))
     names.merge([assigned])
@@ -111,11 +114,10 @@ def test_invalid_entry_is_dropped_when_decoding(entry: NamedImage) -> None:
 
 def test_loaded_names_are_normalized_like_docker_and_newest_wins() -> None:
     """The file of an older release may have two spellings of the same name."""
-    long, short = "docker.io/library/busybox:latest", "busybox:latest"
+    long = "docker.io/library/busybox:latest"
+    short = "busybox:latest"
     for first, second in ((long, short), (short, long)):
-        names, stored = (
-            empty_names(),
-            encode_list([NamedImage(first, DIGESTS[0], 2), NamedImage(second, DIGESTS[1], 1)]),
-        )
+        names = empty_names()
+        stored = encode_list([NamedImage(first, DIGESTS[0], 2), NamedImage(second, DIGESTS[1], 1)])
         names.store.cache.merge(image_names.IMAGE_NAMES.read_list(stored))
         assert entry_set(names) == {(short, DIGESTS[0], 2)}

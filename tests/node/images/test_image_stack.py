@@ -56,7 +56,8 @@ def test_unknown_or_out_of_range_user_is_named_in_error(root: Path, wanted: str)
 
 
 def test_symlinks_resolve_across_images_and_never_escape(tmp_path: Path) -> None:
-    upper, lower = tmp_path / "upper", tmp_path / "lower"
+    upper = tmp_path / "upper"
+    lower = tmp_path / "lower"
     for directory in (upper / "run/app", lower / "run/app", lower / "srv", lower / "opt"):
         directory.mkdir(parents=True)
     (lower / "var").symlink_to("../../../srv")

@@ -173,7 +173,8 @@ trio.run(main)
 async def test_kill_9_during_imports_evictions_and_prunes_leaves_store_consistent(
     shelf: StoreFactory, seed: int
 ) -> None:
-    images, source = shelf.directory / "images", shelf.source("source")
+    images = shelf.directory / "images"
+    source = shelf.source("source")
     for _ in range(2):
         churn = subprocess.Popen([sys.executable, "-c", CHURN, images, source], stdout=subprocess.PIPE)
         assert churn.stdout is not None

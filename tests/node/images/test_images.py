@@ -164,7 +164,9 @@ async def test_standard_device_nodes_are_skipped(store: ImageStore, source: Path
     with tarfile.open(fileobj=file, mode="a") as archive:
         for name, major, minor in (("null", 1, 3), ("tty", 5, 0), ("urandom", 1, 9)):
             info = tarfile.TarInfo(f"./dev/{name}")
-            info.type, info.devmajor, info.devminor = tarfile.CHRTYPE, major, minor
+            info.type = tarfile.CHRTYPE
+            info.devmajor = major
+            info.devminor = minor
             archive.addfile(info)
     assert (await store.import_tar("base", chunks(file.getvalue()))).digest == plain.digest
 
@@ -621,7 +623,8 @@ async def test_import_does_not_block_event_loop(store: ImageStore, tmp_path: Pat
             (big / str(directory) / str(number)).write_bytes(os.urandom(4000))
     (big / "large").write_bytes(os.urandom(20_000_000))
     # The CPU time of the loop's thread does not depend on the machine's load.
-    loop_before_s, total_before_s = time.thread_time(), sum(os.times()[:4])
+    loop_before_s = time.thread_time()
+    total_before_s = sum(os.times()[:4])
     image = await import_folder(store, "big", big)
     async for _ in store.export(image.digest):
         pass
@@ -662,7 +665,8 @@ def test_dynamic_busybox_is_rejected_and_error_names_package(tmp_path: Path, mon
 
 
 async def test_reimport_repairs_image_damaged_by_power_loss(tmp_path: Path) -> None:
-    source, directory = make_source(tmp_path), tmp_path / "images"
+    source = make_source(tmp_path)
+    directory = tmp_path / "images"
     stored = await import_folder(await ImageStore.open(directory), "app", source)
     (directory / disk_layout.hex_of(stored.digest) / "image.json").write_bytes(b"")
     again = await ImageStore.open(directory)

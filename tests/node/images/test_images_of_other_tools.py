@@ -30,7 +30,10 @@ from tests.node.images.packing import (
     tar,
 )
 
-DIR, LINK, HARD, FIFO = tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE
+DIR = tarfile.DIRTYPE
+LINK = tarfile.SYMTYPE
+HARD = tarfile.LNKTYPE
+FIFO = tarfile.FIFOTYPE
 INDEX = "application/vnd.oci.image.index.v1+json"
 BASE = tar(entry("bin", kind=LINK, linkname="usr/bin"), entry("usr/bin/sh", b"sh"), entry("etc/old", b"old"))
 APP = tar(entry("/ko-app/web", b"web"), entry("bin/tool", b"tool"), entry("etc/.wh.old"))

@@ -109,7 +109,8 @@ def _kind(path: Path) -> str:
 def test_layers_match_reference_model_or_are_rejected(drawn: list[list[ArchiveMember]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "rootfs"
-        builder, expected = LayeredBuilder(root, BOUNDS), Tree()
+        builder = LayeredBuilder(root, BOUNDS)
+        expected = Tree()
         try:
             for layer in drawn:
                 builder.begin_layer()
@@ -144,7 +145,8 @@ def test_corrupt_image_archive_is_rejected_or_imported_cleanly(
         at = int(share * (len(archive) - len(value)))
         archive[at : at + len(value)] = value
     with tempfile.TemporaryDirectory() as directory:
-        path, root = Path(directory) / "archive", Path(directory) / "rootfs"
+        path = Path(directory) / "archive"
+        root = Path(directory) / "rootfs"
         path.write_bytes(archive)
         with suppress(ArchiveError):
             sources.from_archive(path, BOUNDS)(root, lambda: None)

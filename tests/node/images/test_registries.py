@@ -85,11 +85,13 @@ class Node:
 
 @asynccontextmanager
 async def cluster(directory: Path, *names: str) -> AsyncIterator[dict[str, Node]]:
-    wire, nodes = Wire(), dict[str, Node]()
+    wire = Wire()
+    nodes = dict[str, Node]()
     async with trio.open_nursery() as nursery:
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
-            peers, others = wire.join(name), lambda name=name: [node for node in nodes if node != name]
+            peers = wire.join(name)
+            others = lambda name=name: [node for node in nodes if node != name]
             store = await ImageStore.open(directory / name / "images")
             objects = Store(directory / name / "objects.db", peers, others)
             allowed = AllowedRegistries(objects, SecretBox(RING, PURPOSE))
@@ -142,7 +144,8 @@ async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry:
 async def test_volumes_are_read_without_pulling_layers(tmp_path: Path, registry: DockerRegistry) -> None:
     async with cluster(tmp_path, "n1") as nodes:
         await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
-        images, before = nodes["n1"].images, len(registry.read_blobs())
+        images = nodes["n1"].images
+        before = len(registry.read_blobs())
         assert await images.volumes(await images.digest_of(f"{registry.host}/team/app:1.2")) == ["/data"]
         assert set(registry.read_blobs()[before:]) <= {digest(CONFIG)}
 
@@ -250,7 +253,8 @@ async def test_token_server_is_used_only_if_allowed(tmp_path: Path, tls: Path, r
     os.symlink(registry._directory / "store", tmp_path / "tokens/store")
     try:
         async with cluster(tmp_path, "n1") as nodes:
-            node, name = nodes["n1"], f"{token_registry.host}/team/app:1.2"
+            node = nodes["n1"]
+            name = f"{token_registry.host}/team/app:1.2"
             await node.registries.allow(Registry(token_registry.host, plain_http=True), None)
             with pytest.raises(UnknownImage, match=f"--beside {realm.host}"):
                 await node.images.digest_of(name)
@@ -414,7 +418,8 @@ async def test_unresponsive_registry_does_not_block_jobs(
     proxy = RegistryProxy(registry, lambda path, headers: None)
     try:
         async with cluster(tmp_path, "n1") as nodes:
-            node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
+            node = nodes["n1"]
+            name = f"{proxy.host}/team/app:1.2"
             await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             await node.pull(name)
             stalled = proxy.before = Mock(wraps=resume.wait)
@@ -472,7 +477,8 @@ async def test_pull_reports_progress(tmp_path: Path, registry: DockerRegistry, m
     proxy = RegistryProxy(registry, hold_first_layer)
     try:
         async with cluster(tmp_path, "n1", "n2") as nodes, trio.open_nursery() as nursery:
-            node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
+            node = nodes["n1"]
+            name = f"{proxy.host}/team/app:1.2"
             await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             image = await node.images.digest_of(name)
             nursery.start_soon(node.pull, name)

@@ -14,7 +14,10 @@ import pytest
 from node.images.store import ImageStore
 from tests.node.images.packing import Layout, docker_archive, entry, tar
 
-DIR, LINK, HARD, CHAR = tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.CHRTYPE
+DIR = tarfile.DIRTYPE
+LINK = tarfile.SYMTYPE
+HARD = tarfile.LNKTYPE
+CHAR = tarfile.CHRTYPE
 CAPABILITY = "\x01\x00\x00\x02\x00\x04\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
 ROOT = [
     entry("./", kind=DIR),

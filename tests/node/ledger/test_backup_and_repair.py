@@ -60,7 +60,8 @@ async def test_online_backup_contains_every_commit_and_its_origin(tmp_path: Path
 
 
 async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) -> None:
-    path, saved = tmp_path / "n7" / "ledger.db", tmp_path / "backup"
+    path = tmp_path / "n7" / "ledger.db"
+    saved = tmp_path / "backup"
     await fill_ledger(path, 3)
     ledger = await SqliteLedger.open(path)
     await ledger.copy(saved, origin("backup", "n7"))
@@ -103,7 +104,8 @@ async def test_files_of_killed_agent_including_wal_are_valid_backup(tmp_path: Pa
     ],
 )
 async def test_invalid_backup_is_rejected_with_reason(tmp_path: Path, content: object, why: str) -> None:
-    path, saved = tmp_path / "n7" / "ledger.db", tmp_path / "backup"
+    path = tmp_path / "n7" / "ledger.db"
+    saved = tmp_path / "backup"
     before = await fill_ledger(path, 30)
     if isinstance(content, str):
         shutil.copyfile(path, saved)

@@ -175,7 +175,8 @@ async def test_old_database_with_restarted_wal_is_marked_as_older(tmp_path: Path
     working.mkdir()
     ledger = await SqliteLedger.open(working / "ledger.db")
     rows = [Put("jobs", str(number), bytes(10_000)) for number in range(50)]
-    copies, last = [], b""
+    copies = []
+    last = b""
     for number in range(40):  # The WAL restarts after 8. No pages are added.
         last = b"%d" % number
         await ledger.commit([*rows, Put("jobs", "7", last)])

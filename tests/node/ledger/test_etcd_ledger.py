@@ -58,7 +58,8 @@ def state(changes: list[Change]) -> dict[str, dict[str, bytes]]:
 
 @pytest.mark.parametrize("happened", [False, True], ids=["before the call", "after it"])
 async def test_batch_is_atomic_across_crash_at_any_transaction(tmp_path: Path, happened: bool) -> None:
-    old, new = batch(1), batch(2)
+    old = batch(1)
+    new = batch(2)
     seen = set()
     for crash_at in range(1, 40):
         etcd = FakeEtcd()

@@ -12,7 +12,8 @@ from node.ledger.etcd.grpc import GrpcConnection
 async def test_idle_connection_is_reused_until_the_member_closes_it():
     ours, member = trio.socket.socketpair()
     with ours, member:
-        stream, pool = trio.SocketStream(ours), StreamPool()
+        stream = trio.SocketStream(ours)
+        pool = StreamPool()
         pool.put("n1", connection := GrpcConnection(stream, stream))
         await member.send(b"a frame between calls")
         assert pool.take("n1") is connection

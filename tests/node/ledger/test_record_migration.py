@@ -98,7 +98,8 @@ def without_host(rows: Content) -> Content:
 async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, to_etcd: bool
 ) -> None:
-    etcd, host = FakeEtcd(), tmp_path / "host"
+    etcd = FakeEtcd()
+    host = tmp_path / "host"
     source, target = (None, ACCESS) if to_etcd else (ACCESS, None)
     location = FakeLedgerLocation(source)
     record = await home_record(host, etcd, location)
@@ -143,7 +144,8 @@ async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_
 
 
 async def test_etcd_outage_during_copy_does_not_block_commits(tmp_path: Path, autojump_clock: MockClock) -> None:
-    etcd, location = FakeEtcd(), FakeLedgerLocation(None)
+    etcd = FakeEtcd()
+    location = FakeLedgerLocation(None)
     record = await home_record(tmp_path, etcd, location)
     await record.commit([Put("tasks", str(number), b"") for number in range(ROWS)])
     calls = 0

@@ -226,7 +226,8 @@ async def test_commit_fails_after_external_change_to_ledger_file(tmp_path: Path,
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     for number in range(3):
         await ledger.commit([Put("jobs", str(number), b"x")])
-    file, copy = tmp_path / name, tmp_path / "copy"
+    file = tmp_path / name
+    copy = tmp_path / "copy"
     copy.write_bytes(file.read_bytes())
     match how:
         case "removed":

@@ -152,7 +152,8 @@ def test_service_is_resolved_by_its_compose_name():
 
 
 def test_response_keeps_address_order_and_the_case_of_the_question() -> None:
-    question, addresses = parse(query("Job-7.FOFOCA")), [f"10.0.1.{last}" for last in range(20, 0, -1)]
+    question = parse(query("Job-7.FOFOCA"))
+    addresses = [f"10.0.1.{last}" for last in range(20, 0, -1)]
     assert question is not None
     assert question.name == "job-7.fofoca"
     (records,) = dns.message.from_wire(build_response(question, NO_ERROR, addresses)).answer

@@ -9,7 +9,8 @@ import pytest
 from node.network.listening_ports import unreachable_port_hint
 
 HEAD = "  sl  local_address rem_address   st\n"
-LOOPBACK, EVERYWHERE = "0100007F", "00000000"
+LOOPBACK = "0100007F"
+EVERYWHERE = "00000000"
 
 
 @pytest.mark.parametrize(

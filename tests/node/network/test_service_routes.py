@@ -44,7 +44,8 @@ def instance(job: int, node: int, *, created: int = 1, port: int = 8088, open_: 
 
 
 PORT_ELSEWHERE = ServedPort("tcp", 8088, "10.0.0.2", 20001, 8080)
-ONE, TWO = instance(2, 1), instance(3, 2)
+ONE = instance(2, 1)
+TWO = instance(3, 2)
 SERVED = {"ana/web": [("n1", ONE), ("n2", TWO)]}
 
 
@@ -238,7 +239,8 @@ async def test_loopback_port_forwards_to_instances_while_service_has_it(nursery:
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     (free,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    at, port = listener.socket.getsockname()[1], free.socket.getsockname()[1]
+    at = listener.socket.getsockname()[1]
+    port = free.socket.getsockname()[1]
     nursery.start_soon(trio.serve_listeners, echo, [listener])
     await free.aclose()
     ports = LoopbackPorts(nursery)

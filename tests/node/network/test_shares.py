@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from node.network.dns.fair_slots import FairSlot, FairSlots
 
-SLOTS_MAX, SLOTS_PER_CONTAINER_MAX = 12, 5
+SLOTS_MAX = 12
+SLOTS_PER_CONTAINER_MAX = 5
 REQUESTERS = st.tuples(st.sampled_from("abc"), st.sampled_from("123"))
 
 
@@ -17,7 +18,8 @@ REQUESTERS = st.tuples(st.sampled_from("abc"), st.sampled_from("123"))
 def test_no_owner_or_container_is_starved_of_shared_slots_by_a_heavier_user(
     steps: list[tuple[tuple[str, str], bool]],
 ) -> None:
-    shares, held = FairSlots(SLOTS_MAX, SLOTS_PER_CONTAINER_MAX), dict[object, FairSlot]()
+    shares = FairSlots(SLOTS_MAX, SLOTS_PER_CONTAINER_MAX)
+    held = dict[object, FairSlot]()
     for number, ((owner, container), leaves) in enumerate(steps):
         if leaves:
             for name in [name for name, slot in held.items() if (slot.owner, slot.container) == (owner, container)][:1]:
@@ -35,7 +37,8 @@ def test_no_owner_or_container_is_starved_of_shared_slots_by_a_heavier_user(
 
 
 def test_owner_with_all_slots_is_preempted_until_shares_are_equal() -> None:
-    shares, evicted = FairSlots(8, 8), list[str]()
+    shares = FairSlots(8, 8)
+    evicted = list[str]()
     for number in range(8):
         shares.acquire("ann", f"a{number % 2}", lambda name=str(number): evicted.append(name))
     taken = [shares.acquire("bob", "b", lambda: evicted.append("bob")) for _ in range(5)]

@@ -35,7 +35,10 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.replicas, self.drained, self.full, self.busy = 1, False, "", ""
+        self.replicas = 1
+        self.drained = False
+        self.full = ""
+        self.busy = ""
         self.nodes = dict.fromkeys((*MOUNTED, "container.box.old"), "n1")
         self.files = {"container.box": "current", "container.box.old": "old"}
         self.after_request = lambda: None
@@ -95,7 +98,9 @@ async def run(kind: str, world: World, fault: str = "", at: int = 0):
     """Run an operation on n1, with a fault after request number `at`. Return it, and whether the fault occurred."""
     store = Store(None, SimpleNamespace(name="n1", register=lambda *_: None), tuple)
     first, leader = (Operations(store, SecretBox(KeyRing(bytes(32)), "test"), name) for name in ("n1", "n2"))
-    plan, alive, count = await drive(PLANS[kind](), world.send, CALLER, Output()), {"n1"}, itertools.count(1)
+    plan = await drive(PLANS[kind](), world.send, CALLER, Output())
+    alive = {"n1"}
+    count = itertools.count(1)
     id_ = (await first.start(CALLER, "ana", kind, "box", plan, Output(), ())).id
     async with trio.open_nursery() as nursery, trio.open_nursery() as agent:
 
@@ -163,7 +168,8 @@ async def test_move_to_a_node_without_room_is_undone(autojump_clock):
 
 
 async def test_second_operation_is_refused_during_a_copy_and_supersedes_a_wait(autojump_clock):
-    store, world = Store(None, SimpleNamespace(name="n1", register=lambda *_: None), tuple), World()
+    store = Store(None, SimpleNamespace(name="n1", register=lambda *_: None), tuple)
+    world = World()
     operations = Operations(store, SecretBox(None, "test"), "n1")
 
     async def start(program):

@@ -40,7 +40,8 @@ class Wire:
 
 class Calls:
     def __init__(self, name: str, wire: Wire) -> None:
-        self.name, self._wire = name, wire
+        self.name = name
+        self._wire = wire
 
     def register(self, method: str, handler: Callable[[str, bytes], Awaitable[bytes]]) -> None:
         self._wire.methods[self.name] = handler
@@ -99,7 +100,8 @@ async def test_reader_resuming_on_any_node_gets_each_event_once(seed: int, autoj
             cluster.wire.cut.clear()
 
         nursery.start_soon(generate_events)
-        after, longest = "0", 0
+        after = "0"
+        longest = 0
         while sum(map(len, received.values())) < 300:
             reader = cluster.nodes[rng.choice([name for name in "abcd" if name not in cluster.wire.cut])]
             events_until_disconnect = rng.randint(1, 40)
@@ -108,7 +110,8 @@ async def test_reader_resuming_on_any_node_gets_each_event_once(seed: int, autoj
                     for event, cursor in batch:
                         if events_until_disconnect > 0:  # The connection can break in mid-batch.
                             received[event.source].append(event.notice.text)
-                            after, longest = cursor, max(longest, len(cursor))
+                            after = cursor
+                            longest = max(longest, len(cursor))
                             events_until_disconnect -= 1
                     if events_until_disconnect <= 0 or sum(map(len, received.values())) >= 300:
                         break
@@ -125,7 +128,8 @@ async def test_pagination_returns_each_event_once_for_any_page_size(autojump_clo
             cluster.emit("ab"[number % 3 == 0], str(number))
             await trio.sleep(0.2)
         for limit in (1, 7, 50, 100):
-            texts, after = [], "0"
+            texts = []
+            after = "0"
             while True:
                 cursor = Cursor.parse(after)
                 events, missing = await cluster.nodes["b"].page(EventFilter(), cursor, limit)

@@ -66,7 +66,8 @@ async def test_state_change_is_not_delayed_by_load_updates(autojump_clock):
 
 
 def test_node_report_that_changes_only_load_is_published_as_load_update():
-    machine, size = Scheduler(SchedulerConfig(), "n1", 1, 1, 0), Resources(4000, 1 << 33)
+    machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
+    size = Resources(4000, 1 << 33)
     machine.restore(0.0, 0.0, {})
     published = [
         [

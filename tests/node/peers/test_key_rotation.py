@@ -20,7 +20,9 @@ from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
 from tests.waiting import until
 
-OLD, NEW, OTHER = bytes(32), bytes([7]) * 32, bytes([9]) * 32
+OLD = bytes(32)
+NEW = bytes([7]) * 32
+OTHER = bytes([9]) * 32
 
 
 @dataclass

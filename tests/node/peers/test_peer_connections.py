@@ -38,7 +38,8 @@ class FakeConnection:
 
     async def receive_some(self, _: int) -> bytes:
         await trio.lowlevel.checkpoint()
-        piece, self._waiting = self._waiting[:7], self._waiting[7:]
+        piece = self._waiting[:7]
+        self._waiting = self._waiting[7:]
         return piece
 
     def close(self) -> None:

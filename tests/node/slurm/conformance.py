@@ -131,7 +131,8 @@ class _Normalizer:
 
 def main() -> None:
     """Start a real Slurm, record its output as the reference, and shut it down."""
-    user, directory = "fofoca-a1234", Path("/tmp/fofoca-slurm-reference")
+    user = "fofoca-a1234"
+    directory = Path("/tmp/fofoca-slurm-reference")
     subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user], check=True)
     try:
         up = subprocess.run([HERE / "slurm.sh", "up", directory], check=True, stdout=subprocess.PIPE, text=True)

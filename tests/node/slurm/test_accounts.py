@@ -40,7 +40,8 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
 
 
 def test_users_belong_to_accounts_that_list_them_and_to_their_default() -> None:
-    of_open, of_physics = [("open", ""), ("open", "ana")], ["", "ana", "ben"]
+    of_open = [("open", ""), ("open", "ana")]
+    of_physics = ["", "ana", "ben"]
     assert associations(SETTINGS) == [*of_open, *(("physics-department", user) for user in of_physics)]
 
 

@@ -80,7 +80,8 @@ def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() ->
 
 
 def test_heterogeneous_job_gives_each_component_its_own_size() -> None:
-    first, second = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}, {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
+    first = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}
+    second = {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
     request = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
     sizes = [
         (component["nodes"], component["cpu_milli"], component["extra"]) for component in request["gang"]["components"]

@@ -82,10 +82,8 @@ def show(capsys: pytest.CaptureFixture[str], words: str) -> list[str]:
 def test_every_word_is_stored_and_shown(
     word: Word, kind: str, store: ClusterSettings, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    value, before = (
-        TEXTS.get(word.field) or VALUES.get(word.syntax, "0" if word.syntax == "reset" else "3"),
-        {entry.name: entry.value for entry in store.entries()},
-    )
+    value = TEXTS.get(word.field) or VALUES.get(word.syntax, "0" if word.syntax == "reset" else "3")
+    before = {entry.name: entry.value for entry in store.entries()}
     for name in word.names.split():
         assert run(f"modify {TARGETS[kind]} set {name}={value}") == 0
         shown = show(capsys, f"{TARGETS[kind]} {'withassoc' * (kind == 'association')} format={name}")
@@ -160,10 +158,15 @@ def test_limit_has_slurm_reason(limit: str, reason: str) -> None:
 
 def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     class Line:
-        state, reason, partition, qos = "PENDING", "Priority", "all", "normal"
+        state = "PENDING"
+        reason = "Priority"
+        partition = "all"
+        qos = "normal"
 
         def __init__(self, job: dict[str, Any]) -> None:
-            self.job, self.id, self.asked = job, str(job["id"]), {}
+            self.job = job
+            self.id = str(job["id"])
+            self.asked = {}
 
     queue = [{"job": 2, "waiting_s": 26, "share_s": 80_000}, {"job": 1, "waiting_s": 49, "share_s": 100}]
     monkeypatch.setattr(AgentClient, "get", lambda _, path, **__: {"jobs": queue} if path == "/v1/queue" else [])

@@ -88,7 +88,8 @@ def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
 def step_of(arguments: Sequence[str]) -> object:
     """Return everything that is sent to a step's nodes."""
     job_env = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5", "SLURM_GPUS_ON_NODE": "4"}
-    job, parsed = SlurmAllocation.read(job_env), SRUN.parse([*arguments, "true"])
+    job = SlurmAllocation.read(job_env)
+    parsed = SRUN.parse([*arguments, "true"])
     request = step_request(parsed, job)
     gpus = step_gpus(parsed.values, job_env, request.node_count, request.tasks)
     commands = [with_visible_gpus(["true"], gpus, 0, tasks) for tasks in request.tasks_per_node]
@@ -103,7 +104,8 @@ def step_of(arguments: Sequence[str]) -> object:
 @pytest.mark.parametrize("command", TABLES)
 def test_every_used_option_changes_job_or_step_or_is_handled_by_command(command: str, tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text("n1\n")
-    table, sources = TABLES[command], "".join(map(inspect.getsource, OF_PROGRAMS[command]))
+    table = TABLES[command]
+    sources = "".join(map(inspect.getsource, OF_PROGRAMS[command]))
     for option in used(table):
         has_effect = False
         if option.name in IN_JOBS:

@@ -100,7 +100,8 @@ class Job:
     """The parts of a job's environment that `srun` uses."""
 
     def __init__(self, program: Path, directory: Path, cores: int = 2) -> None:
-        self.program, self.directory = program, directory
+        self.program = program
+        self.directory = directory
         self.list = Path(STEPS)
         self.list.write_bytes(b"")
         job_env = {
@@ -321,7 +322,8 @@ def test_output_files_shared_by_nodes_are_truncated_once(tmp_path: Path) -> None
 def test_allocation_ends_when_its_controlling_process_exits(job: Job) -> None:
     for words, code in (("3\n", 3), ("", 1)):
         job.list.write_bytes(b"")
-        holder, controller = job.start("--hold"), job.start("--keep")
+        holder = job.start("--hold")
+        controller = job.start("--keep")
         eventually("the holder notices the controller", lambda: has_lock_waiter(job.list))
         assert holder.poll() is None
         controller.communicate(words, timeout=10)

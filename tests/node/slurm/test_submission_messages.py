@@ -109,7 +109,9 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
 
         return respond
 
-    strict, plain, list_nodes = "POST /v1/jobs?strict=1", "POST /v1/jobs", "GET /v1/nodes"
+    strict = "POST /v1/jobs?strict=1"
+    plain = "POST /v1/jobs"
+    list_nodes = "GET /v1/nodes"
     for refusals, nodes, expected in (
         (0, [], [strict]),
         (1, [node()], [strict, list_nodes, strict]),

@@ -78,7 +78,8 @@ def test_submit_dir_is_set_and_chdir_is_relative_to_it() -> None:
 
 
 def test_script_without_submitters_variables_gets_login_environment_as_base() -> None:
-    submitter_env, login = {"PATH": "/mine", "GIVEN": "1"}, {"PATH": "/login", "MODULEPATH": "/sw"}
+    submitter_env = {"PATH": "/mine", "GIVEN": "1"}
+    login = {"PATH": "/login", "MODULEPATH": "/sw"}
     submission = Submission(
         text="#!/bin/sh\n", name="job", directory="/", environment=submitter_env, login=lambda: login
     )

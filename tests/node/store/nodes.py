@@ -49,10 +49,15 @@ def fail(body):
 
 class Nodes:
     def __init__(self, directory, nursery, url):
-        self.wire, self.url = Wire(), url
-        self.stores, self.locators, self.peers = {}, {}, {}
-        self._directory, self._nursery = directory, nursery
-        self._scopes, self._gossip = {}, {}
+        self.wire = Wire()
+        self.url = url
+        self.stores = {}
+        self.locators = {}
+        self.peers = {}
+        self._directory = directory
+        self._nursery = nursery
+        self._scopes = {}
+        self._gossip = {}
 
     def start(self, name):
         """Start a node, from its file if it has run before."""

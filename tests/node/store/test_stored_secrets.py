@@ -31,7 +31,8 @@ async def test_job_gets_its_owners_secret_on_any_node(tmp_path: Path) -> None:
         await first.put("ana", "db", b"new password", replace=False)
     await first.put("ana", "db", b"new password", replace=True)
     assert b"password" not in (tmp_path / "n2").read_bytes()
-    jobs, spec = JobSecrets(RING, second.content), replace(SPEC, files=Files(secrets=(Secret(name="a", stored="db"),)))
+    jobs = JobSecrets(RING, second.content)
+    spec = replace(SPEC, files=Files(secrets=(Secret(name="a", stored="db"),)))
     (secret,) = jobs.encrypt("ana", spec).files.secrets
     assert (secret.stored, jobs.decrypt("ana", secret)) == ("", b"new password")
     with pytest.raises(InvalidValue, match="bob has no secret"):

@@ -66,7 +66,8 @@ class Host:
 
 async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_path: Path) -> None:
     wire = Wire()
-    other, first = Host(wire, "n2", tmp_path / "n2"), Host(wire, "n1", tmp_path / "n1")
+    other = Host(wire, "n2", tmp_path / "n2")
+    first = Host(wire, "n1", tmp_path / "n1")
     await first.start_task("rows")
     reinstalled = Host(wire, "n1", tmp_path / "reinstalled")
     wire.cut.add("n2")
@@ -117,7 +118,9 @@ async def test_empty_directory_at_the_path_does_not_pass_for_the_volume(tmp_path
 
 async def test_volume_that_moved_to_another_disk_is_missing_without_that_disk(tmp_path: Path) -> None:
     host = Host(Wire(), "n1", tmp_path)
-    path, mount_point, disk = host.directory / "ana/rows", tmp_path / "mount-point", tmp_path / "disk"
+    path = host.directory / "ana/rows"
+    mount_point = tmp_path / "mount-point"
+    disk = tmp_path / "disk"
     await host.start_task("rows")
     disk.mkdir()
     (disk / "table").write_text("rows")
@@ -139,7 +142,8 @@ async def home_with_volumes(root: Path) -> AsyncIterator[tuple[HomeService, Volu
             ("volumes-writable", PERSONAL_VOLUMES_ROOT),
         )
         node.effects.post(ResourcesMeasured(NODE, NODE, Resources(), labels))
-        host, secrets = Host(Wire(), "n1", root), JobSecrets(KeyRing(bytes(32)))
+        host = Host(Wire(), "n1", root)
+        secrets = JobSecrets(KeyRing(bytes(32)))
         host.volumes.follow(node.effects.machine, node.effects.post)
         images = cast(ImageExchange, None)
         yield HomeService(node.effects, images, secrets, image_required=False, volumes=host.volumes), host.book
@@ -216,7 +220,8 @@ async def test_forecast_reports_a_missing_volume_and_an_exceeded_quota(tmp_path:
 
 
 async def test_failover_agent_neither_reports_nor_replaces_the_volumes_of_its_node(tmp_path: Path) -> None:
-    host, entry = Host(Wire(), "n1", tmp_path, has_disk=False), UserVolume("ana", "rows", "n1", 1, created=True)
+    host = Host(Wire(), "n1", tmp_path, has_disk=False)
+    entry = UserVolume("ana", "rows", "n1", 1, created=True)
     await host.book.offer([entry])
     assert await host.volumes.describe_missing("ana", using("rows")) == ""
     for name in ("rows", "new"):

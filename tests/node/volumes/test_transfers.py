@@ -35,7 +35,8 @@ class Node(Host):
 
 async def cluster(root: Path, nursery: trio.Nursery) -> tuple[Wire, Node, Node, UserVolume]:
     wire = Wire()
-    source, target = Node(wire, "n1", root, nursery), Node(wire, "n2", root, nursery)
+    source = Node(wire, "n1", root, nursery)
+    target = Node(wire, "n2", root, nursery)
     await source.start_task("rows")
     (source.directory / "ana/rows/table").write_bytes(b"row\n" * 1_000_000)
     entry = source.book.get("ana", "rows")
@@ -94,7 +95,8 @@ async def test_import_ignores_a_repeated_chunk_and_is_undone_when_it_expires(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     _, source, target, _ = await cluster(tmp_path, nursery)
-    transfer, header = source.transfers.import_("ana", "new"), tarfile.TarInfo("a").tobuf()
+    transfer = source.transfers.import_("ana", "new")
+    header = tarfile.TarInfo("a").tobuf()
     for _ in range(2):
         await transfer.write(0, header, is_last=False)
     assert transfer.status.bytes == len(header)

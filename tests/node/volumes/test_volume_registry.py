@@ -22,7 +22,8 @@ from scheduler.model.settings import Account, User
 from tests.node.store.nodes import lone_store
 
 NOW = int(time.time() * 1000)
-FIRST, SECOND = UserVolume("ana", "data", "n1", NOW + 5), UserVolume("ana", "data", "n2", NOW + 5)
+FIRST = UserVolume("ana", "data", "n1", NOW + 5)
+SECOND = UserVolume("ana", "data", "n2", NOW + 5)
 REMOVED = UserVolume("ana", "old", "", NOW + 9)
 OLDER = UserVolume("ana", "old", "n3", NOW + 8)
 

@@ -146,7 +146,8 @@ LABELS = tuple(sorted(OPERATOR_LABELS + FEATURE_LABELS))
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0), (0, 1, 0)])
 def test_labels_that_overflow_report_are_gossiped_separately(order):
-    node, other = GossipingNode(8), GossipingNode(8)
+    node = GossipingNode(8)
+    other = GossipingNode(8)
     node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), LABELS))
     updates = [update for _, update in node.updates]
     assert [update.key for update in updates] == ["labels", "report"]

@@ -57,7 +57,10 @@ class Node:
 
     def __init__(self, **config):
         self.machine = Scheduler(SchedulerConfig(**config), "n9", 9, 1, 0)
-        self.now, self.notices, self.numbers, self.cores = 0.0, [], itertools.count(1), 4
+        self.now = 0.0
+        self.notices = []
+        self.numbers = itertools.count(1)
+        self.cores = 4
         self.apply_outcome(self.machine.restore(0.0, 0.0, {table: {} for table in TABLES}))
         self.measure()
         self.handle(MemberUp("n1", 1, 1))
@@ -76,7 +79,8 @@ class Node:
 
     def run(self, memory_gib=1, limit_gib=0, cpu=100, **spec):
         id_ = AllocationId(next(self.numbers) * 1000 + 1, 0, 1)
-        limit, request = Resources(0, limit_gib * GIB), Resources(cpu, int(memory_gib * GIB))
+        limit = Resources(0, limit_gib * GIB)
+        request = Resources(cpu, int(memory_gib * GIB))
         command = Admit(id_.job, "ana", JobSpec("x", ("x",), request, limit, **spec), ((0, 1),), 1)
         self.handle(MessagesReceived("n1", *encode([command], 1 << 20)))
         self.started = self.handle(ContainerStarted(id_, self.now))
@@ -94,7 +98,8 @@ class Node:
         return reactions
 
     def pop_notices(self):
-        notices, self.notices = [(notice.kind, notice.job, notice.text) for notice in self.notices], []
+        notices = [(notice.kind, notice.job, notice.text) for notice in self.notices]
+        self.notices = []
         return notices
 
 
@@ -104,7 +109,8 @@ def of_type(actions, kind):
 
 def test_only_tasks_that_may_exceed_their_request_are_guarded_and_capped_at_start():
     node = Node()
-    calm, burstable = node.run(2), node.run(1, limit_gib=8)
+    calm = node.run(2)
+    burstable = node.run(1, limit_gib=8)
     assert node.machine.guarded() == [burstable]
     (cap,) = of_type(node.started, CapMemory)
     assert cap == CapMemory(burstable, 4.5 * GIB, False), "what it asked for, and half of what nobody was promised"
@@ -119,7 +125,8 @@ def test_only_tasks_that_may_exceed_their_request_are_guarded_and_capped_at_star
 def test_memory_caps_leave_headroom_if_all_tasks_reach_them():
     node = Node()
     burstable = [node.run(0.5, limit_gib=8) for _ in range(5)]
-    free, sizes = 7.0, dict.fromkeys(burstable, 0.1)
+    free = 7.0
+    sizes = dict.fromkeys(burstable, 0.1)
     held = {}
     for grows in (None, burstable[0], burstable[0], burstable[3], None):
         if grows is not None:
@@ -168,7 +175,8 @@ def test_oom_score_ranks_tasks_by_excess_over_request():
 def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
     node = Node()
     node.run(2)
-    burstable, larger = node.run(1, limit_gib=8), node.run(1, limit_gib=8)
+    burstable = node.run(1, limit_gib=8)
+    larger = node.run(1, limit_gib=8)
     node.pop_notices()
     caps = of_type(node.memory(0.9, **{str(burstable): 2, str(larger): 4}), CapMemory)
     assert caps == [CapMemory(burstable, 2 * GIB, True), CapMemory(larger, 4 * GIB, True)]
@@ -332,8 +340,10 @@ def test_disk_that_is_about_to_be_full_stops_largest_writer_despite_its_request(
 def test_full_disk_stops_only_tasks_that_exceed_their_request():
     node = Node()
     node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), (("files", "scratch"),)))
-    calm, requested = node.run(), node.run(files=Files(scratch=Scratch(target="/s", size_bytes=50 * GIB)))
-    hog, next_ = node.run(), node.run()
+    calm = node.run()
+    requested = node.run(files=Files(scratch=Scratch(target="/s", size_bytes=50 * GIB)))
+    hog = node.run()
+    next_ = node.run()
     sizes = {calm: GIB // 2, requested: 50 * GIB, hog: 9 * GIB, next_: 2 * GIB}
 
     def measured(**changes):

@@ -24,7 +24,9 @@ from scheduler.model.spec.life import Life
 from scheduler.model.spec.service import ServiceMember
 from scheduler.model.validate import validate
 
-STARTING, HEALTHY, UNHEALTHY = HealthState.STARTING, HealthState.HEALTHY, HealthState.UNHEALTHY
+STARTING = HealthState.STARTING
+HEALTHY = HealthState.HEALTHY
+UNHEALTHY = HealthState.UNHEALTHY
 CHECK = Health(tcp=80, interval_s=10.0, start_period_s=30.0, failures_max=3, successes_min=2)
 
 
@@ -101,7 +103,8 @@ def test_failure_count_resets_after_freeze() -> None:
 @given(st.text(alphabet="+-", max_size=60), st.integers(1, 5), st.integers(1, 5), st.floats(0, 100))
 def test_health_follows_last_sufficient_streak_of_results(outcomes: str, most: int, least: int, grace_s: float) -> None:
     task = TaskHealth(Health(tcp=1, failures_max=most, successes_min=least, start_period_s=grace_s), 0.0)
-    expected, counted = STARTING, ""
+    expected = STARTING
+    counted = ""
     for outcome in outcomes:
         in_grace = expected is STARTING and task.next_s < grace_s
         run_checks(task, outcome)
@@ -158,7 +161,8 @@ def test_transition_table_has_no_self_transitions() -> None:
 
 
 IMAGE_CHECK = Health(("look",), interval_s=30.0, timeout_s=7.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
-MEMBER, BY_PORT = ServiceMember("web", 1, 1), ServiceMember("web", 1, 1, port_check=True)
+MEMBER = ServiceMember("web", 1, 1)
+BY_PORT = ServiceMember("web", 1, 1, port_check=True)
 
 
 def job_with(life: Life, member: ServiceMember | None = None) -> JobSpec:

@@ -58,7 +58,8 @@ def test_range_operations_match_set_operations(one, other):
 
 @given(RANGES.filter(bool), RANGES)
 def test_index_ranges_behave_like_a_sorted_list(ranges, chosen):
-    sequence, plain = RangeSequence(ranges), sorted(numbers(ranges))
+    sequence = RangeSequence(ranges)
+    plain = sorted(numbers(ranges))
     assert (list(sequence), len(sequence), sequence[-1], sequence[1:4]) == (plain, len(plain), plain[-1], plain[1:4])
     assert [sequence[place] for place in range(len(sequence))] == plain
     assert [sequence.index(number) for number in plain] == list(range(len(plain)))
@@ -138,7 +139,8 @@ class ArrayControlMachine(RuleBasedStateMachine):
     @rule(count=st.integers(1, 3))
     def place(self, count):
         """Send a placement from the leader, and check that only eligible tasks start."""
-        before, self.go = set(self.live()), self.go + 1
+        before = set(self.live())
+        self.go = self.go + 1
         self.home.receive("n1", PlaceTasks(1001, self.go, self.job, "n2", count))
         for index in set(self.live()) - before:
             assert index not in self.held | self.cancelled | self.done

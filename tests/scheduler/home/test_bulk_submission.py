@@ -58,7 +58,8 @@ def test_job_list_is_persisted_in_one_outcome():
 @given(st.lists(st.integers(1, 600), min_size=1, max_size=12))
 @pytest.mark.slow
 def test_job_list_is_placed_like_individual_submissions(amounts):
-    together, one_by_one = home(), home()
+    together = home()
+    one_by_one = home()
     submit_list(together, [spec_with_cpu(amount) for amount in amounts])
     for amount in amounts:
         one_by_one.handle(20.0, SubmitJob("ann", spec_with_cpu(amount), 20.0))

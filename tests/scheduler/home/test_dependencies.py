@@ -29,7 +29,9 @@ from tests.scheduler.test_whole_cluster import Cluster
 SPEC = msgspec.structs.replace(SLOW_TO_STOP, stop_grace_s=0.0)
 """A simulated task uses its whole grace period, for which its dependents would wait."""
 
-BEGUN, OK, BAD = JobProgress(begun_s=0.0), JobProgress(True, 0.0, True, True), JobProgress(True, 0.0, True)
+BEGUN = JobProgress(begun_s=0.0)
+OK = JobProgress(True, 0.0, True, True)
+BAD = JobProgress(True, 0.0, True)
 UNKNOWN = JobProgress(False)
 EXPECTED_STATES = {
     After.AFTER: {None: "waits", "new": "waits", "begun": "met", "ok": "met", "bad": "met", "unknown": "met"},
@@ -64,7 +66,8 @@ def test_dependency_states_combine_as_all_of_or_any_of(verdicts: list[Dependency
 def test_met_dependency_stays_met_for_any_update_order(kind: After, news: list[JobProgress]) -> None:
     if OK in news and BAD in news:
         return
-    known, met = JobProgress(), False
+    known = JobProgress()
+    met = False
     for progress in news:
         known.merge(progress)
         now_met = evaluate(Dependency(kind=kind, job=1), known, 10.0) is DependencyState.MET
@@ -108,7 +111,8 @@ def test_job_waits_for_dependency_on_same_or_other_home(home: str) -> None:
 @pytest.mark.parametrize("home", ["n1", "n2"])
 def test_job_can_depend_on_single_array_element(home: str) -> None:
     """The dependent job starts when the element fails or is cancelled, even though other elements are still running."""
-    cluster, array = Cluster(run_mean_s=500.0), msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
+    cluster = Cluster(run_mean_s=500.0)
+    array = msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
     job_ids: list[int] = []
     cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
     cluster.run(1)
@@ -187,13 +191,15 @@ def test_task_without_corresponding_task_stays_pending_with_reason() -> None:
 
 def test_all_tasks_with_failed_corresponding_task_are_cancelled_in_large_array() -> None:
     """Every second one of 12,000 tasks failed. No item in the messages that report this may be lost."""
-    home, count = Dispatcher(), 12_000
+    home = Dispatcher()
+    count = 12_000
     after = Queueing(after=(Dependency(kind=After.CORRESPONDING, job=1001),), unmet=Unmet.CANCEL)
     other = home.submit()
     home.receive("n1", Admitted(other, ((0, 1),)))
     job = home.submit(array=ArrayRange(0, count - 1), queueing=after)
     for first in range(0, count, 2 * BATCH_MAX):
-        last, past = first + 2 * BATCH_MAX, first - 2 if first else -1
+        last = first + 2 * BATCH_MAX
+        past = first - 2 if first else -1
         ranges = tuple((index, index) for index in range(first, last, 2))
         status = WatchedJobStatus(1001, True, 1.0, True, False, ranges, past, last < count, "user")
         home.receive("n1", status, Ended(AllocationId(other, 0, 1), Result(exit_code=0)))
@@ -232,7 +238,8 @@ def test_dependency_on_other_users_job_is_treated_as_not_found() -> None:
 
 
 def test_job_status_is_visible_only_to_owner_among_watchers_on_same_home() -> None:
-    cluster, eves = Cluster(run_mean_s=500.0), list[int]()
+    cluster = Cluster(run_mean_s=500.0)
+    eves = list[int]()
     first = cluster.submit("n1", SPEC)
     cluster.world.hosts["n2"].request(SubmitJob("eve", depending(After.OK, first), ZERO_UNIX_S + 10**7), eves.append)
     owner_jobs = [cluster.submit("n2", depending(kind, first)) for kind in (After.OK, After.ANY)]
@@ -347,7 +354,8 @@ def test_requeue_reason_distinguishes_owner_from_operator(by: str, reason: str) 
 
 def test_job_summary_has_state_of_each_dependency() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    cancelled, running = cluster.submit("n1", SPEC), cluster.submit("n1", SPEC)
+    cancelled = cluster.submit("n1", SPEC)
+    running = cluster.submit("n1", SPEC)
     kinds = ((After.ANY, cancelled), (After.OK, cancelled), (After.OK, running))
     after = tuple(Dependency(kind=kind, job=job) for kind, job in kinds)
     cluster.submit("n2", msgspec.structs.replace(SPEC, queueing=Queueing(after=after)))

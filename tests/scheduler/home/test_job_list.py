@@ -15,7 +15,8 @@ from tests.scheduler.test_whole_cluster import SPEC, Cluster, replace_spec
 
 def submit(cluster: Cluster, spec: JobSpec = SPEC) -> int:
     """Submit a job at n1 with n1's current wall-clock time."""
-    host, ids = cluster.world.hosts["n1"], []
+    host = cluster.world.hosts["n1"]
+    ids = []
     host.request(SubmitJob("user", spec, host.unix()), ids.append)
     cluster.run(0.1)
     return ids[0]
@@ -28,7 +29,8 @@ def test_pagination_returns_every_job_once_in_both_orders() -> None:
         jobs.append(submit(cluster))
         cluster.run(1.0)
     for newest_first in (False, True):
-        ids, after = [], None
+        ids = []
+        after = None
         while page := cluster.agent("n1").jobs(JobFilter(newest_first=newest_first, after=after, limit=3)):
             ids += [job.id for job in page]
             after = (page[-1].submitted_unix_s, page[-1].id)

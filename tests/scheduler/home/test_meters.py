@@ -31,7 +31,8 @@ class Truth:
     """Integrates the CPU request of the simulated containers that run and are not frozen."""
 
     def __init__(self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._world, self._until_s = cluster.world, 0.0
+        self._world = cluster.world
+        self._until_s = 0.0
         self.core_s: Counter[int] = Counter()
         monkeypatch.setattr(meters, "INTERVAL_S", 10.0)
         monkeypatch.setattr(PreemptionFreezer, "_host_can_freeze", True)
@@ -49,7 +50,8 @@ class Truth:
         return observe
 
     def advance(self) -> None:
-        length_s, self._until_s = self._world.kernel.now - self._until_s, self._world.kernel.now
+        length_s = self._world.kernel.now - self._until_s
+        self._until_s = self._world.kernel.now
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
                 if container.running and not container.frozen:
@@ -93,7 +95,8 @@ def act(cluster: Cluster, rng: random.Random, job: int) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    rng, cluster = random.Random(seed), Cluster(run_mean_s=120.0, usage_interval_s=5.0)
+    rng = random.Random(seed)
+    cluster = Cluster(run_mean_s=120.0, usage_interval_s=5.0)
     truth = Truth(cluster, monkeypatch)
     shapes = ({}, {}, {"gang": Gang(2)}, {"array": ArrayRange(0, 1)})
     jobs = [cluster.submit(f"n{rng.randint(1, 3)}", sized(300, **shape)) for shape in shapes]
@@ -180,7 +183,8 @@ def test_task_that_is_lost_with_its_host_records_the_time_that_was_charged() -> 
     cluster.run(20)
     cluster.world.hosts["n3"].lose_power()
     cluster.run(900)
-    (usage,), task = cluster.agent("n1").usage(), cluster.agent("n1")._parts.home.jobs[job].tasks[0]
+    (usage,) = cluster.agent("n1").usage()
+    task = cluster.agent("n1")._parts.home.jobs[job].tasks[0]
     assert task.state is State.LOST
     assert task.result.held_s == pytest.approx(usage.used.core_ms / 1000, abs=0.01)
     assert 20 < task.result.held_s < 900
@@ -190,7 +194,8 @@ def test_outage_of_a_host_is_not_charged() -> None:
     cluster = Cluster(run_mean_s=1e6)
     job = cluster.submit("n1", sized(1000, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
     cluster.run(20)
-    host, home = cluster.world.hosts["n3"], cluster.agent("n1")._parts.home
+    host = cluster.world.hosts["n3"]
+    home = cluster.agent("n1")._parts.home
     ((id_, container),) = host.containers.items()
     host.lose_power()
     cluster.run(900)
@@ -291,7 +296,8 @@ def test_attempt_that_was_lost_with_its_home_is_charged_when_its_node_reports_it
     cluster = Cluster(run_mean_s=1e6)
     cluster.submit("n1", sized(1000, on_lost=on_lost, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
     cluster.run(20)
-    home, host = cluster.world.hosts["n1"], cluster.world.hosts["n3"]
+    home = cluster.world.hosts["n1"]
+    host = cluster.world.hosts["n3"]
     ((id_, container),) = host.containers.items()
     result = Result(started_unix_s=container.started_unix_s, ended_unix_s=host.unix(), error="restarted")
     host.lose_power()

@@ -48,7 +48,9 @@ def nodes_of(cluster: Cluster, job: int) -> list[str]:
 
 def test_met_dependencies_do_not_carry_over_to_new_ones() -> None:
     cluster = Cluster(run_mean_s=LONG)
-    runs, held, other = cluster.submit("n2"), cluster.submit("n2", HELD), cluster.submit("n3", HELD)
+    runs = cluster.submit("n2")
+    held = cluster.submit("n2", HELD)
+    other = cluster.submit("n3", HELD)
     job = cluster.submit("n1", depending(After.AFTER, runs, held))
     cluster.run(2)
     send_event(cluster, make_update(cluster, job, {"after": (Dependency(kind=After.AFTER, job=other),)}))
@@ -60,7 +62,8 @@ def test_met_dependencies_do_not_carry_over_to_new_ones() -> None:
 
 @pytest.mark.parametrize("kind", [After.OK, After.CORRESPONDING])
 def test_array_starts_when_its_dependency_is_removed(kind: After) -> None:
-    cluster, array = Cluster(run_mean_s=LONG), ArrayRange(0, 1)
+    cluster = Cluster(run_mean_s=LONG)
+    array = ArrayRange(0, 1)
     first = cluster.submit("n2", replace(HELD, array=array))
     job = cluster.submit("n1", depending(kind, first, spec=replace(SPEC, array=array)))
     send_event(cluster, make_update(cluster, job, {"after": ()}))

@@ -15,7 +15,8 @@ from scheduler.placement.node import Membership
 from scheduler.placement.requirements import FAILOVER_LABEL
 from scheduler.placement.score import POLICIES, POLICY_REASONS
 
-SIZE, REQUEST = Resources(1000, 1000), Resources(100, 100)
+SIZE = Resources(1000, 1000)
+REQUEST = Resources(100, 100)
 
 
 def view_of(nodes: int, policy: str = "best-fit") -> ClusterView:
@@ -38,7 +39,8 @@ def test_alternative_placements_are_distinct_nodes_with_capacity(policy: str):
 
 def test_failed_over_node_is_diagnosed_as_unreachable():
     view = view_of(2)
-    error, labels = "it only stands in", ((FAILOVER_LABEL, "n1"),)
+    error = "it only stands in"
+    labels = ((FAILOVER_LABEL, "n1"),)
     view.update_report(Report("n2", 2, 1, 2, SIZE, SIZE, Resources(), accepting=False, trouble=error, labels=labels))
     assert [str(group) for group in DiagnosisCache(view).diagnose(REQUEST, ()).disabled()] == ["1 node unreachable: n2"]
 

@@ -86,7 +86,8 @@ def test_transition_table_covers_every_exit_and_workload() -> None:
     met = set()
     for result, leaving, on_lost, kind, restart in product(RESULTS, ("", "drained"), OnLost, JobKind, Restart):
         spec = JobSpec("x", ("true",), Resources(100, 1 << 20), kind=kind, life=Life(restart=restart))
-        ended, work = classify_exit(TaskRecord(leaving=leaving), on_lost, result), workload_kind(spec, result)
+        ended = classify_exit(TaskRecord(leaving=leaving), on_lost, result)
+        work = workload_kind(spec, result)
         follows = RESTART_RULES[ended, work]
         met.add((ended, work))
         assert (follows is NextStep.SUCCEED) <= result.success, "only what succeeded has succeeded"

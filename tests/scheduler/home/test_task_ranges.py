@@ -114,7 +114,8 @@ def test_ranges_are_not_used_for_unsupported_nodes_or_ineligible_jobs(offer, fac
 
 @pytest.mark.parametrize("has_image", [True, False])
 def test_first_containers_are_sent_individually_to_node_that_must_fetch_their_image(has_image):
-    cluster, digest = RangeCluster(RANGES_FOR_ALL), "sha256:" + "ab" * 32
+    cluster = RangeCluster(RANGES_FOR_ALL)
+    digest = "sha256:" + "ab" * 32
     cluster.agent("n1")._parts.view.update_images("n1", frozenset(image_prefixes(digest if has_image else "")))
     job = cluster.submit("n1", array(200, image="busybox", image_digest=digest))
     cluster.run(20)
@@ -174,7 +175,8 @@ def test_ranges_are_not_extended_before_reservation():
 def test_task_ranges_count_toward_throttles_and_quotas(facts):
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.request(SetSetting("licence/tool", Licence(count=3), cluster.world.hosts["n1"].unix()))
-    job, peak = cluster.submit("n1", array(400, **facts)), 0
+    job = cluster.submit("n1", array(400, **facts))
+    peak = 0
     for _ in range(1000):
         cluster.run(0.01)
         peak = max(peak, cluster.running())

@@ -79,7 +79,9 @@ def test_job_ids_are_never_reused_after_ledger_loss_or_restore(number: int) -> N
     """Ledgers are randomly emptied or replaced by backups while time advances."""
     arrays = [0, 0]
     for seed in range(20):
-        rng, node, now_s = random.Random(seed), Node(number=number), ZERO_UNIX_S + 86_400.0
+        rng = random.Random(seed)
+        node = Node(number=number)
+        now_s = ZERO_UNIX_S + 86_400.0
         node.handle(BeginTimeline("first"))
         given: set[int] = set()
         backup = {table: dict(rows) for table, rows in node.disk.items()}

@@ -297,7 +297,8 @@ def test_random_updates_never_exceed_permitted_capacity(seed: int) -> None:
 
 
 def test_late_older_update_does_not_undo_newer_one() -> None:
-    node, id_ = Node(), AllocationId(1001, 0, 1)
+    node = Node()
+    id_ = AllocationId(1001, 0, 1)
     node.admit(id_, spec(100))
     node.handle(ContainerStarted(id_, 1.0))
     for revision, cpu in ((1, 200), (2, 300), (1, 200)):

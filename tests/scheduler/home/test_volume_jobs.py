@@ -143,7 +143,8 @@ def test_retried_job_follows_a_volume_that_moved_with_its_data() -> None:
 def test_only_one_task_at_a_time_has_a_volume_as_its_root() -> None:
     cluster = VolumeCluster()
     spec = replace(JOB, files=replace(VOLUME, volumes=(replace(VOLUME.volumes[0], target=ROOT_TARGET),)))
-    first, second = cluster.submit("n1", spec), cluster.submit("n1", spec)
+    first = cluster.submit("n1", spec)
+    second = cluster.submit("n1", spec)
     assert cluster.states(first, second) == [State.RUNNING, State.PENDING]
     cluster.world.hosts["n1"].post(CancelJob(first, cluster.world.hosts["n1"].unix()))
     cluster.run(30.0)

@@ -19,7 +19,8 @@ from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX, element_id
 from scheduler.model.timeline import LONG_IDS, SHORT_IDS, ZERO_UNIX_S, first_sequence
 from tests.scheduler.executor.test_executor_properties import Node, spec
 
-SHORT, LONG = st.integers(1, SHORT_NUMBER_MAX), st.integers(SHORT_NUMBER_MAX + 1, NODE_NUMBER_MAX)
+SHORT = st.integers(1, SHORT_NUMBER_MAX)
+LONG = st.integers(SHORT_NUMBER_MAX + 1, NODE_NUMBER_MAX)
 JOBS_OF_HOMES = st.one_of(
     st.tuples(st.integers(1, SHORT_IDS.highest - 1), SHORT), st.tuples(st.integers(1, LONG_IDS.highest - 1), LONG)
 )
@@ -58,7 +59,8 @@ def test_first_ids_of_ten_thousand_homes_are_unique_and_short() -> None:
 
 @pytest.mark.parametrize(("before", "after"), [(9, 1234), (1234, 9), (9, 10), (1234, 1235)])
 def test_renumbered_home_still_owns_old_jobs_and_reuses_no_id(before: int, after: int) -> None:
-    node, now_s = Node(number=before), ZERO_UNIX_S + 10**7
+    node = Node(number=before)
+    now_s = ZERO_UNIX_S + 10**7
     node.handle(BeginTimeline("a", first_sequence(now_s, before)))
     issued = [submit(node) for _ in range(3)]
     node.number = after
@@ -104,7 +106,8 @@ def submit_array(node: Node, array: ArrayRange, unix_s: float = ZERO_UNIX_S + 10
 def test_each_array_element_has_unique_job_id(number: int) -> None:
     """As in Slurm, the last element shares the array's ID, which refers to all elements."""
     node = Node(number=number)
-    before, arrays = submit(node), [ArrayRange(0, 9), ArrayRange(3, 9, 2), ArrayRange(0, 40, 1, 0, ((0, 1), (40, 40)))]
+    before = submit(node)
+    arrays = [ArrayRange(0, 9), ArrayRange(3, 9, 2), ArrayRange(0, 40, 1, 0, ((0, 1), (40, 40)))]
     jobs = [submit_array(node, array) for array in arrays]
     after = submit(node)
     for _ in range(2):
@@ -141,7 +144,8 @@ def test_stored_sequence_skips_element_ids_for_older_releases() -> None:
 
 def test_array_gets_no_element_ids_if_they_would_outrun_the_clock() -> None:
     """A later timeline starts at a sequence number derived from the time, and must not reissue these IDs."""
-    node, now_s = Node(number=1234), ZERO_UNIX_S + 10**7
+    node = Node(number=1234)
+    now_s = ZERO_UNIX_S + 10**7
     node.handle(BeginTimeline("a", first_sequence(now_s, 1234)))
     few, many = (node.machine.spec(submit_array(node, ArrayRange(0, last), now_s + 10)).array for last in (99, 9_999))
     assert few is not None

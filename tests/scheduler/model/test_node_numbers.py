@@ -26,7 +26,8 @@ def test_new_node_takes_smallest_free_number() -> None:
 
 
 def test_node_that_booted_earlier_wins_node_number_conflict() -> None:
-    early, late = claim("b", 1, boot_epoch=10), claim("a", 1, boot_epoch=11)
+    early = claim("b", 1, boot_epoch=10)
+    late = claim("a", 1, boot_epoch=11)
     assert choose_number(early, {"a": late}) == 1
     assert choose_number(late, {"b": early}) == 2
 

@@ -29,7 +29,8 @@ from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy
 
 CORES = 4
 CAPACITY = Resources(CORES * 1000, 64 << 30)
-STEP_S, DAY = 300.0, 288
+STEP_S = 300.0
+DAY = 288
 DEFAULT_REQUEST = Resources(1000, 64 << 20)
 
 
@@ -37,10 +38,16 @@ class Node:
     """One node's state machine with an in-memory ledger and simulated task usage."""
 
     def __init__(self, name="n9", swap_bytes=0, **config):
-        self.config, self.name, self.swap_bytes = SchedulerConfig(**config), name, swap_bytes
+        self.config = SchedulerConfig(**config)
+        self.name = name
+        self.swap_bytes = swap_bytes
         self.disk = {table: {} for table in TABLES}
-        self.now, self.boots, self.numbers = 0.0, count(1), count(1)
-        self.live, self.published, self.rng = {}, [], random.Random(5)
+        self.now = 0.0
+        self.boots = count(1)
+        self.numbers = count(1)
+        self.live = {}
+        self.published = []
+        self.rng = random.Random(5)
         self.boot()
 
     def boot(self):
@@ -108,7 +115,8 @@ def fill(node, steps, life=100):
     """Keep the node full of tasks for `steps` steps, and return the number of steps in which CPU demand exceeded
     capacity.
     """
-    over, ends = 0, {}
+    over = 0
+    ends = {}
     for step in range(steps):
         for id_ in [id_ for id_, end in ends.items() if end <= step]:
             node.end(id_)
@@ -175,7 +183,8 @@ def test_memory_is_overcommitted_only_with_limits_swap_or_operator_setting():
 def test_new_node_starts_from_gossiped_statistics(knowing):
     digest = [action.value for action in knowing.published if action.key == GOSSIP_KEY][-1]
     assert len(digest) < 200
-    fresh, seeded = Node("n8", learn_cpu=True), Node("n7", learn_cpu=True)
+    fresh = Node("n8", learn_cpu=True)
+    seeded = Node("n7", learn_cpu=True)
     seeded.handle(GossipReceived("n9", GOSSIP_KEY, digest))
     assert fill(fresh, 12) + fill(seeded, 12) == 0
     assert len(seeded.live) > 1.5 * len(fresh.live)
@@ -205,9 +214,11 @@ def test_cpu_wait_counts_as_demand_only_if_task_is_rarely_idle():
 def test_releasing_all_tasks_in_any_order_leaves_zero_peak():
     """Floating-point sums do not cancel exactly, so the remainder could be negative."""
     for seed in range(50):
-        rng, node = random.Random(seed), NodeOvercommit(OvercommitPolicy(None, None))
+        rng = random.Random(seed)
+        node = NodeOvercommit(OvercommitPolicy(None, None))
         node.learn(0, {}, CAPACITY)
-        node.cpu.steps, node.cpu.variance = DAY, 0.1
+        node.cpu.steps = DAY
+        node.cpu.variance = 0.1
         keys = list(range(20))
         for key in keys:
             node.reserve(key, Claim(Resources(rng.choice((20, 100, 400, 700)), rng.randrange(1 << 30))))

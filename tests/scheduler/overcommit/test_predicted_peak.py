@@ -16,7 +16,8 @@ from scheduler.overcommit.cpu_peak import (
 from scheduler.overcommit.relatives import RELATIVES_MAX
 
 CORES = 8.0
-HARD, EASY = (1,), (2,)
+HARD = (1,)
+EASY = (2,)
 
 
 def peak(estimator, tasks):
@@ -29,8 +30,13 @@ class Node:
     """A node with unlimited demand from tasks that request one core each. A quarter of the tasks are CPU-intensive."""
 
     def __init__(self, estimator, busy=lambda step: 1.0, seed=1):
-        self.estimator, self.busy, self.rng = estimator, busy, random.Random(seed)
-        self.live, self.number, self.over, self.ratios = {}, 0, [], []
+        self.estimator = estimator
+        self.busy = busy
+        self.rng = random.Random(seed)
+        self.live = {}
+        self.number = 0
+        self.over = []
+        self.ratios = []
 
     def step(self, step):
         self.live = {task: (end, share) for task, (end, share) in self.live.items() if end > step}
@@ -86,7 +92,8 @@ def test_unfamiliar_task_is_estimated_from_all_tasks_regardless_of_their_early_u
 
 def test_long_lived_task_is_estimated_at_its_daily_peak():
     def expected_at_night(life):
-        estimator, used = PeakEstimator(0.001), 0.0
+        estimator = PeakEstimator(0.001)
+        used = 0.0
         for step in range(2 * STEPS_PER_DAY + 216):
             used = 0.1 + 0.08 * math.sin(math.tau * step / STEPS_PER_DAY)
             estimator.learn(step, [Sample((task, step // life), EASY, 1.0, used) for task in range(20)], 8)
@@ -98,7 +105,9 @@ def test_long_lived_task_is_estimated_at_its_daily_peak():
 
 
 def test_prediction_exceeds_highest_correlated_burst():
-    estimator, rng, highest = PeakEstimator(0.001), random.Random(3), 0.0
+    estimator = PeakEstimator(0.001)
+    rng = random.Random(3)
+    highest = 0.0
     for step in range(2 * STEPS_PER_DAY):
         used = 0.1 * rng.uniform(2.0, 3.0) if step % 97 < 2 else 0.1
         estimator.learn(step, [Sample(task, EASY, 1.0, used) for task in range(20)], 8)
@@ -117,7 +126,8 @@ def test_growing_tasks_do_not_inflate_estimate_for_new_task():
 
 
 def test_overload_raises_later_predictions():
-    estimator, tasks = PeakEstimator(0.001), [(task, EASY, 1.0) for task in range(20)]
+    estimator = PeakEstimator(0.001)
+    tasks = [(task, EASY, 1.0) for task in range(20)]
     for step in range(STEPS_PER_DAY):
         estimator.learn(step, [Sample(task, EASY, 1.0, 0.1 + task % 3 / 10) for task in range(20)], 8)
     before = peak(estimator, tasks)

@@ -185,7 +185,8 @@ def test_placement_is_independent_of_report_order(loads):
     for position, cpu in loads:
         committed[NAMES[position]] = Resources(min(cpu + committed[NAMES[position]].cpu_milli, 1000), 0)
     reports = [report(name, 1, committed[name]) for name in NAMES]
-    forwards, backwards = view_of(*reports), view_of(*reversed(reports))
+    forwards = view_of(*reports)
+    backwards = view_of(*reversed(reports))
     assert forwards.place(Resources(100, 10), (), 3, 7) == backwards.place(Resources(100, 10), (), 3, 7)
 
 

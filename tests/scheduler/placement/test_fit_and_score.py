@@ -56,14 +56,17 @@ SHARES = st.lists(st.tuples(st.floats(0, 1), st.floats(0, 1)), min_size=2, max_s
 
 @given(SHARES)
 def test_scores_of_fitting_requests_are_between_0_and_1(pairs):
-    requested, free = tuple(min(pair) for pair in pairs), tuple(max(pair) for pair in pairs)
+    requested = tuple(min(pair) for pair in pairs)
+    free = tuple(max(pair) for pair in pairs)
     for policy in POLICIES.values():
         if policy.scorer is not None:
             assert -1e-9 <= policy.scorer(requested, free) <= 1 + 1e-9, policy.name
 
 
 def test_each_scorer_prefers_the_expected_node():
-    small, even, lopsided = (0.1, 0.1), (0.3, 0.3), (0.2, 0.4)
+    small = (0.1, 0.1)
+    even = (0.3, 0.3)
+    lopsided = (0.2, 0.4)
     assert balance(small, even) > balance(small, lopsided)
     assert norm(small, even) > norm(small, lopsided)
     assert dot_product(small, (0.5, 0.5)) > dot_product(small, even)

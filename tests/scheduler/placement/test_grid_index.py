@@ -73,7 +73,8 @@ def test_grid_index_picks_same_node_as_full_scan(world: int, steps: int):
 
 def test_batch_placement_matches_individual_placement():
     rng = random.Random(5)
-    finder, one_by_one = PlacementEngine(POLICIES["best-fit"], 200), PlacementEngine(POLICIES["best-fit"], 200)
+    finder = PlacementEngine(POLICIES["best-fit"], 200)
+    one_by_one = PlacementEngine(POLICIES["best-fit"], 200)
     nodes = {node.name: node for node in (node_of(rng, number) for number in range(1, 200))}
     for node in nodes.values():
         finder.update_node(node)
@@ -105,7 +106,8 @@ class CountedReads(list[int]):
 
 
 def test_batch_placement_on_idle_cluster_avoids_full_scan():
-    engine, size = PlacementEngine(POLICIES["best-fit"], 200), SIZES[0]
+    engine = PlacementEngine(POLICIES["best-fit"], 200)
+    size = SIZES[0]
     counted = engine._cpu = CountedReads()
     for number in range(1, 3001):
         node = Node(f"n{number}", number, Membership.ALIVE)

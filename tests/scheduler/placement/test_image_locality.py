@@ -22,7 +22,8 @@ from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
 
 digests = st.integers(0, 2**256 - 1).map(lambda number: f"sha256:{number:064x}")
-A, B = "sha256:" + "a" * 64, "sha256:" + "b" * 64
+A = "sha256:" + "a" * 64
+B = "sha256:" + "b" * 64
 
 
 def view(*, free_milli: dict[str, int], images: dict[str, list[str]]) -> ClusterView:

@@ -124,7 +124,8 @@ class Cluster:
             self.view.set_membership(f"n{number}", Membership.ALIVE, number)
 
     def report(self, number: int) -> None:
-        rng, size = self.rng, self.rng.choice(SIZES)
+        rng = self.rng
+        size = self.rng.choice(SIZES)
         self.sequence += 1
         labels = (("zone", rng.choice("ab")), *((("ssd", ""),) if rng.random() < 0.5 else ()))
         busy = rng.random() if rng.random() < 0.8 else 0.0
@@ -144,7 +145,8 @@ class Cluster:
         )
 
     def step(self) -> None:
-        rng, number = self.rng, self.rng.randrange(1, 60)
+        rng = self.rng
+        number = self.rng.randrange(1, 60)
         match rng.randrange(6):
             case 0:
                 self.report(number)
@@ -235,7 +237,8 @@ def test_placement_respects_capacity_and_constraints(policy: str) -> None:
 
 def test_best_candidate_nodes_are_listed_in_placement_order() -> None:
     cluster = Cluster(5, "best-fit", 5)
-    request, avoid = Resources(1, 1), set[str]()
+    request = Resources(1, 1)
+    avoid = set[str]()
     for name in cluster.view.best(request, (), 9, count=5):
         assert list(cluster.view.place(request, (), 1, 9, avoid=avoid)) == [name]
         avoid.add(name)

@@ -54,7 +54,8 @@ def spec(name: str = "web", tasks: int = 1, **placement: object) -> JobSpec:
 
 
 def test_affinity_tag_counts_follow_started_and_finished_tasks():
-    running_tags, others = RunningTags(), spec("db", labels=("tier=db",))
+    running_tags = RunningTags()
+    others = spec("db", labels=("tier=db",))
     for index in range(3):
         running_tags.add(AllocationId(1001, index, 1), SPEC)
     running_tags.add(AllocationId(2001, 0, 1), others)
@@ -119,7 +120,8 @@ def view_of(
 ) -> ClusterView:
     view = ClusterView("n1", 1, POLICIES["best-fit"], 5)
     for number, (name, jobs) in enumerate(jobs_by_node.items(), 1):
-        running_tags, size = RunningTags(), (sizes or {}).get(name, SIZE)
+        running_tags = RunningTags()
+        size = (sizes or {}).get(name, SIZE)
         for index, (job, job_spec) in enumerate(jobs):
             running_tags.add(AllocationId(job, index, 1), job_spec)
         view.update_report(
@@ -155,7 +157,8 @@ def test_soft_affinity_falls_back_when_preferred_nodes_are_full():
 @pytest.mark.parametrize("seed", range(20))
 def test_per_node_limit_includes_running_tasks(seed: int):
     rng = random.Random(seed)
-    limit, job = rng.randrange(1, 4), 42
+    limit = rng.randrange(1, 4)
+    job = 42
     job_spec = spec(per_node=limit)
     existing = {f"n{number}": [(job, job_spec)] * rng.randrange(0, limit + 1) for number in range(1, 8)}
     sizes = {name: Resources(rng.choice((150, 250, 1000)), 1024 * MIB) for name in existing}

@@ -99,7 +99,8 @@ def test_job_preference_precedes_headroom():
 
 
 def test_gang_prefers_the_switch_with_headroom_but_does_not_split_for_it():
-    first, second = (("switch", "a"),), (("switch", "b"),)
+    first = (("switch", "a"),)
+    second = (("switch", "b"),)
     mixed = [node(labels=first), node(0, 0, labels=first)]
     assert set(view_of(*mixed, node(labels=second)).place(TASK, (), 1, 0, gang_nodes=2)) == {"n1", "n2"}
     assert set(view_of(*mixed, *[node(labels=second)] * 3).place(TASK, (), 1, 0, gang_nodes=2)) < {"n3", "n4", "n5"}

@@ -78,7 +78,8 @@ def test_wide_job_starts_under_a_stream_of_small_jobs(selector: str, seed: int) 
     if selector == "overlap":
         small = wide = {"where": on_nodes("w1", *NODES["east"])}
     elif selector == "licence":
-        small, wide = {"licences": {"solver": 1}}, {"licences": {"solver": 3}}
+        small = {"licences": {"solver": 1}}
+        wide = {"licences": {"solver": 3}}
     else:
         small = wide = selection(selector, "east")
     west = selection(selector if selector in SELECTORS else "partition", "west")

@@ -77,7 +77,8 @@ def on(node: str, spec: JobSpec = TASK) -> JobSpec:
 
 
 def test_assignment_is_found_whenever_one_exists() -> None:
-    rng, nodes = random.Random(1), [Node(f"n{number}") for number in range(5)]
+    rng = random.Random(1)
+    nodes = [Node(f"n{number}") for number in range(5)]
     for _ in range(300):
         members = tuple(Resources(rng.randint(1, 3)) for _ in range(rng.randint(1, 4)))
         able = {(cpu, node.name) for cpu in (1, 2, 3) for node in nodes if rng.random() < 0.4}
@@ -101,7 +102,8 @@ def test_each_component_gets_its_own_size_and_is_reported_with_it() -> None:
 
 def test_later_jobs_cannot_delay_a_waiting_heterogeneous_job() -> None:
     cluster = MixedCluster({})
-    blocker, job = cluster.submit("n1", on("n2")), cluster.submit("n1", MIXED)
+    blocker = cluster.submit("n1", on("n2"))
+    job = cluster.submit("n1", MIXED)
     later = cluster.submit("n1", on("n1", replace(TASK, time_limit_s=1e6)))
     short = cluster.submit("n1", on("n1", replace(TASK, time_limit_s=8.0)))
     assert (cluster.running(job), cluster.starts(later), cluster.starts(short)) == ({}, 0, 1)

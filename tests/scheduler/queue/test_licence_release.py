@@ -8,7 +8,8 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence
 from tests.scheduler.queue.test_queue_leader_protocol import LeaderHarness, placements_in
 
-TOOL, ONE = "licence/tool", Resources(0, 0, (("tasks", 1),))
+TOOL = "licence/tool"
+ONE = Resources(0, 0, (("tasks", 1),))
 DRAWS = ((TOOL, ONE),)
 
 

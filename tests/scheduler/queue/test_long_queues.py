@@ -158,7 +158,9 @@ def test_array_of_100_000_is_one_record_until_its_tasks_start():
 
 
 def test_queue_tracks_oldest_job_across_adds_and_removes() -> None:
-    rng, queue, since_s = random.Random(1), PriorityQueue(lambda _: Scope(1)), dict[int, float]()
+    rng = random.Random(1)
+    queue = PriorityQueue(lambda _: Scope(1))
+    since_s = dict[int, float]()
     job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
     for step in range(5_000):
         job = rng.randrange(100)
@@ -172,7 +174,9 @@ def test_queue_tracks_oldest_job_across_adds_and_removes() -> None:
 
 
 def test_long_queue_stays_sorted_when_ranks_change() -> None:
-    rng, queue, ranks = random.Random(1), PriorityQueue(lambda _: Scope(1)), dict[int, Rank]()
+    rng = random.Random(1)
+    queue = PriorityQueue(lambda _: Scope(1))
+    ranks = dict[int, Rank]()
     job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
     for step in range(4 * SORTED_LIST_MIN):
         job = rng.randrange(2 * SORTED_LIST_MIN)
@@ -251,7 +255,8 @@ def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
 
 def test_reranking_is_done_in_slices_with_one_final_pass():
     leader, _ = leader_with_queue(20 * RERANK_BATCH_SIZE, 1, owners=3)
-    shares, passes = leader._parts.leader.waitlist.shares, leader.counts[Count.SCHEDULING_PASS]
+    shares = leader._parts.leader.waitlist.shares
+    passes = leader.counts[Count.SCHEDULING_PASS]
     charges = UsageCharges((("", "u0", 100.0), ("", "u1", 10.0), ("", "u2", 1.0)))
     leader.handle(2.0, MessagesReceived("n2", b"".join(encode([charges], 1 << 20))))
     now = 2.0

@@ -65,7 +65,8 @@ class RuleCluster(Cluster):
 
     def __init__(self, settings: dict[str, AnySetting], run_mean_s: float = 1e9) -> None:
         needs = ((requirement.label, requirement.values[0]) for requirement in requirements(SHAPES["heterogeneous"]))
-        labels, capacity = (*needs, (RANGES, RANGES_FOR_ALL)), Resources(1000, 1024 * MIB, (("gpu", 2),))
+        labels = (*needs, (RANGES, RANGES_FOR_ALL))
+        capacity = Resources(1000, 1024 * MIB, (("gpu", 2),))
         self.world = World(dataclasses.replace(plan(3, run_mean_s), labels=(labels,) * 3, capacities=(capacity,) * 3))
         self.world.begin()
         self.run(5.0)
@@ -124,7 +125,8 @@ def test_limit_blocks_job_until_capacity_is_released(rule: str, shape: JobSpec) 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_random_mix_of_shapes_respects_limits_and_finishes(seed: int) -> None:
-    rule, rng = list(LIMITS)[seed], random.Random(seed)
+    rule = list(LIMITS)[seed]
+    rng = random.Random(seed)
     cluster = RuleCluster(LIMITS[rule], run_mean_s=0.5)
     shapes = [
         replace(SHAPES["range"], array=ArrayRange(0, 59)),
@@ -166,7 +168,8 @@ def test_job_waits_for_its_dependency(shape: JobSpec) -> None:
 def test_higher_tier_starts_before_older_job(shape: JobSpec) -> None:
     cluster = RuleCluster({"partition/high": Partition(tier=10)})
     blocker = cluster.submit("n1", WHOLE_CLUSTER)
-    older, job = cluster.submit("n2", WHOLE_CLUSTER), cluster.submit("n3", queued(shape, partition="high"))
+    older = cluster.submit("n2", WHOLE_CLUSTER)
+    job = cluster.submit("n3", queued(shape, partition="high"))
     cluster.cancel(blocker)
     cluster.await_start(job, 15)
     assert not cluster.starts(older)

@@ -75,7 +75,8 @@ def test_share_factor_is_in_unit_interval_and_1_without_usage(charged: list[tupl
 
 @given(charges, st.integers(0, 7))
 def test_share_factor_is_independent_of_reporting_home(charged: list[tuple[str, str, float]], cut: int) -> None:
-    together, apart = FairShare(ClusterSettings()), FairShare(ClusterSettings())
+    together = FairShare(ClusterSettings())
+    apart = FairShare(ClusterSettings())
     together.on_usage_charges("n1", tuple(charged))
     apart.on_usage_charges("n1", tuple(charged[:cut]))
     apart.on_usage_charges("n2", tuple(charged[cut:]))
@@ -137,11 +138,13 @@ def test_queue_order_matches_fair_share_factors_after_incremental_reranking(
     monkeypatch.setattr(fair_share, "RERANK_BATCH_SIZE", 7)
     for module in (fair_share, waitlist):
         monkeypatch.setattr(module, "RERANK_THRESHOLD", 0.0)
-    rng, settings = random.Random(seed), ClusterSettings()
+    rng = random.Random(seed)
+    settings = ClusterSettings()
     pending_jobs = waitlist.Waitlist(
         make_shared(SchedulerConfig(), settings=settings), lambda _: True, lambda _: Scope(1)
     )
-    owners, version = [("a", "ana"), ("a", "eve"), ("b", "ben")], 0
+    owners = [("a", "ana"), ("a", "eve"), ("b", "ben")]
+    version = 0
     for step in range(300):
         account, user = rng.choices(owners, (6, 2, 1))[0]
         job, since_s = rng.randrange(1, 100), rng.uniform(0, 1e5)
@@ -267,7 +270,8 @@ def test_lighter_user_is_served_first_despite_later_submission() -> None:
 def test_undefined_account_is_shown_but_gets_no_share_until_defined() -> None:
     cluster = Cluster(nodes=2, run_mean_s=40.0, usage_interval_s=5.0)
     whole = msgspec.structs.replace(SPEC, request=Resources(1000, 64 * MIB), script=Script())
-    host, jobs = cluster.world.hosts["n2"], list[int]()
+    host = cluster.world.hosts["n2"]
+    jobs = list[int]()
     for sim_host in cluster.world.hosts.values():
         labels = (*sim_host.labels, (HOST, "scripts"))
         sim_host.post(ResourcesMeasured(sim_host.capacity, sim_host.capacity, Resources(), labels))
@@ -295,7 +299,8 @@ def test_undefined_account_is_shown_but_gets_no_share_until_defined() -> None:
 
 def test_usage_of_job_lost_in_ledger_repair_is_dropped_but_daily_totals_stay() -> None:
     home = Dispatcher()
-    lost, kept = home.submit(), home.submit()
+    lost = home.submit()
+    kept = home.submit()
     for node, id_ in home.requested_attempts():
         home.receive(node, Ended(id_, Result(exit_code=0, started_unix_s=1.0, ended_unix_s=2.0)))
     days = home.machine.usage()

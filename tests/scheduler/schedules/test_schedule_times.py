@@ -52,19 +52,21 @@ def random_field(rng: random.Random, low: int, high: int) -> tuple[str, str]:
 @pytest.mark.parametrize("seed", range(40))
 def test_random_expressions_match_systemd(seed: int):
     rng = random.Random(seed)
-    zone, since = rng.choice(ZONES), rng.randrange(unix("2026-01-01"), unix("2030-01-01"))
+    zone = rng.choice(ZONES)
+    since = rng.randrange(unix("2026-01-01"), unix("2030-01-01"))
     # Avoid the night hours in Berlin. Cron and systemd differ at daylight saving changes, which the tests below cover.
-    minute, hour = (
-        random_field(rng, 0, 59),
-        random_field(rng, 0, 23) if zone != "Europe/Berlin" else random_field(rng, 4, 23),
-    )
+    minute = random_field(rng, 0, 59)
+    hour = random_field(rng, 0, 23) if zone != "Europe/Berlin" else random_field(rng, 4, 23)
     if hour[0].startswith("*"):
         hour = ("5", "5")
-    day, month, weekday = random_field(rng, 1, 28), random_field(rng, 1, 12), ("*", "")
+    day = random_field(rng, 1, 28)
+    month = random_field(rng, 1, 12)
+    weekday = ("*", "")
     if rng.random() < 0.5:
         # If both the day of the month and the weekday are given, cron requires either and systemd requires both.
         number = rng.randrange(7)
-        day, weekday = ("*", "*"), (str(number), f"{['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat'][number]} ")
+        day = ("*", "*")
+        weekday = (str(number), f"{['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat'][number]} ")
     times = ScheduleTimes(f"{minute[0]} {hour[0]} {day[0]} {month[0]} {weekday[0]}", zone, 0)
     calendar = f"{weekday[1]}*-{month[1]}-{day[1]} {hour[1]}:{minute[1]}:00 {zone}"
     ours = next_times(times, since, 8)
@@ -101,7 +103,8 @@ def test_time_repeated_by_dst_fires_once():
 def test_last_and_next_agree_across_dst_changes(day: str, seed: int):
     rng = random.Random(seed)
     times = ScheduleTimes(f"{random_field(rng, 0, 59)[0]} {random_field(rng, 0, 6)[0]} * * *", "Europe/Berlin", 0)
-    begin, end = unix(f"{day}T12:00"), unix(f"{day}T12:00") + 30 * 3600
+    begin = unix(f"{day}T12:00")
+    end = unix(f"{day}T12:00") + 30 * 3600
     ahead = [begin]
     while ahead[-1] < end:
         ahead.append(times.next(ahead[-1]))

@@ -91,7 +91,8 @@ def test_only_majority_side_of_partition_runs_schedule():
     cluster.run(12)
     cluster.world.injector.inject(Fault(0, "partition", ("n1",), 100.0))
     cluster.run(60)
-    alone, others = cluster.show("n1"), cluster.show("n2")
+    alone = cluster.show("n1")
+    others = cluster.show("n2")
     assert alone.schedule.keeper == "n1" != others.schedule.keeper
     assert "waiting until a majority of the nodes is reachable" in alone.doing
     assert len(alone.schedule.runs) == 1 < len(others.schedule.runs)
@@ -239,7 +240,8 @@ def test_schedule_continues_after_clocks_were_two_hours_ahead(wrong):
         for name in wrong:
             cluster.world.hosts[name].set_clock(offset_s)
         cluster.run(duration_s)
-    now, run_times = cluster.world.hosts["n2"].unix(), cluster.run_times()
+    now = cluster.world.hosts["n2"].unix()
+    run_times = cluster.run_times()
     assert len(set(run_times)) == len(run_times)
     assert len([run_time for run_time in run_times if now - 31 < run_time <= now]) >= 3
     assert (run_times[-1] > now) == (len(wrong) == 3)

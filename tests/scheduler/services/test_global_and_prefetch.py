@@ -82,7 +82,9 @@ def test_instance_with_a_volume_runs_until_its_node_has_the_new_image(prefetches
     host = cluster.world.hosts["n1"]
     host.labels = (*host.labels, *([("images", "prefetch")] if prefetches else []))
     host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
-    files, old, new = Files(volumes=(Volume("data", "/d"),)), "sha256:" + "1" * 64, "sha256:" + "2" * 64
+    files = Files(volumes=(Volume("data", "/d"),))
+    old = "sha256:" + "1" * 64
+    new = "sha256:" + "2" * 64
     cluster.request(cluster.deploy_event(replace(version(1), files=files, image_digest=old)))
     cluster.until(lambda: cluster.healthy(1))
     cluster.request(cluster.deploy_event(replace(version(2), files=files, image_digest=new)))

@@ -19,7 +19,8 @@ from scheduler.core.rollout import (
 )
 
 STEP_S = 0.5
-START_S, LINGER_S = 2.0, 5.0
+START_S = 2.0
+LINGER_S = 5.0
 
 
 @dataclass
@@ -106,12 +107,15 @@ def test_rollout_converges_within_unavailability_and_surge_bounds(in_place: bool
         draw = random.Random(seed)
         nodes = FakeNodes(draw)
         before = draw.randint(1, nodes.total_slots)
-        replicas, at_once = draw.randint(1, nodes.total_slots), draw.randint(1, 3)
+        replicas = draw.randint(1, nodes.total_slots)
+        at_once = draw.randint(1, 3)
         goal = RolloutGoal(1, before, 1, proven=False)
         for _ in range(1000):
             if nodes.step(goal):
                 break
-        served, lowest, highest = nodes.serving(), before, 0
+        served = nodes.serving()
+        lowest = before
+        highest = 0
         assert served == before, seed
         goal = RolloutGoal(2, replicas, at_once, proven=False, served=served, in_place=in_place)
         for _ in range(2000):

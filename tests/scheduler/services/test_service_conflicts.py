@@ -81,7 +81,8 @@ def test_automatic_rollback_adds_no_writer(before: int) -> None:
 
 
 def test_update_that_adds_readers_submits_them_after_the_writer_has_stopped() -> None:
-    cluster, overlaps = cluster_with_a_writer(), []
+    cluster = cluster_with_a_writer()
+    overlaps = []
 
     def is_updated() -> bool:
         overlaps.append(any(instance.version == 2 for instance in cluster.show().instances) and "1" in running(cluster))

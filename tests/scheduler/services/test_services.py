@@ -206,7 +206,8 @@ def test_leaving_instance_runs_until_a_slow_node_has_rerouted_its_requests(monke
     cluster = ServiceCluster()
     cluster.request(cluster.deploy_event(version(1), 1))
     cluster.until(lambda: cluster.healthy(1))
-    slow, send = next(name for name in ("n2", "n3") if name != cluster.show().instances[0].node), Effects.send
+    slow = next(name for name in ("n2", "n3") if name != cluster.show().instances[0].node)
+    send = Effects.send
 
     def send_unless_announcement(fx: Effects, to: str, message: Any) -> None:
         if to != slow or not isinstance(message, NodeInstances):
@@ -495,7 +496,8 @@ def test_restart_creates_new_version_that_rollback_skips():
         cluster.deploy(number, replicas=2)
         cluster.until(lambda n=number: cluster.healthy(n))
     for number in (3, 4, 5):
-        before, seen = {instance.job for instance in cluster.show().instances}, []
+        before = {instance.job for instance in cluster.show().instances}
+        seen = []
         assert cluster.deploy(2, force_restart=True).service.version == number
         cluster.until(lambda n=number, s=seen: s.append(len(cluster.serving("n3"))) or cluster.healthy(n))
         assert not before & {instance.job for instance in cluster.show().instances}
@@ -573,7 +575,9 @@ def test_instances_with_writable_volume_are_replaced_in_place():
     files = Files(volumes=(Volume(name="data", target="/data", folder="web"),))
     cluster.request(cluster.deploy_event(replace(version(1), files=files), 3))
     cluster.until(lambda: cluster.healthy(1))
-    nodes, seen, versions = {instance.node for instance in cluster.show().instances}, [], []
+    nodes = {instance.node for instance in cluster.show().instances}
+    seen = []
+    versions = []
 
     def observe() -> None:
         seen.append(len(cluster.serving("n2")))
@@ -707,7 +711,8 @@ def test_new_controller_stops_an_instance_whose_home_crashed_while_migrating_it(
     cluster = ServiceCluster(2, lost_grace_s=3.0)
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
-    drained, table = cluster.world.hosts["n2"], cluster.agent("n2")._parts.services.table
+    drained = cluster.world.hosts["n2"]
+    table = cluster.agent("n2")._parts.services.table
     drained.post(Drain(None, drained.unix()))
     cluster.until(lambda: any(instance.id.attempt == 2 for _, instance in table.of_service(KEY)))
     cluster.world.hosts["n1"].crash()
@@ -816,7 +821,8 @@ def apply_random_event(cluster: ServiceCluster, draw: random.Random, down: dict[
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
 def test_service_converges_to_desired_state_after_random_faults(seed: int):
-    draw, down = random.Random(seed), dict[str, str]()
+    draw = random.Random(seed)
+    down = dict[str, str]()
     cluster = ServiceCluster(4, lost_grace_s=3.0, left_grace_s=20.0)
     cluster.deploy(1, replicas=3)
     for _ in range(12):
@@ -851,7 +857,8 @@ def test_instance_that_arrives_before_its_definition_is_not_taken_for_one_of_a_r
     cluster.request(RemoveService(KEY))
     cluster.advance(5)
     cluster.world.injector.inject(Fault(0, "partition", ("n3",), 60.0))
-    second, outdated = cluster.deploy(1).service.born, cluster.agent("n3")._parts.services.definitions
+    second = cluster.deploy(1).service.born
+    outdated = cluster.agent("n3")._parts.services.definitions
     assert outdated.get(KEY) is None
     assert (outdated.is_removed(KEY, first), outdated.is_removed(KEY, second)) == (True, False)
 

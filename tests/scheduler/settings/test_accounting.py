@@ -154,7 +154,8 @@ def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatc
 
 
 def test_cluster_without_qos_ignores_the_option_with_a_warning() -> None:
-    cluster, spec = RuleCluster({}), queued(TASK, qos="long")
+    cluster = RuleCluster({})
+    spec = queued(TASK, qos="long")
     assert check(cluster, spec).queueing.qos == ""
     assert [warning.code for warning in cluster.agent("n1").warnings("user", spec, 0.0)] == ["qos-ignored"]
 

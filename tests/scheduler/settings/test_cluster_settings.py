@@ -51,7 +51,8 @@ entries = st.builds(
 
 @given(st.lists(entries, max_size=30), st.integers(0, 1000))
 def test_merge_is_order_independent_and_idempotent(heard: list[SettingEntry], seed: int) -> None:
-    first, second = ClusterSettings(), ClusterSettings()
+    first = ClusterSettings()
+    second = ClusterSettings()
     first.merge(heard, NOW)
     shuffled = heard * 2
     random.Random(seed).shuffle(shuffled)
@@ -63,7 +64,8 @@ def test_merge_is_order_independent_and_idempotent(heard: list[SettingEntry], se
 
 @given(st.lists(entries, max_size=10), st.lists(entries, max_size=10))
 def test_digests_are_equal_exactly_when_settings_are_equal(left: list[SettingEntry], right: list[SettingEntry]) -> None:
-    first, second = ClusterSettings(), ClusterSettings()
+    first = ClusterSettings()
+    second = ClusterSettings()
     first.merge(left, NOW)
     second.merge(right, NOW)
     same = {entry.name: entry for entry in first.entries()} == {entry.name: entry for entry in second.entries()}
@@ -71,7 +73,8 @@ def test_digests_are_equal_exactly_when_settings_are_equal(left: list[SettingEnt
 
 
 def test_older_copy_does_not_resurrect_deleted_setting() -> None:
-    old, settings = ClusterSettings(), ClusterSettings()
+    old = ClusterSettings()
+    settings = ClusterSettings()
     written = settings.new_entry("licence/a", Licence(count=3), 1, NOW)
     old.merge([written], NOW)
     settings.merge([written], NOW)

@@ -90,7 +90,8 @@ def test_without_bursting_a_job_can_use_only_what_it_is_charged_for():
 
 @pytest.mark.parametrize("limit", [User(job_time_max_s=60), User(minutes_max={"cpu": 9})])
 def test_user_with_a_maximum_time_or_a_budget_needs_permission_for_a_service(limit: User):
-    rules, policy = rules_with(user__ana=limit), Policy(services=Allowed.UNLIMITED)
+    rules = rules_with(user__ana=limit)
+    policy = Policy(services=Allowed.UNLIMITED)
     with pytest.raises(OperatorRequired, match="service_users=ana"):
         user_bounds.check_new_work(rules, policy, "ana", SERVICE)
     user_bounds.check_new_work(rules, policy, "ben", SERVICE)

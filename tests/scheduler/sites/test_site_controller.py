@@ -731,9 +731,11 @@ def test_hostname_index_tracks_site_changes() -> None:
 
 
 def test_controller_with_most_recently_woken_container_wins_conflict() -> None:
-    one, other = SiteHarness(), SiteHarness()
+    one = SiteHarness()
+    other = SiteHarness()
     other.now = 500.0
-    old, new = awake(one), awake(other)
+    old = awake(one)
+    new = awake(other)
     (mine,) = one.controller.site_summaries()
     (theirs,) = other.call("on_peer_sites", RemoteSitesReported("n1", (mine,)))  # type: ignore[misc]
     one.call("on_peer_sites", RemoteSitesReported("n9", (theirs,)))

@@ -28,8 +28,10 @@ def container(share: float) -> object:
 
 
 def set_frozen(cluster: Cluster, job: int, frozen: bool) -> None:
-    host, id_ = cluster.world.hosts["n1"], AllocationId(job, 0, 1)
-    checks, allocation = cluster.world.checks, host.containers[id_].allocation
+    host = cluster.world.hosts["n1"]
+    id_ = AllocationId(job, 0, 1)
+    checks = cluster.world.checks
+    allocation = host.containers[id_].allocation
     (checks.asleep if frozen and is_site_job(allocation.spec) else checks.thawed)("n1", allocation)
     host.post(ContainerCondition(id_, Condition(frozen=frozen)))
     cluster.run(1)
@@ -148,14 +150,16 @@ def test_critical_memory_stops_resident_sleeping_sites_without_waiting_for_swap(
 
 @pytest.mark.parametrize("free_mib", [220, 60])
 def test_site_may_use_half_of_free_memory_regardless_of_site_count(free_mib: int) -> None:
-    cluster, site = Cluster(nodes=1, run_mean_s=1e6), container(1 / 64)
+    cluster = Cluster(nodes=1, run_mean_s=1e6)
+    site = container(1 / 64)
     assert isinstance(site, JobSpec)
     site = msgspec.structs.replace(site, limit=Resources(memory_bytes=256 * MIB))
     ids = [AllocationId(cluster.submit("n1", site), 0, 1) for _ in range(20)]
     cluster.run(2)
     for id_ in ids[:10]:
         set_frozen(cluster, id_.job, True)
-    handle, now = cluster.agent("n1").handle, cluster.world.kernel.now
+    handle = cluster.agent("n1").handle
+    now = cluster.world.kernel.now
     measured = handle(now, MemoryMeasured(free_mib * MIB, tuple((id_, 4 * MIB) for id_ in ids[10:])))
     woken = handle(now, WakeSiteTask(ids[9]))
     awake = (*ids[10:], ids[9]) if woken.answer else ids[10:]

@@ -55,7 +55,8 @@ def test_rerun_on_partitioned_host_is_not_attributed_to_host_with_same_name() ->
 
 
 def test_same_seed_gives_identical_trace() -> None:
-    first, second = run_world(3, traced=True), run_world(3, traced=True)
+    first = run_world(3, traced=True)
+    second = run_world(3, traced=True)
     assert first.trace == second.trace
     assert first.figures == second.figures
 

@@ -22,7 +22,8 @@ TIME_SLICE_S = 0.003
 EVENT_S = 0.000_15
 CALL_S = 0.000_45
 """The cost of a call between two agents, at each end. One call carries all messages that are waiting."""
-MESSAGE_S, MESSAGE_BYTE_S = 0.000_05, 0.000_000_1
+MESSAGE_S = 0.000_05
+MESSAGE_BYTE_S = 0.000_000_1
 ROW_S = 0.000_1
 """The cost of deciding on one ledger change and storing it."""
 RANGE_RESULT_S = 0.000_05
@@ -97,7 +98,8 @@ class BudgetedHost(Host):
         return cost_s + CALL_S * len(called - {self.name})
 
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]:
-        run_s, now_s = self.processor.run(COMMAND_S), self.unix()
+        run_s = self.processor.run(COMMAND_S)
+        now_s = self.unix()
         return run_s, Result(exit_code=0, started_unix_s=now_s, ended_unix_s=now_s + run_s)
 
 

@@ -111,7 +111,8 @@ class EtcdModel:
             unstarted = (
                 id_ for id_, member in self.members.items() if member.peer_url == host.peer_url and not member.name
             )
-            host.disk.data_of, host.disk.index = next(unstarted, ""), 0
+            host.disk.data_of = next(unstarted, "")
+            host.disk.index = 0
 
     def running(self) -> dict[str, EtcdHost]:
         """Return the hosts of the reachable members by ID."""
@@ -146,7 +147,8 @@ class EtcdModel:
         """Stop the members that cannot run, elect a leader and commit a write. Return False if a write was lost."""
         for host in self._hosts.values():
             if host.etcd_runs and (fault := self._exit_cause(host)):
-                host.etcd_runs, host.exit = False, fault
+                host.etcd_runs = False
+                host.exit = fault
         self.elect()
         followers = self.followers(self.leader)
         if not followers:

@@ -80,7 +80,8 @@ class _StarMembers(Members):
 
 class _BudgetedWorld(World):
     def __init__(self, plan: Plan, shared_cores: int, speed: float) -> None:
-        self._shared_cores, self._speed = shared_cores, speed
+        self._shared_cores = shared_cores
+        self._speed = speed
         self._shared: Processor | None = None
         self.budgeted: list[BudgetedHost] = []
         super().__init__(plan)
@@ -92,7 +93,8 @@ class _BudgetedWorld(World):
             available = 1 - BACKGROUND_SHARE * len(plan.nodes) / self._shared_cores
             self._shared = Processor(self.kernel, self._shared_cores, self._speed * max(0.1, available))
         processor = self._shared or Processor(self.kernel, capacity.cpu_milli // 1000, self._speed)
-        name, labels = plan.nodes[position], plan.labels[position]
+        name = plan.nodes[position]
+        labels = plan.labels[position]
         self.budgeted.append(BudgetedHost(self, name, position + 1, capacity, labels, 0.0, False, processor=processor))
         return self.budgeted[-1]
 
@@ -110,8 +112,10 @@ def run_array(
     scales all cores. `home` is the number of the array's home node, and node 1 is the queue leader.
     """
     names = tuple(f"n{number}" for number in range(1, nodes + 1))
-    capacities, labels = (Resources(1000 * slots, 1024 * MIB),) * nodes, (((RANGES, RANGES_FOR_ALL),),) * nodes
-    features, homes = FaultKinds(ranges=True), (names[home - 1],)
+    capacities = (Resources(1000 * slots, 1024 * MIB),) * nodes
+    labels = (((RANGES, RANGES_FOR_ALL),),) * nodes
+    features = FaultKinds(ranges=True)
+    homes = (names[home - 1],)
     plan = Plan(seed, names, homes, features, SchedulerConfig(), Link(), capacities, labels, 0.0, 0.0, limit_s)
     world = _BudgetedWorld(plan, shared_cores, speed)
     world.begin()
@@ -128,7 +132,8 @@ def run_array(
     (job,) = host.agent._parts.home.jobs.values()
     while (unfinished := job.waiting + len(job.live)) and world.kernel.now < start_s + limit_s:
         world.run_until(world.kernel.now + STEP_S)
-    finished, checks = tasks - unfinished, world.checks
+    finished = tasks - unfinished
+    checks = world.checks
     cpu_ms = 1000 * (sum(host.agent_cpu_s for host in world.budgeted) - idle_cpu_s)
     rate = finished / (world.kernel.now - start_s)
     return ArrayRun(

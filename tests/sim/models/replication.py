@@ -90,7 +90,8 @@ class ReplicationWorld:
             self._check(list(host.disk.location.members) == voters, f"{host.name} has an outdated location")
 
     def _is_redundant(self) -> bool:
-        running, members = self.etcd.running(), self.etcd.members
+        running = self.etcd.running()
+        members = self.etcd.members
         return len(members) == len(self.etcd.voters) >= MEMBERS and all(
             id_ in running
             and running[id_].peer_url == member.peer_url
@@ -157,7 +158,8 @@ class ReplicationWorld:
         self._holders = {home: holder if holder in joined else "" for home, holder in self._holders.items()}
 
     def _run_agent(self, host: EtcdHost, agent: AgentState) -> None:
-        disk, members = host.disk, self.etcd.list_members(host)
+        disk = host.disk
+        members = self.etcd.list_members(host)
         agent.has_joined = agent.has_joined or members is not None or not disk.location.etcd
         view = LocalView(
             location=disk.location,
@@ -203,7 +205,11 @@ class ReplicationWorld:
     @staticmethod
     def _discard(host: EtcdHost) -> None:
         disk = host.disk
-        disk.membership, disk.data_of, disk.is_damaged, host.etcd_runs, host.exit = None, "", False, False, None
+        disk.membership = None
+        disk.data_of = ""
+        disk.is_damaged = False
+        host.etcd_runs = False
+        host.exit = None
 
     def _join(self, host: EtcdHost, membership: EtcdMembership) -> None:
         if host.disk.membership is None or host.disk.membership.id != membership.id:
@@ -246,7 +252,8 @@ class ReplicationWorld:
         self._check(etcd.leader, f"{change} cost the quorum")
 
     def _continue_retirement(self, host: EtcdHost) -> None:
-        members, waited_s = self.etcd.list_members(host), self.now_s - self._retiring[host.name]
+        members = self.etcd.list_members(host)
+        waited_s = self.now_s - self._retiring[host.name]
         try:
             if members is None:
                 raise Refusal("etcd has no quorum.")  # noqa: TRY301
@@ -286,7 +293,10 @@ class ReplicationWorld:
 
     def _reboot(self, host: EtcdHost, longest_s: float = FAULT_MAX_S) -> None:
         """Power off a host for a while. The membership may change meanwhile."""
-        host.is_on, host.etcd_runs, host.agent, host.exit = False, False, None, None
+        host.is_on = False
+        host.etcd_runs = False
+        host.agent = None
+        host.exit = None
         self._later(lambda: self._start_agent(host), longest_s)
 
     def _stop_agent(self, host: EtcdHost) -> None:

@@ -42,7 +42,8 @@ def run_claims(seed: int) -> list[str]:
         replicas[name].store_newer([Entry(SKEW_MAX // 2, "")])
     claims = {name: VolumeClaim(KEY, name, NODES) for name in rng.sample(NODES, 3)}
     broadcasts: list[tuple[str, Entry]] = []
-    results, any_alone = {}, False
+    results = {}
+    any_alone = False
     while claims:
         if broadcasts and rng.random() < 0.5:
             name, entry = broadcasts.pop(rng.randrange(len(broadcasts)))
@@ -50,7 +51,8 @@ def run_claims(seed: int) -> list[str]:
             continue
         name, claim = rng.choice(sorted(claims.items()))
         any_alone = any_alone or claim.phase is Phase.DECIDE_ALONE
-        own, arbiter = replicas[name], replicas[claim.recipient]
+        own = replicas[name]
+        arbiter = replicas[claim.recipient]
         proposal = Entry(max((own.entry(KEY) or Entry(0, "")).version + 1, rng.randrange(SKEW_MAX)), name)
         request_lost, response_lost = (own is not arbiter and rng.random() < loss for _ in range(2))
         if not request_lost and not _node_of(arbiter) and arbiter.store_newer([proposal]):

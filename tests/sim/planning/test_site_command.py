@@ -41,7 +41,8 @@ def dump(directory: Path) -> str:
 
 
 def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_path: Path) -> None:
-    conf, output_dir = tmp_path / "slurm.conf", tmp_path / "made"
+    conf = tmp_path / "slurm.conf"
+    output_dir = tmp_path / "made"
     conf.write_text(CONF)
     words = [str(conf), "--sacct", dump(tmp_path), "-o", str(output_dir), "--report", str(tmp_path / "weeks.html")]
     done = CliRunner().invoke(site, [*words, "--json"])
@@ -65,7 +66,8 @@ def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_pat
 
 
 def test_report_starts_with_scenarios_and_ends_with_assumptions(tmp_path: Path) -> None:
-    conf, page = tmp_path / "slurm.conf", tmp_path / "weeks.html"
+    conf = tmp_path / "slurm.conf"
+    page = tmp_path / "weeks.html"
     conf.write_text(CONF)
     done = CliRunner().invoke(site, [str(conf), "--sacct", dump(tmp_path), "-o", str(tmp_path), "--report", str(page)])
     assert done.exit_code == 0, done.exception

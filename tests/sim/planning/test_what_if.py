@@ -57,7 +57,8 @@ class Cluster(Machines):
         pages = {}
         for name, host in self.hosts.items():
             assert host.agent is not None
-            after, copied = 0, []
+            after = 0
+            copied = []
             while True:
                 copied.append(decode_page(msgspec.json.encode(host.agent.snapshot(self.kernel.now, after, count))))
                 if copied[-1].next is None:
@@ -188,7 +189,8 @@ def test_cordoned_node_stays_cordoned() -> None:
 
 
 def test_snapshot_is_identical_when_paginated_and_after_round_trip(full: Cluster, tmp_path: Path) -> None:
-    whole, paged = full.snapshot(), full.snapshot(count=1)
+    whole = full.snapshot()
+    paged = full.snapshot(count=1)
     assert encode_live(whole) == encode_live(paged)
     write_live(tmp_path / "live.json", whole)
     assert read_live(tmp_path / "live.json") == whole
@@ -237,7 +239,8 @@ def command(*words: object) -> Result:
 
 
 def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_path: Path) -> None:
-    copy, jobs = tmp_path / "live.json", tmp_path / "jobs.json"
+    copy = tmp_path / "live.json"
+    jobs = tmp_path / "jobs.json"
     write_live(copy, full.snapshot())
     jobs.write_text('[{"argv": ["x"], "name": "extra", "cpu_milli": 1000, "time_limit_s": 60}]')
     words = ("--snapshot", copy, "--remove", "n2", "--add", "2xn1", "--job", jobs, "--ratio", "memory=2")

@@ -11,12 +11,14 @@ from sim.purchase.request import parse_wait_target
 from sim.replay.workload import DAY_S, Job, Workload
 
 METRIC = parse_wait_target("mean_wait<10m")
-PERIODS, JOBS = 12, 20
+PERIODS = 12
+JOBS = 20
 
 
 def history(factors):
     """Return a workload and simulated starts. The recorded waits of each period are longer by its factor."""
-    work, starts_s = Workload("site"), []
+    work = Workload("site")
+    starts_s = []
     for job in range(PERIODS * JOBS):
         submit_s = job * 28 * DAY_S / JOBS
         work.append(Job(job, submit_s, 60, 60, 1, 0))

@@ -18,7 +18,9 @@ from sim.traces.batch_trace import BatchTrace
 
 
 def history(peak_factor: int) -> Workload:
-    rng, work, time_s = Random(1), Workload("history"), 0.0
+    rng = Random(1)
+    work = Workload("history")
+    time_s = 0.0
     while time_s < 28 * DAY_S:
         work.append(Job(0, time_s, 3600.0, 3600.0, 1, 0))
         time_s += rng.expovariate(30 / DAY_S * (peak_factor if time_s // DAY_S % 7 == 0 else 1))

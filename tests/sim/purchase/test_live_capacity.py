@@ -49,10 +49,12 @@ def test_trend_of_services_continues_their_recorded_growth() -> None:
 
 def services_plan(cores: dict[str, int], replicas: int = 1, failures=None, **options) -> int:
     """Return the number of nodes to add to two with four cores each."""
-    cluster, findings = Cluster(2), Findings("live")
+    cluster = Cluster(2)
+    findings = Findings("live")
     for name, count in cores.items():
         cluster.submit(name, cores=count, kind=JobKind.SERVICE, array=ArrayRange(1, replicas) if replicas > 1 else None)
-    live, no_jobs = cluster.snapshot(), BatchTrace(sim.Workload("history"), 0, findings, {})
+    live = cluster.snapshot()
+    no_jobs = BatchTrace(sim.Workload("history"), 0, findings, {})
     today = sim.Scenario(no_jobs, batch_capacity(live, findings, has_jobs=False)[0], services=service_replicas(live))
     request = sim.PurchaseRequest([sim.parse_offer("new:cpu=4,memory=8G,price=1")], **options)
     plan = sim.plan_purchase(today, request, failures)

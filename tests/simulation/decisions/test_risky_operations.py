@@ -138,7 +138,8 @@ def test_removing_a_volume_that_a_held_job_mounts(shell: Shell) -> None:
     shell.start_cluster(HOSTS)
     shell.ok("wait", shell.submit("--volume", "awaited:/data", "--", "exit", 0))
     job = shell.submit("--hold", "--image", "busybox", "--volume", "awaited:/data", "--", "true")
-    words, danger = ("volume", "rm", "awaited"), f"get an empty one: job {job}"
+    words = ("volume", "rm", "awaited")
+    danger = f"get an empty one: job {job}"
     check_all_modes(shell, *words, danger=danger, has_effect=lambda: "awaited" not in volumes(shell))
 
 

@@ -177,7 +177,8 @@ def test_each_role_has_documented_permissions(shell: Shell) -> None:
     shell.start_cluster([HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})])
     callers = create_callers(shell)
     start_transfers(callers)
-    rows, mismatches = documented(), []
+    rows = documented()
+    mismatches = []
     requests = [request for request in REQUESTS if request != LOST]
     for request in sorted(requests, key=lambda request: any(word in request for word in LAST)):
         for role, cell in rows[_row(rows, request)][1].items():

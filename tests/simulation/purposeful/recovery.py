@@ -14,7 +14,9 @@ def _limited_jobs(script: Script, home: str, command: str) -> None:
 
 def recovery(script: Script) -> None:
     """Build up state, restart the home node, the leader or all agents, and submit jobs that the state must block."""
-    small, medium, large = script.small, script.medium, script.large
+    small = script.small
+    medium = script.medium
+    large = script.large
     script.set("user/bob", cpu_milli_max=200)
     script.set("user/ivo", minutes_max={"cpu": 0.25}, budget_decays=False)
     script.set("licence/solver", count=2)

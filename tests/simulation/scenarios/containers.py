@@ -9,7 +9,10 @@ from typing import NamedTuple
 from tests.simulation.cluster import Cluster, Run
 from tests.simulation.scenarios.table import Selector, Step
 
-STARTS, EXITS, FREEZES, THAWS = "+", "-", "~", "^"
+STARTS = "+"
+EXITS = "-"
+FREEZES = "~"
+THAWS = "^"
 
 
 class Event(NamedTuple):
@@ -58,7 +61,8 @@ def are_expected(events: list[Event], step: Step) -> bool:
     """Return whether exactly the step's events have happened, phase by phase."""
     remaining = [event for event in events if event.container.name not in step.ignored]
     for phase in step.phases:
-        candidates, remaining = remaining[: len(phase)], remaining[len(phase) :]
+        candidates = remaining[: len(phase)]
+        remaining = remaining[len(phase) :]
         for kind, selector in phase:
             matching = [event for event in candidates if event.kind == kind and selector.matches(event.container)]
             if not matching:

@@ -42,7 +42,8 @@ class MovedNames:
             if all(_provides(module, alias.name) for alias in statement.names):
                 continue
             imports = "; ".join(self._import_of(module, alias) for alias in statement.names)
-            first, end = statement.lineno - 1, statement.end_lineno or statement.lineno
+            first = statement.lineno - 1
+            end = statement.end_lineno or statement.lineno
             lines[first:end] = [""] * (end - first)
             lines[first] = " " * statement.col_offset + imports
         return "\n".join(lines)
@@ -54,7 +55,8 @@ class MovedNames:
         return self._modules.get(module, "") + dotted_name.removeprefix(module)
 
     def _import_of(self, module: str, alias: ast.alias) -> str:
-        name, local_name = alias.name, alias.asname or alias.name
+        name = alias.name
+        local_name = alias.asname or alias.name
         if _provides(module, name):
             return f"from {module} import {name} as {local_name}"
         if submodule := self._modules.get(f"{module}.{name}"):

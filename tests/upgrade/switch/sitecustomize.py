@@ -21,12 +21,15 @@ if _is_agent and "--first-start" in sys.argv and not Path(_code).samefile(Path(_
 
 
 def _shift_clock(offset_file: Path) -> None:
-    real_time, offset_s, read_s = time.time, 0.0, -1.0
+    real_time = time.time
+    offset_s = 0.0
+    read_s = -1.0
 
     def shifted_time() -> float:
         nonlocal offset_s, read_s
         if time.monotonic() > read_s + 0.5:
-            offset_s, read_s = float(offset_file.read_text()), time.monotonic()
+            offset_s = float(offset_file.read_text())
+            read_s = time.monotonic()
         return real_time() + offset_s
 
     time.time, time.time_ns = shifted_time, lambda: int(shifted_time() * 1e9)

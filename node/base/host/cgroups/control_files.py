@@ -21,7 +21,9 @@ Values = Mapping[str, str]
 
 A single value has the key "". A file with keyed lines has one entry per line. An empty mapping means no limit.
 """
-MEMORY_V1, MEMSW_V1, MEMORY_V2 = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.max"
+MEMORY_V1 = "memory.limit_in_bytes"
+MEMSW_V1 = "memory.memsw.limit_in_bytes"
+MEMORY_V2 = "memory.max"
 QUOTA_V1 = "cpu.cfs_quota_us"
 
 
@@ -97,7 +99,8 @@ class ControlWrite(msgspec.Struct, frozen=True):
 def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[ControlWrite]:
     """Yield the writes to `files` that change the limits from `old` to `new`, in the order that the kernel requires."""
     for file in files:
-        before, after = file.values(old), file.values(new)
+        before = file.values(old)
+        after = file.values(new)
         for key in sorted(before.keys() | after.keys()):
             if before.get(key) != after.get(key):
                 yield ControlWrite(file, key, after.get(key, file.unlimited), file.optional(new))

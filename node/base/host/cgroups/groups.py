@@ -212,11 +212,14 @@ class Cgroups:
         return None if plan is None else [(file.replace(NAME_PLACEHOLDER, name), text) for file, text in plan]
 
     def _compute_plan(self, limits: Limits, group: str) -> list[tuple[str, str]] | None:
-        name, changes, plan_writes = NAME_PLACEHOLDER, self._writes(Limits(), limits), []
+        name = NAME_PLACEHOLDER
+        changes = self._writes(Limits(), limits)
+        plan_writes = []
         if self._devices or any(change.key or change.file.listed or change.file.is_summed for change in changes):
             return None
         for change in changes:
-            controller, file = change.file.controller, change.file.names[0]
+            controller = change.file.controller
+            file = change.file.names[0]
             if self._is_unified(controller) or not self._root_has_file(controller, file):
                 if change.optional:
                     continue
@@ -265,7 +268,8 @@ class Cgroups:
         """
         inner = []
         for change in self._writes(Limits(), limits):
-            controller, file = change.file.controller, change.file.names[0]
+            controller = change.file.controller
+            file = change.file.names[0]
             file_exists = not change.optional or os.path.exists(f"{self._payload(controller, name)}/{file}")
             if change.child_text is not None and file_exists:
                 inner.append((self._is_unified(controller), file, change.child_text))
@@ -339,7 +343,8 @@ class Cgroups:
     def _select_writes(self, old: Limits, new: Limits) -> list[ControlWrite]:
         chosen: list[ControlWrite] = []
         for setting in CGROUP_SETTINGS:
-            v1, v2 = list(diff_writes(setting.v1, old, new)), list(diff_writes(setting.v2, old, new))
+            v1 = list(diff_writes(setting.v1, old, new))
+            v2 = list(diff_writes(setting.v2, old, new))
             applicable = self._filter_by_version(v1, False) or self._filter_by_version(v2, True)
             for unsupported in () if applicable else (*v2, *v1):
                 if not unsupported.optional:

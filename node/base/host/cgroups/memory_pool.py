@@ -22,14 +22,16 @@ from node.base.host.cgroups.usage import read_memory
 from node.base.host.cgroups.values import child_groups
 
 PAGE_BYTES = 4096
-RECLAIM_V2, SWAP_V2 = "memory.reclaim", "memory.swap.max"
+RECLAIM_V2 = "memory.reclaim"
+SWAP_V2 = "memory.swap.max"
 THROTTLE_DIVISOR = 4
 """On v2, a container is throttled when only 1/THROTTLE_DIVISOR of its headroom remains, so that its cap can be raised
 in time.
 """
 
 
-SWAPS, DISKS = Path("/proc/swaps"), Path("/sys/block")
+SWAPS = Path("/proc/swaps")
+DISKS = Path("/sys/block")
 
 
 class Swap(NamedTuple):
@@ -43,7 +45,8 @@ def read_swap(swaps: Path = SWAPS, disks: Path = DISKS) -> Swap:
     free = used = in_memory = 0
     for line in swaps.read_text(errors="replace").splitlines()[1:] if swaps.exists() else ():
         path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
-        free, used = free + (int(size_kib) - int(used_kib) << 10), used + (int(used_kib) << 10)
+        free = free + (int(size_kib) - int(used_kib) << 10)
+        used = used + (int(used_kib) << 10)
         if path.startswith("/dev/zram"):
             in_memory += int((disks / Path(path).name / "mm_stat").read_text().split()[2])  # mem_used_total
     return Swap(free, min(1.0, in_memory / used) if used else 0.0)
@@ -113,7 +116,8 @@ class MemoryPool:
         container can get more memory before it is killed. `firm` means that no more memory is available. A container is
         never killed for memory that it already uses.
         """
-        group, size_bytes = self._payload(name), min(size_bytes or limits.memory_bytes, limits.memory_bytes)
+        group = self._payload(name)
+        size_bytes = min(size_bytes or limits.memory_bytes, limits.memory_bytes)
         if not self._unified:
             with suppress(OSError):  # usage is already higher, as the next poll will see
                 write(group / MEMORY_V1, str(int(_page_aligned(size_bytes)) - PAYLOAD_MARGIN_BYTES))

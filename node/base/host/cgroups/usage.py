@@ -13,7 +13,8 @@ from typing import NamedTuple
 from node.base.host.cgroups.files import read
 from node.base.host.cgroups.layouts import Layout
 
-COUNTER_BYTES, STAT_BYTES = 256, 8192
+COUNTER_BYTES = 256
+STAT_BYTES = 8192
 RECLAIMABLE_V1 = ("total_inactive_file", "total_active_file")
 RECLAIMABLE_V2 = ("inactive_file", "active_file", "slab_reclaimable")
 """The memory.stat fields that count reclaimable memory in a group and its descendants."""

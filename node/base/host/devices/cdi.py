@@ -124,15 +124,18 @@ class DeviceKind(msgspec.Struct, frozen=True):
         return sorted(single, key=_natural_sort_key)
 
     def _contains(self, group: str, device: str) -> bool:
-        group_files, files = self.files[group], self.files[device]
+        group_files = self.files[group]
+        files = self.files[device]
         return files < group_files or whole_device(files) < whole_device(group_files)
 
     def _replaces(self, device: str, other: str) -> bool:
         """Return whether `device` shows that the GPU of `other` has since been divided differently with MIG."""
-        files, other_files = self.files[device], self.files[other]
+        files = self.files[device]
+        other_files = self.files[other]
         if device == other or whole_device(files) != whole_device(other_files):
             return False
-        origin, other_origin = self.origins[device], self.origins[other]
+        origin = self.origins[device]
+        other_origin = self.origins[other]
         if not is_slice(other_files):
             return origin >= other_origin
         return origin > other_origin and (origin.lists_all or not is_slice(files))
@@ -274,7 +277,8 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
 def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[HostFile]:
     """Yield the bind mounts. A library is also mounted under the names of its symlinks, which programs load it by."""
     for mount in mounts:
-        path, target = mount["hostPath"], mount["containerPath"]
+        path = mount["hostPath"]
+        target = mount["containerPath"]
         if (mount.get("type") or "bind") not in ("bind", "none"):
             skipped.add(f"{target} is not a bind mount")
             continue
@@ -292,6 +296,7 @@ def is_library(path: str) -> bool:
 
 
 def _links_to(path: str) -> list[str]:
-    directory, stem = os.path.dirname(path), os.path.basename(path).partition(".so")[0]
+    directory = os.path.dirname(path)
+    stem = os.path.basename(path).partition(".so")[0]
     links = (entry for entry in os.scandir(directory) if entry.name.startswith(f"{stem}.so") and entry.is_symlink())
     return sorted(entry.name for entry in links if os.path.realpath(entry.path) == os.path.realpath(path))

@@ -55,7 +55,8 @@ class DedicatedCores:
 
         `current` lists the CPUs that a recovered container runs on. The CPUs in `avoided` are chosen last.
         """
-        count, previous = min(request.cpus, len(self.cpus)), self.of(name) or tuple(current)
+        count = min(request.cpus, len(self.cpus))
+        previous = self.of(name) or tuple(current)
         self.release(name)
         is_valid = len(previous) == count and set(previous) <= set(self.cpus)
         cpus = self._assigned[name] = previous if is_valid else self._choose(count, request, avoided)
@@ -109,7 +110,8 @@ class DedicatedCores:
         def preference(node: int) -> tuple[bool, bool, bool, bool, int]:
             # Best fit keeps whole NUMA nodes free. If none is large enough, the largest involves the fewest others.
             size = sum(map(len, by_node[node]))
-            is_remote, socket_is_small = sockets[node] not in used_sockets, socket_sizes[sockets[node]] < needed
+            is_remote = sockets[node] not in used_sockets
+            socket_is_small = socket_sizes[sockets[node]] < needed
             return (
                 node not in request.near,
                 is_remote,
@@ -124,7 +126,8 @@ class DedicatedCores:
 def _pack(cores: list[list[int]], needed: int) -> list[int]:
     """Take up to `needed` CPUs from the free CPUs of each core. Whole cores go first, and the rest fills a used
     core."""
-    cores, taken = sorted(cores, key=len, reverse=True), list[int]()
+    cores = sorted(cores, key=len, reverse=True)
+    taken = list[int]()
     while cores and len(cores[0]) < needed - len(taken):
         taken += cores.pop(0)
     rest = needed - len(taken)

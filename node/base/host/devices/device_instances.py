@@ -185,7 +185,8 @@ def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
 def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterable[DeviceInstance]:
     match = _ENTRY.fullmatch(entry)
     assert match is not None
-    type, source = match[1] or "", match[2]
+    type = match[1] or ""
+    source = match[2]
     if source.startswith("/"):
         paths = source.split("+")
         edits, cdi_names = _describe_paths(paths, kinds)

@@ -14,7 +14,9 @@ import msgspec
 
 from node.base.host.devices.device_files import DRM, NVIDIA_GPU, is_slice, named
 
-NVIDIA, AMD, INTEL = "nvidia", "amd", "intel"
+NVIDIA = "nvidia"
+AMD = "amd"
+INTEL = "intel"
 PCI_VENDORS = {"0x10de": NVIDIA, "0x1002": AMD, "0x8086": INTEL}
 NVIDIA_GPUS = Path("/proc/driver/nvidia/gpus")
 DRM_DEVICES = Path("/sys/class/drm")

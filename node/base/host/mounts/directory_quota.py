@@ -22,8 +22,10 @@ _LIMIT_MAX_REFERENCED = 1
 _ATTRIBUTES = struct.Struct("=5I8x")
 _PROJECT_INHERIT = 0x200
 """The flag that makes new files below a directory inherit its project."""
-_QUOTACTL_FD, _SET_PROJECTS_QUOTA = 443, 0x800008 << 8 | 2
-_BLOCK_BYTES, _BLOCKS_ARE_SET = 1024, 1
+_QUOTACTL_FD = 443
+_SET_PROJECTS_QUOTA = 0x800008 << 8 | 2
+_BLOCK_BYTES = 1024
+_BLOCKS_ARE_SET = 1
 _PROJECT_ID_BASE = 1 << 31
 """The first project id that Fofoca uses. It is above the ids that operators assign to their own projects."""
 

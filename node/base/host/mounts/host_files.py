@@ -109,7 +109,8 @@ def remote_mounts_with(paths: Iterable[str]) -> set[str]:
 
 def top_level_entries() -> tuple[list[str], dict[str, str]]:
     """Return the top-level directories that containers see, and the top-level symlinks with their targets."""
-    directories, links = [], {}
+    directories = []
+    links = {}
     for entry in os.scandir("/"):
         if not SAFE_NAME.fullmatch(entry.name) or f"/{entry.name}" in PRIVATE_DIRECTORIES:
             continue

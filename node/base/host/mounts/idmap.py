@@ -84,7 +84,8 @@ def range_mapping(first_id: int, width: int, users: Iterable[int] = (), groups: 
 @lru_cache(maxsize=CACHE_SIZE_MAX)
 def _maps_with_identity_ids(first_id: int, width: int, identity_ids: tuple[int, ...]) -> tuple[IdMap, ...]:
     maps: list[IdMap] = []
-    next_id, runs = 0, _runs(sorted(set(identity_ids)), first_id)
+    next_id = 0
+    runs = _runs(sorted(set(identity_ids)), first_id)
     for low, high in runs:
         # With many runs, the gaps between them stay unmapped, so that the mapping fits.
         if next_id < min(low, width) and (not maps or len(runs) <= GAPS_MAX):
@@ -234,7 +235,8 @@ def _idmap_error(_device: int, directory: Path) -> str | None:
 
 def is_mounted(target: Path, source: Path) -> bool:
     try:
-        actual, expected = target.stat(), source.stat()
+        actual = target.stat()
+        expected = source.stat()
     except FileNotFoundError:
         return False
     return (actual.st_dev, actual.st_ino) == (expected.st_dev, expected.st_ino)

@@ -15,7 +15,9 @@ from pathlib import Path
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import mount_calls
 
-UPPER, MERGED, _KERNEL = ".upper", ".merged", ".kernel"
+UPPER = ".upper"
+MERGED = ".merged"
+_KERNEL = ".kernel"
 
 
 def mount_layers(directory: Path, layers: Sequence[Path]) -> Path:

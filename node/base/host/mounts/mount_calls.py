@@ -18,13 +18,28 @@ from typing import NamedTuple
 
 from node.base.host.durable_file import closing_fd
 
-_OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
-_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_NO_AUTOMOUNT, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x100, 0x800, 0x1000, 0x8000
+_OPEN_TREE = 428
+_MOVE_MOUNT = 429
+_OPENAT2 = 437
+_MOUNT_SETATTR = 442
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_AT_NO_AUTOMOUNT = 0x800
+_AT_EMPTY_PATH = 0x1000
+_AT_RECURSIVE = 0x8000
 _NOEXEC = 0x8
-_MS_UNBINDABLE, _MS_PRIVATE, _MS_SLAVE = 0x20000, 0x40000, 0x80000
-_OPEN_TREE_CLONE, _OPEN_TREE_CLOEXEC = 1, os.O_CLOEXEC
-_MOVE_MOUNT_F_EMPTY_PATH, _MNT_DETACH, _UMOUNT_NOFOLLOW = 4, 2, 8
-_RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS, _RESOLVE_BENEATH, _RESOLVE_CACHED = 0x02, 0x04, 0x08, 0x20
+_MS_UNBINDABLE = 0x20000
+_MS_PRIVATE = 0x40000
+_MS_SLAVE = 0x80000
+_OPEN_TREE_CLONE = 1
+_OPEN_TREE_CLOEXEC = os.O_CLOEXEC
+_MOVE_MOUNT_F_EMPTY_PATH = 4
+_MNT_DETACH = 2
+_UMOUNT_NOFOLLOW = 8
+_RESOLVE_NO_MAGICLINKS = 0x02
+_RESOLVE_NO_SYMLINKS = 0x04
+_RESOLVE_BENEATH = 0x08
+_RESOLVE_CACHED = 0x20
 
 RDONLY, NOSUID, NODEV, IDMAP, NOSYMFOLLOW = 0x1, 0x2, 0x4, 0x100000, 0x200000
 """Mount attributes for mount_setattr(2)."""
@@ -123,7 +138,8 @@ def has_mount_setattr() -> bool:
 
 def detach(target: Path) -> None:
     """Lazily unmount everything at `target`. Processes that use a mount keep it. Raises MountError on failure."""
-    path, private = os.fsencode(target), _mount_attr(0, _MS_PRIVATE, 0)
+    path = os.fsencode(target)
+    private = _mount_attr(0, _MS_PRIVATE, 0)
     while True:  # an automounter stacks its file system on its own mount
         # An earlier agent may have staged peers of the host's mounts. This call fails if `target` is not a mount point,
         # and umount2 reports every error that matters.

@@ -76,12 +76,14 @@ def make_points(root: VolumeRoot, owner: str, directory: str, points: Mapping[st
 
 def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:
     """Return a descriptor for a mount point. If it is missing, create it with the same owner as its parent."""
-    kind, created = stat.S_IFDIR if is_directory else stat.S_IFREG, False
+    kind = stat.S_IFDIR if is_directory else stat.S_IFREG
+    created = False
     with suppress(FileExistsError):
         os.mkdir(name, dir_fd=parent) if is_directory else os.mknod(name, kind | 0o600, dir_fd=parent)
         created = True
     with closing_fd(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)) as point:
-        status, parent_status = os.fstat(point), os.fstat(parent)
+        status = os.fstat(point)
+        parent_status = os.fstat(parent)
         if stat.S_IFMT(status.st_mode) != kind:
             raise OSError(0, f"{name} is not a {'directory' if is_directory else 'regular file'}")
         if created and status.st_uid == os.geteuid():  # another file may have been renamed to this path

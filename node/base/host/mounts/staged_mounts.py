@@ -101,7 +101,8 @@ class StagedMounts:
         """
         mount_point = self._new_mount_point(container)
         mount_calls.mount("tmpfs", mount_point, f"size={size_bytes},mode=755")
-        upper, work = mount_point / "upper", mount_point / "work"
+        upper = mount_point / "upper"
+        work = mount_point / "work"
         work.mkdir()
         upper.mkdir()
         os.chown(upper, owner, owner)

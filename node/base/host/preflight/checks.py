@@ -82,7 +82,8 @@ def _programs(host: HostView) -> Iterator[Finding]:
         yield finding(
             program, _presence(present), present, Severity.ERROR, "containers cannot start without this program", fix
         )
-    compiler, fix = host.can_compile(), _install(host, "gcc", "libc6-dev")
+    compiler = host.can_compile()
+    fix = _install(host, "gcc", "libc6-dev")
     meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
     yield finding("C compiler", _presence(compiler), compiler, Severity.ERROR, meaning, fix)
     if host.has_program("lxc-execute"):
@@ -139,7 +140,8 @@ def _directory_changes(host: HostView) -> Finding:
 
 def _layers(host: HostView) -> Finding:
     """Check that image layers in the data directory can be mounted in containers."""
-    name, data_directory = "image layers", host.data_directory
+    name = "image layers"
+    data_directory = host.data_directory
     if error := host.overlay_error(idmapped=False):
         meaning = f"containers cannot start with their files in {data_directory}"
         return Finding(

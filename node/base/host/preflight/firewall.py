@@ -66,7 +66,8 @@ def check_firewall(host: HostView) -> Iterator[Finding]:
 
 def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
     """Check one hook for the containers' traffic, and for published ports that are forwarded to other nodes."""
-    name, bridge = f"firewall, {hook}", host.bridge
+    name = f"firewall, {hook}"
+    bridge = host.bridge
     chains = [deny_chain.chain for deny_chain in closed if not _allows_bridge(bridge, deny_chain)]
     forwarding = [
         deny_chain.chain
@@ -101,7 +102,8 @@ def _accept_forwarded(host: HostView, chain: str) -> str:
 
 def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
     """Check the chains that admit other nodes only at certain ports."""
-    name, network = "firewall, nodes", host.nodes_network
+    name = "firewall, nodes"
+    network = host.nodes_network
     gossip = range(host.nodes_port, host.nodes_port + 1)
     missing: dict[str, None] = {}
     blocking: dict[str, None] = {}
@@ -144,7 +146,8 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
 
     The agent's own rules still restrict what containers can reach on the host (see node/network/rules.py).
     """
-    bridge, nodes = host.bridge, traffic == "nodes"
+    bridge = host.bridge
+    nodes = traffic == "nodes"
     if chain.startswith("inet firewalld "):
         family = "ipv6" if ":" in host.nodes_network else "ipv4"
         rule = f'rule family="{family}" source address="{host.nodes_network}" accept'
@@ -167,7 +170,8 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
 
 def _firewalld_zone_command(bridge: str) -> str:
     """Return the command that puts the containers' bridge in its own firewalld zone, open in both directions."""
-    directory, zones = "/etc/firewalld", '<ingress-zone name="ANY"/><egress-zone name="fofoca"/>'
+    directory = "/etc/firewalld"
+    zones = '<ingress-zone name="ANY"/><egress-zone name="fofoca"/>'
     zone = f'<zone target="ACCEPT"><interface name="{bridge}"/></zone>'
     policy = f'<policy target="ACCEPT">{zones}</policy>'
     return f"echo '{zone}' >{directory}/zones/fofoca.xml && echo '{policy}' >{directory}/policies/to-fofoca.xml"
@@ -190,7 +194,8 @@ def _deny_chains(ruleset: str) -> Iterator[_DenyChain]:
 
 def _all_rules(name: str, chains: Mapping[str, str]) -> str:
     """Return the rules of a chain and of all chains that are reachable from it."""
-    reached, pending = dict[str, str](), [name]
+    reached = dict[str, str]()
+    pending = [name]
     while pending:
         if (chain := pending.pop()) not in reached and chain in chains:
             reached[chain] = chains[chain]

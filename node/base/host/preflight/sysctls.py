@@ -35,7 +35,9 @@ def equal(expected: str) -> Callable[[str], bool]:
     return lambda value: value == expected
 
 
-_ERROR, _WARNING, _NOTE = Severity.ERROR, Severity.WARNING, Severity.NOTE
+_ERROR = Severity.ERROR
+_WARNING = Severity.WARNING
+_NOTE = Severity.NOTE
 _LEAKS = "local users, and containers if masking fails, can read information that helps to attack the kernel"
 SETTINGS = (
     SysctlCheck("user.max_user_namespaces", at_least(1_024), "65536", _ERROR, "every container needs a user namespace"),

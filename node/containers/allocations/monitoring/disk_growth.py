@@ -42,12 +42,15 @@ class DiskGrowth:
         net_change = sum(sizes.values()) - sum(self._sizes.values())
         of_others = max(0, self._free - free_before - net_change)
         if sum(of_tasks.values()) + of_others >= self._step(minimum):
-            self.of_tasks, self.of_others = of_tasks, of_others
+            self.of_tasks = of_tasks
+            self.of_others = of_others
         elif self.is_due(free_before, minimum):  # The free space has risen.
-            self.of_tasks, self.of_others = {}, 0
+            self.of_tasks = {}
+            self.of_others = 0
         else:
             return
-        self._free, self._sizes = free_after, sizes
+        self._free = free_after
+        self._sizes = sizes
 
     def _step(self, minimum: int) -> int:
         return max(1, minimum // SMALLEST_STEP_DIVISOR, (self._free - minimum) // STEP_DIVISOR)

@@ -26,7 +26,8 @@ from node.volumes.growth import GrowthMeter
 from scheduler.model.events import DiskMeasured, Event
 from scheduler.model.task import AllocationId
 
-POLL_INTERVAL_S, IDLE_S = 0.05, 1.0
+POLL_INTERVAL_S = 0.05
+IDLE_S = 1.0
 FASTEST_BYTES, FASTEST_FILES = 4 << 30, 200_000
 """The assumed maximum number of bytes and files that a task can write per second."""
 PAUSE_FACTOR = 10
@@ -77,7 +78,8 @@ class DiskWatch:
         self._reserve_bytes = reserve_bytes
         self._growth: dict[bool, DiskGrowth] = {}
         """The growth in bytes (False) and in files (True)."""
-        self._work, self._volumes = work, volumes
+        self._work = work
+        self._volumes = volumes
         self._runtime = runtime
         self._directory = directory
         self._low_bytes = low_bytes
@@ -105,7 +107,8 @@ class DiskWatch:
         shortage = self._shortage(self._statvfs(self._directory))
         if shortage is None or self._volumes is None or not _is_on_disk_of(self._volumes, self._directory):
             return
-        meter, scanned_at = GrowthMeter(self._volumes, files=shortage.counts_files), inf
+        meter = GrowthMeter(self._volumes, files=shortage.counts_files)
+        scanned_at = inf
         first_written = Counter(await self._runtime.meter.written_bytes())
         while (now := self._shortage(self._statvfs(self._directory))) and now.counts_files == shortage.counts_files:
             if now.free < REMEASURE_SHARE * scanned_at:

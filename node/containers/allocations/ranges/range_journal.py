@@ -35,7 +35,8 @@ class RangeJournal:
 
     def __init__(self, work: TaskRange, services: RunnerServices) -> None:
         workers = services.runtime.workers
-        self.work, self.indices = work, work.indices()
+        self.work = work
+        self.indices = work.indices()
         self.directory: RangeDirectory = workers.directory(str(work.id))
         self.long_running: dict[int, ContainerSpec] = {}
         self.worker_limits: dict[int, AdditionalLimits] = {}
@@ -44,7 +45,9 @@ class RangeJournal:
         """Whether a task whose container failed to start counts as unstarted, so that it gets an individual start."""
         self.start_error = ""
         """The reason for the last such failure."""
-        self._workers, self._output, self._host = workers, services.output, services.host
+        self._workers = workers
+        self._output = services.output
+        self._host = services.host
         self._network = services.network
         self._unstarted = set(range(len(self.indices)))
         self._running: dict[int, int] = {}
@@ -63,7 +66,9 @@ class RangeJournal:
                 log.warning("cannot store a task's output", allocation=name, why=str(error))
 
     def apply(self, entries: Iterable[JournalEntry], common: ContainerSpec) -> None:
-        ended, long_running, unstarted = [], [], []
+        ended = []
+        long_running = []
+        unstarted = []
         for entry in entries:
             if entry.step is JournalStep.LEFT:
                 self.worker_exited(entry.worker)  # mid-task if the disk was too full to record the exit
@@ -124,7 +129,8 @@ class RangeJournal:
         return msgspec.structs.replace(take_progress, slots=slots, cause=cause[:1000])
 
     def _result(self, entry: JournalEntry, common: ContainerSpec) -> Result:
-        exit_, name = entry.exit, self.name(entry.place)
+        exit_ = entry.exit
+        name = self.name(entry.place)
         if entry.step is JournalStep.ENDED:
             self._output.forget(name)
         if exit_.started_unix_s is None:

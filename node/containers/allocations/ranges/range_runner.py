@@ -205,7 +205,9 @@ class RangeRunner:
             run.containers.close()
 
     async def _build_common_spec(self, run: _Run) -> ContainerSpec:
-        work, runtime, images = run.journal.work, self._services.runtime, self._services.images
+        work = run.journal.work
+        runtime = self._services.runtime
+        images = self._services.images
         if self._services.hooks is not None and self._services.hooks.apply_to(work.spec):
             raise NeedsIndividualStart("this node runs a prolog or an epilog for each task")
         if work.spec.image_digest and "rootfs" in runtime.features:
@@ -241,7 +243,8 @@ class RangeRunner:
             del self._start_rates[next(iter(self._start_rates))]
 
     async def _run_workers(self, run: _Run, common: ContainerSpec) -> None:
-        all_workers, task_count = range(run.slots), len(run.journal.indices)
+        all_workers = range(run.slots)
+        task_count = len(run.journal.indices)
         batch_size = 1 if run.environment.need_containers else run.slots
         run.waiting.update(all_workers)
         async with trio.open_nursery() as nursery:
@@ -288,7 +291,9 @@ class RangeRunner:
         run.changed.set()
 
     async def _poll(self, run: _Run, common: ContainerSpec) -> None:
-        journal, exited, run.exited = run.journal, run.exited, []
+        journal = run.journal
+        exited = run.exited
+        run.exited = []
         entries = journal.directory.read_journal()
         if any(entry.step is JournalStep.WROTE for entry in entries):
             await trio.to_thread.run_sync(journal.store_output, entries)
@@ -334,7 +339,9 @@ class RangeRunner:
         self._services.limiter.release_worker(worker)
 
     async def _report(self, run: _Run, slots: int) -> None:
-        progress, previous_slots, run.slots = run.journal.take_progress(slots, run.cause), run.slots, slots
+        progress = run.journal.take_progress(slots, run.cause)
+        previous_slots = run.slots
+        run.slots = slots
         if run.containers is not None:
             await run.containers.release(progress)
             if not slots:

@@ -22,7 +22,9 @@ from scheduler.model.migrations import upgrade
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import TaskRange
 
-RANGE, INDEX, HOSTNAME = "range", "FOFOCA_TASK_INDEX", "HOSTNAME"
+RANGE = "range"
+INDEX = "FOFOCA_TASK_INDEX"
+HOSTNAME = "HOSTNAME"
 
 
 def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -> ContainerSpec:
@@ -56,7 +58,8 @@ def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
 
 def task_spec(common: ContainerSpec, allocation: Allocation, network: NetworkSpec | None = None) -> ContainerSpec:
     """Return the common spec with a task's own name, hostname, variables and network."""
-    variables, hostname = _task_variables(allocation), common.hostname
+    variables = _task_variables(allocation)
+    hostname = common.hostname
     if _has_own_hostname(common):
         hostname = hostname_of(allocation)
         variables |= {} if HOSTNAME in dict(common.env) else {HOSTNAME: hostname}
@@ -77,7 +80,8 @@ def _has_own_hostname(spec: ContainerSpec) -> bool:
 
 
 def _task_variables(allocation: Allocation) -> dict[str, str]:
-    spec, index = allocation.spec, str(allocation.id.index)
+    spec = allocation.spec
+    index = str(allocation.id.index)
     if spec.script is None or spec.array is None:
         return {} if any(name == INDEX for name, _ in spec.env) else {INDEX: index}
     number = str(slurm_job_id(allocation))

@@ -43,7 +43,9 @@ class TaskContainers:
     """The containers of one range's tasks. `remove_soon` removes a container and its network in the background."""
 
     def __init__(self, services: RunnerServices, work: TaskRange, remove_soon: Callable[[str], None]) -> None:
-        self._services, self._work, self._remove_soon = services, work, remove_soon
+        self._services = services
+        self._work = work
+        self._remove_soon = remove_soon
         self._network = services.network if work.spec.network not in ("none", HOST_NETWORK) else None
         self._prepared: set[int] = set()
         """The indices of the prepared tasks that have not been reported yet."""
@@ -90,7 +92,8 @@ class TaskContainers:
         Call this before the report is sent, because an unstarted task can return to this node under the same name.
         """
         self._prepared.difference_update(progress.long_running)
-        indices, unstarted = self._prepared.intersection(progress.indices()), set(progress.untouched)
+        indices = self._prepared.intersection(progress.indices())
+        unstarted = set(progress.untouched)
         self._prepared -= indices
         for index in indices:
             name = str(AllocationId(self._work.id.job, index, FIRST_ATTEMPT))

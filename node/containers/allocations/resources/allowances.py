@@ -55,7 +55,8 @@ class Allowances(msgspec.Struct, frozen=True):
 
     def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
         """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
-        requested, owner = allocation.spec.files, allocation.owner
+        requested = allocation.spec.files
+        owner = allocation.owner
         writes_to_node = not requested.root_volume or requested.has_work_directory  # a volume has its own quota
         return FileMounts(
             volumes=tuple(

@@ -69,7 +69,8 @@ class Grants(msgspec.Struct, frozen=True):
             await self.use_volumes(allocation.owner, allocation.spec)
         if allocation.spec.service is not None and "volumes" in features:
             allocation = await self.add_instance_volumes(allocation)
-        secrets, configs = allocation.spec.files.secrets, allocation.spec.files.configs
+        secrets = allocation.spec.files.secrets
+        configs = allocation.spec.files.configs
         if (secrets or configs) and "secrets" not in features:
             raise UnsupportedError(runtime, ("secrets",))
         directory = None
@@ -87,7 +88,8 @@ class Grants(msgspec.Struct, frozen=True):
             directory = await trio.to_thread.run_sync(
                 self.files.write, spec.name, contents, owners, spec.user_base, modes, groups
             )
-        files, privileges = self.allowances.files(allocation, directory), self.allowances.privileges(allocation)
+        files = self.allowances.files(allocation, directory)
+        privileges = self.allowances.privileges(allocation)
         if spec.systemd and allocation.spec.files.root_volume and allocation.spec.service is not None:
             configs = (*configs, POWEROFF_CONFIG, HALT_CONFIG)
             if spec.stop_signal == SYSTEMD_HALT:  # A drain or a host's shutdown must not count as the user's `halt`.

@@ -66,7 +66,8 @@ class HostGrants(msgspec.Struct, frozen=True):
 
         Raises NotAllowed, AccountMismatch or DevicesUnavailable.
         """
-        user, script = allocation.spec.user, allocation.spec.script or Script()
+        user = allocation.spec.user
+        script = allocation.spec.script or Script()
         system = allocation.spec.image == HOST_IMAGE
         text = await self.fetch(allocation.home, allocation.id.job) if script.text_at_home else script.text
         if user is None:
@@ -111,7 +112,8 @@ class HostGrants(msgspec.Struct, frozen=True):
 
         `assignable` lists the devices that only the jobs which request them may use. Raises AccountMismatch or OSError.
         """
-        job, user = allocation.spec, allocation.spec.user
+        job = allocation.spec
+        user = allocation.spec.user
         if not self.settings.is_login or user is None or spec.session is None:
             return spec
         # An administrator's token can borrow an account. The network is attached later, so the spec does not show it.
@@ -141,7 +143,8 @@ class HostGrants(msgspec.Struct, frozen=True):
             variables = MPI_OVER_IPV4 | variables
         variables[ISOLATION_VARIABLE] = SANDBOX
         if allocation.spec.script is not None:
-            start_s, limit_s = int(time.time()), allocation.spec.time_limit_s or UNLIMITED_S
+            start_s = int(time.time())
+            limit_s = allocation.spec.time_limit_s or UNLIMITED_S
             variables |= {"SLURM_JOB_START_TIME": str(start_s), "SLURM_JOB_END_TIME": str(start_s + int(limit_s))}
         if not self.agent:
             return tuple(variables.items())
@@ -150,17 +153,20 @@ class HostGrants(msgspec.Struct, frozen=True):
 
     def session(self, allocation: Allocation) -> Session | None:
         """Return the `Session` for a task's host user, or None if the task has no host user."""
-        user, script = allocation.spec.user, allocation.spec.script or Script()
+        user = allocation.spec.user
+        script = allocation.spec.script or Script()
         if user is None:
             return None
-        directory, values = script.directory or user.home, file_values(allocation, self.node)
+        directory = script.directory or user.home
+        values = file_values(allocation, self.node)
 
         def path(pattern: str) -> str:
             return os.path.join(directory, expand_file_pattern(pattern, values)) if pattern else ""
 
         output = script.stdout or (default_output(allocation) if script.has_text else script.stderr)
         if not runs_script(allocation):
-            script, output = Script(umask=script.umask), ""
+            script = Script(umask=script.umask)
+            output = ""
         return Session(
             uid=user.uid,
             gid=user.gid,

@@ -198,7 +198,8 @@ class ExecSessions:
 
     async def signal(self, containers: Sequence[str], name: str, target: SignalTarget) -> int:
         """Send a signal to containers, and return how many received it. Raises CallerError if none did."""
-        reached, reason = 0, ""
+        reached = 0
+        reason = ""
         for container in containers:
             async with self._signals.acquire(container):
                 try:

@@ -11,7 +11,8 @@ from node.base import lab_hints
 from node.containers.runtime.protocol import LogChunk, Stream
 from scheduler.model.task import Result
 
-LINES_MAX, LINE_LENGTH_MAX = 5, 160
+LINES_MAX = 5
+LINE_LENGTH_MAX = 160
 READ_BYTES = 2048
 CONTROL_SEQUENCE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|.)")
 
@@ -38,9 +39,11 @@ def with_last_lines(failure: Result, lines: str) -> Result:
 
 def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:
     size = read(name, stream, 0, 0).size
-    offset, data = max(0, size - READ_BYTES), b""
+    offset = max(0, size - READ_BYTES)
+    data = b""
     while (chunk := read(name, stream, offset, READ_BYTES)).data:
-        data, offset = data + chunk.data, chunk.offset + len(chunk.data)
+        data = data + chunk.data
+        offset = chunk.offset + len(chunk.data)
     lines = map(_sanitize, data.decode(errors="replace").splitlines())
     return [line for line in lines if line][-count:]
 

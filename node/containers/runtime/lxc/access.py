@@ -70,7 +70,8 @@ class LxcAccess(ProcessAccess):
     def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
         """Return the directory of the container that runs a task, the task's spec and the container's first process."""
         container = self._warm.container_of(name)
-        directory, spec = self._index.existing(container), self._index.existing(name).spec()
+        directory = self._index.existing(container)
+        spec = self._index.existing(name).spec()
         first = self.first_process(container)
         if spec is None or first is None:
             raise EnterError(name, "it is not running")
@@ -84,7 +85,8 @@ class LxcAccess(ProcessAccess):
 
     def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
         directory, spec, first = self._open_for_entry(name)
-        container, spec = directory.name, spec if other is None else _as_user(spec, other)
+        container = directory.name
+        spec = spec if other is None else _as_user(spec, other)
         workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
         variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
         command = [*self._program, "--native"] if is_native(spec) else [*self._program, "--with"] if variables else []

@@ -42,7 +42,8 @@ NOISE = (
     "Failed to setup the container",
     "Child process failed",
 )
-_ELF64, _PT_INTERP = b"\x7fELF\x02\x01", 3
+_ELF64 = b"\x7fELF\x02\x01"
+_PT_INTERP = 3
 
 
 def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:

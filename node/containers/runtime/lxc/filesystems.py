@@ -86,7 +86,8 @@ class ContainerFilesystems:
         lowers = self._lowers(spec, is_known=cached_plan is not None)
         paths = self._stage_host_directories(spec, self._base_paths(spec, lowers, joins))
         plan = cached_plan or self._plan(spec, paths)
-        files, volume_files = (*spec.host_files, *spec.files.configs), spec.files.volume_files
+        files = (*spec.host_files, *spec.files.configs)
+        volume_files = spec.files.volume_files
         file_mounts = tuple((file.path, target) for file, target in zip(files, plan.files, strict=True))
         file_mounts += tuple(
             (self._volume(spec, mount), to) for mount, to in zip(volume_files, plan.volume_files, strict=True)
@@ -229,7 +230,8 @@ class ContainerFilesystems:
         host.require(_known_paths(spec))
         etc_mounts: list[tuple[Path, str]] = []
         if requested.system:
-            agent, writable = self._root.parent, requested.remote_writable
+            agent = self._root.parent
+            writable = requested.remote_writable
             tree = self.staging.host_files(staged, agent, host, spec.ids, remote_writable=writable)
             host.require(_known_paths(spec))
             shutil.rmtree(paths.delta / "etc")
@@ -257,7 +259,10 @@ class ContainerFilesystems:
 
         `file_mounts` lists the single-file mounts.
         """
-        requested, base, name, stage = spec.files, spec.user_base, spec.name, self.staging
+        requested = spec.files
+        base = spec.user_base
+        name = spec.name
+        stage = self.staging
 
         def make_file_points_in(source: Path, target: str) -> None:
             inside = [(path, to.removeprefix(target)) for path, to in file_mounts if to.startswith(f"{target}/")]
@@ -281,7 +286,8 @@ class ContainerFilesystems:
             new_volumes.make_points(mount.root, mount.owner, mount.folder, points)
             yield source, target
         if requested.scratch is not None:
-            image, target = self._root / name / "scratch", next(targets)
+            image = self._root / name / "scratch"
+            target = next(targets)
             source = stage.scratch(name, image, requested.scratch.size_bytes, spec.command_host_ids)
             if target in WORLD_WRITABLE:
                 source.chmod(0o1777)

@@ -34,7 +34,8 @@ class CgroupFreezer(Freezer):
 
     async def _set_frozen(self, name: str, frozen: bool) -> None:
         """Freeze or thaw a container. A process in a system call freezes as soon as the call can be interrupted."""
-        directory, container = self._index.existing(name), self._warm.container_of(name)
+        directory = self._index.existing(name)
+        container = self._warm.container_of(name)
         if not directory.is_locked() or directory.started_unix_s() is None:
             raise FreezeError(name, "it is not running")
         try:

@@ -33,7 +33,8 @@ def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
 
 def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> None:
     """Write the job's script and the launcher's files to the job directory, which must exist."""
-    directory, owner = delta / launcher.JOB_DIRECTORY[1:], spec.user_base
+    directory = delta / launcher.JOB_DIRECTORY[1:]
+    owner = spec.user_base
     if spec.script:
         write_file(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
         os.symlink(Path(launcher.SCRIPT).name, directory / launcher.SCRIPT_ALIAS)

@@ -23,7 +23,8 @@ CACHE = "/etc/ld.so.cache"
 CONFIGURATION = "/etc/ld.so.conf.d/00-fofoca-driver.conf"
 CACHE_BYTES_MAX = 2 << 20
 NAME_BYTES_MAX = 255
-MAGIC, OLD_MAGIC = b"glibc-ld.so.cache1.1", b"ld.so-1.7.0"
+MAGIC = b"glibc-ld.so.cache1.1"
+OLD_MAGIC = b"ld.so-1.7.0"
 HEADER = struct.Struct("=20sIIB3xI12x")
 """The magic string, the number of entries, the size of the strings, the byte order and the offset of the extensions."""
 ENTRY = struct.Struct("=iIIIQ")

@@ -44,9 +44,11 @@ def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
 
     With the login profile, the user can raise both up to the agent's hard limits.
     """
-    hard, core = min(OPEN_FILES_HARD, open_files_max), Rlimit(name="core", soft=0)
+    hard = min(OPEN_FILES_HARD, open_files_max)
+    core = Rlimit(name="core", soft=0)
     if spec.login is not None:
-        hard, core_max = open_files_max, resource.getrlimit(resource.RLIMIT_CORE)[1]
+        hard = open_files_max
+        core_max = resource.getrlimit(resource.RLIMIT_CORE)[1]
         core = Rlimit(name="core", soft=0, hard=UNLIMITED if core_max == resource.RLIM_INFINITY else core_max)
     defaults = (core, Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
     requested = {rlimit.name for rlimit in spec.limits.rlimits}

@@ -23,7 +23,8 @@ from node.containers.runtime.lxc.paths import QUEUES, Line, LxcPaths
 from node.containers.runtime.lxc.rootfs_config import CGROUPS, TMPFS_OPTIONS, control_groups, mount_entry
 from node.containers.runtime.spec import ContainerSpec, Session
 
-RUN, HOST_RUN = "/run", "/run/.host"
+RUN = "/run"
+HOST_RUN = "/run/.host"
 SESSIONS = "/run/user"
 """This directory is private, because the socket of a user's systemd would start processes outside the job."""
 OWN_QUEUES = "/run/.mqueue"

@@ -60,7 +60,8 @@ class MaskedPaths:
 
     def files_and_directories(self, extra: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         if time.monotonic() - self._refreshed_s > CACHE_TTL_S:
-            self._refreshed_s, self._masked = time.monotonic(), {}
+            self._refreshed_s = time.monotonic()
+            self._masked = {}
         masked = self._masked.get(extra)
         if masked is None:
             masked = self._masked[extra] = files_and_directories(extra)

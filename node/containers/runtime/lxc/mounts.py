@@ -74,7 +74,8 @@ def plan(spec: ContainerSpec) -> MountPlan:
     if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
         memory[TEMPORARY] = tmp_bytes(spec)
     memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // (1 if spec.login else 2) or SHM_BYTES
-    workdir, taken = resolve(spec.workdir), (*KERNEL_MOUNTS, *staged, *memory)
+    workdir = resolve(spec.workdir)
+    taken = (*KERNEL_MOUNTS, *staged, *memory)
     workdir_exists = spec.session is not None or spec.host_folders is not None
     new_workdir = [] if workdir_exists or any(_is_in(workdir, target) for target in taken) else [workdir]
     job_files = [launcher.JOB_DIRECTORY] if spec.session or spec.script else []

@@ -14,7 +14,8 @@ from node.containers.runtime.lxc.paths import Line
 from node.containers.runtime.spec import OWN_ADDRESS, ContainerSpec
 from node.network.interface import NetworkSpec, host_end
 
-DIRECTORY_MODE, FILE_MODE = 0o755, 0o644
+DIRECTORY_MODE = 0o755
+FILE_MODE = 0o644
 MTAB = "mtab"
 """The link to /proc/mounts that Docker and Podman add to /etc if the image lacks it."""
 STUB_OPTIONS = "options timeout:3 attempts:4"
@@ -74,7 +75,8 @@ def _with_broadcast(address: str) -> str:
 
 def etc_files(spec: ContainerSpec) -> dict[str, str]:
     """Return the contents of the files that override the image's, by their name in /etc."""
-    hostname, network = spec.hostname or spec.name.replace(".", "-"), spec.network
+    hostname = spec.hostname or spec.name.replace(".", "-")
+    network = spec.network
     addresses = [network.address, *([network.address6] if network.address6 else [])] if network else ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
     gateway = (network and network.gateway) or "127.0.0.1"
@@ -94,7 +96,8 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
     Modes are set explicitly, because these directories are the container's / and /etc. Any existing files come from a
     reused layer that has no other changes (see directory_pool.py).
     """
-    owner, files = (spec.user_base, spec.user_base), etc_files(spec)
+    owner = (spec.user_base, spec.user_base)
+    files = etc_files(spec)
     with suppress(FileNotFoundError):
         if delta.parent.stat().st_uid != spec.user_base:
             # The kernel empties the work directory as the container's owner. If that fails, it mounts the overlay

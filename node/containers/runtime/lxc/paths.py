@@ -15,7 +15,8 @@ PROGRAM = "/dev/.fofoca-user"
 """The path of `LxcPaths.program` inside a container."""
 QUEUES = "/dev/mqueue"
 """The mount point of POSIX message queues. A reused container empties it after each task."""
-OPEN_FILES_SOFT, OPEN_FILES_HARD = 1024, 65_536
+OPEN_FILES_SOFT = 1024
+OPEN_FILES_HARD = 65_536
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,7 +123,8 @@ class LxcRuntime(Runtime):
         """
         unknown = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
         for lock in LXC_LOCKS.rglob(".*") if unknown else ():
-            name, directory = lock.name[1:], Path("/", lock.parent.relative_to(LXC_LOCKS))
+            name = lock.name[1:]
+            directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
             if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
                 raise CgroupError(
                     f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "

@@ -161,7 +161,8 @@ def _start_holder(pid: int) -> subprocess.Popen[bytes]:
 
 def _spawn_in_namespaces(*prefix: str) -> subprocess.Popen[bytes]:
     """Start a process in other namespaces. It runs until its stdin is closed or the agent exits."""
-    command, pipe = [*prefix, "--", *HOLDER_COMMAND], subprocess.PIPE
+    command = [*prefix, "--", *HOLDER_COMMAND]
+    pipe = subprocess.PIPE
     try:
         process = subprocess.Popen(
             command,

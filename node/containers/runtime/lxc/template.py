@@ -79,7 +79,8 @@ class LxcTemplate(Template):
 
     def __init__(self, prepared: PreparedContainer, cgroups: Cgroups) -> None:
         spec = prepared.spec
-        self.name, self._cgroup_root = spec.name, cgroups.root
+        self.name = spec.name
+        self._cgroup_root = cgroups.root
         self._common_variables = frozenset(name for name, _ in spec.env)
         self._own_files: list[str] = []
         entries = list(self._entries(prepared.directory, LAYER, network.etc_files(spec)))
@@ -108,7 +109,8 @@ class LxcTemplate(Template):
 
     def _entries(self, top: Path, path: str, etc: Mapping[str, str]) -> Iterator[str]:
         """Yield the entries of the file `layer` for `path` and everything below it."""
-        status, name = os.lstat(f"{top}/{path}"), path.removeprefix(f"{LAYER}/delta/etc/")
+        status = os.lstat(f"{top}/{path}")
+        name = path.removeprefix(f"{LAYER}/delta/etc/")
         kind = "d" if stat.S_ISDIR(status.st_mode) else "l" if stat.S_ISLNK(status.st_mode) else "e"
         if kind == "e" and name in etc:
             kind = "f"

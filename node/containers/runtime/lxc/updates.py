@@ -54,7 +54,9 @@ class LxcLimits(LimitUpdates):
         return self._cgroups.find_mismatch(spec.name, limits)
 
     def _change(self, old: ContainerSpec, new: ContainerSpec) -> None:
-        before, after, container = group_limits(old), group_limits(new), self._warm.container_of(old.name)
+        before = group_limits(old)
+        after = group_limits(new)
+        container = self._warm.container_of(old.name)
         self._warm.retire(old.name)
         try:
             self._cgroups.update(container, before, after)

@@ -135,7 +135,8 @@ class WarmContainers:
         )
         if container is None:
             return False
-        container.used_by, container.since_s = spec.name, trio.current_time()
+        container.used_by = spec.name
+        container.since_s = trio.current_time()
         self._guests[spec.name] = container
         return True
 
@@ -162,7 +163,8 @@ class WarmContainers:
 
     async def _wait_for_free(self, name: str, group: ReuseGroup) -> WarmContainer | None:
         """Wait for a busy container to become free. Return None if another container should be set up instead."""
-        waiter, started_s = Waiter(name), trio.current_time()
+        waiter = Waiter(name)
+        started_s = trio.current_time()
         group.waiting.append(waiter)
         try:
             while waiter.kept is None and not self._needs_container(group, trio.current_time() - started_s):
@@ -195,7 +197,8 @@ class WarmContainers:
         return not existing or starved_s >= self._set_up_s or group.used_s >= AMORTIZATION_FACTOR * self._set_up_s
 
     async def _create(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer | None:
-        group.setups_in_progress, group.used_s = group.setups_in_progress + 1, 0.0
+        group.setups_in_progress = group.setups_in_progress + 1
+        group.used_s = 0.0
         try:
             if not await trio.to_thread.run_sync(can_share, spec):
                 return None
@@ -212,7 +215,8 @@ class WarmContainers:
 
     async def _set_up(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer:
         program = PROGRAM if spec.login is None else launcher.PROGRAM
-        argv, pids_max = (program, "keep", *_cleanup_arguments(spec)), spec.pids_max and spec.pids_max + 1
+        argv = (program, "keep", *_cleanup_arguments(spec))
+        pids_max = spec.pids_max and spec.pids_max + 1
         # NOBODYS clears `reuse`, on which the default for /tmp depends.
         neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
         warm_spec = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
@@ -249,7 +253,9 @@ class WarmContainers:
         sequential in any case.
         """
         group = self._guests[name].group
-        group.used_s, group.freed_s, group.short = group.used_s + ran_s, trio.current_time() + next_poll_s, True
+        group.used_s = group.used_s + ran_s
+        group.freed_s = trio.current_time() + next_poll_s
+        group.short = True
 
     def hand_over(self, worker: str, name: str) -> None:
         """Transfer a worker's container to its long-running task `name`."""
@@ -271,7 +277,8 @@ class WarmContainers:
             trio.lowlevel.spawn_system_task(self._remove_idle)
 
     def _free(self, container: WarmContainer) -> None:
-        container.used_by, container.since_s = "", trio.current_time()
+        container.used_by = ""
+        container.since_s = trio.current_time()
         if not container.group.waiting:
             return
         if not self._is_reusable(container):

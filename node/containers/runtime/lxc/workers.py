@@ -19,9 +19,12 @@ from node.containers.runtime.workers import Directives, Template, Workers
 
 def guest_files(spec: ContainerSpec) -> Mapping[str, bytes]:
     """Return the files that a supervisor passes to a warm container to run a task."""
-    argv, env, files = spec.argv, spec.env, {}
+    argv = spec.argv
+    env = spec.env
+    files = {}
     if spec.session is not None:
-        argv, env = (launcher.PROGRAM, "run", launcher.SESSION_FILE), ()
+        argv = (launcher.PROGRAM, "run", launcher.SESSION_FILE)
+        env = ()
         files["session"] = launcher.encode_session(spec, spec.session)
     environment = {"PATH": DEFAULT_PATH, **dict(env), "container": "lxc"}  # as LXC sets it
     return {**files, "command": launcher.encode_command(argv, environment)}

@@ -25,7 +25,10 @@ def job(line, limit_s=600, output="/dev/null"):
 
 
 executor = JobExecutor.get_instance("slurm", config=CONFIG)
-good, bad, late, long = job("cat $PSIJ_NODEFILE", output="out"), job("exit 3"), job("sleep 600", 4), job("sleep 600")
+good = job("cat $PSIJ_NODEFILE", output="out")
+bad = job("exit 3")
+late = job("sleep 600", 4)
+long = job("sleep 600")
 for batch_job in (good, bad, late, long):
     executor.submit(batch_job)
 assert good.wait().state is JobState.COMPLETED
@@ -37,7 +40,8 @@ attached = Job()
 JobExecutor.get_instance("slurm", config=CONFIG).attach(attached, long.native_id)
 attached.wait(target_states=[JobState.ACTIVE])
 attached.cancel()
-cancelled, ended = long.wait(), late.wait()
+cancelled = long.wait()
+ended = late.wait()
 assert cancelled.state is JobState.CANCELED, cancelled
 assert ended.state is JobState.FAILED, ended
 assert "time limit" in ended.message

@@ -27,7 +27,9 @@ class Counter:
 
 executor = submitit.AutoExecutor(folder="logs/%j", cluster="slurm")
 executor.update_parameters(timeout_min=5, slurm_partition="all", mem_gb=0.2, slurm_comment="a test")
-counter, one, several = executor.submit(Counter()), executor.submit(add, 1, 2), executor.map_array(add, [1, 2], [3, 4])
+counter = executor.submit(Counter())
+one = executor.submit(add, 1, 2)
+several = executor.map_array(add, [1, 2], [3, 4])
 assert one.result() == (3, one.job_id)
 results = [job.result() for job in several]
 assert [total for total, _ in results] == [4, 6]

@@ -66,7 +66,8 @@ def test_overcommitted_node_shares_the_least_used_cpus(cores: DedicatedCores) ->
 
 
 def test_no_cpu_is_assigned_twice_while_requests_fit(cores: DedicatedCores) -> None:
-    rng, held = random.Random(1), dict[str, tuple[int, ...]]()
+    rng = random.Random(1)
+    held = dict[str, tuple[int, ...]]()
     for number in range(1_000):
         count = rng.choice((1, 1, 2, 3, 8, 17))
         while sum(map(len, held.values())) + count > 32:
@@ -100,7 +101,9 @@ def recorded_cores(root: Path, layout: list[tuple[int, int, int]]) -> DedicatedC
 
 @pytest.mark.parametrize("layout", RECORDED.values(), ids=RECORDED)
 def test_job_stays_on_one_socket_of_a_recorded_machine(tmp_path: Path, layout: list[tuple[int, int, int]]) -> None:
-    cores, rng, held = recorded_cores(tmp_path, layout), random.Random(1), list[str]()
+    cores = recorded_cores(tmp_path, layout)
+    rng = random.Random(1)
+    held = list[str]()
     for number in range(300):
         count = 2 * rng.randint(1, len(layout) // 4)
         while len(cores.used()) + count > len(layout):

@@ -46,7 +46,8 @@ containerEdits:
 @pytest.fixture
 def described(tmp_path: Path) -> Path:
     """A directory of CDI specifications."""
-    lib, directory = tmp_path / "lib", tmp_path / "cdi"
+    lib = tmp_path / "lib"
+    directory = tmp_path / "cdi"
     lib.mkdir()
     directory.mkdir()
     (lib / "libcuda.so.535.1").touch()

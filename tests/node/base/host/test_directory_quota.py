@@ -35,7 +35,8 @@ def test_directory_cannot_grow_beyond_its_quota(tmp_path: Path, kind: str) -> No
     make, options = DISKS[kind]
     if shutil.which(make[0]) is None:
         pytest.skip(f"no {make[0]}")
-    disk, mounted = tmp_path / "disk", tmp_path / "mounted"
+    disk = tmp_path / "disk"
+    mounted = tmp_path / "mounted"
     mounted.mkdir()
     with disk.open("wb") as file:
         file.truncate(320 * MIB)

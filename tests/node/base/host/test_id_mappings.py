@@ -50,7 +50,8 @@ def test_volume_id_mapping_covers_only_the_configured_number_of_ids(
 @pytest.mark.parametrize("count", [64, 65, 128, 1024])
 def test_user_with_very_many_groups_keeps_all_of_them(lowest: int, step: int, count: int) -> None:
     """The kernel accepts less than one page of text and at most 340 lines."""
-    groups, first = range(lowest, lowest + step * count, step), 1_900_000_000
+    groups = range(lowest, lowest + step * count, step)
+    first = 1_900_000_000
     mapping = range_mapping(first, WIDTH, (), groups)
     assert all(mapping.host_group(gid) == gid for gid in groups)
     assert len("".join(f"{group.on_disk} {group.on_host} {group.count}\n" for group in mapping.groups)) < 4096

@@ -142,7 +142,8 @@ def test_sample_is_cheap_and_plausible() -> None:
 
 
 def test_cpu_busy_time_excludes_idle_and_iowait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    stat, now_s = tmp_path / "stat", [1000.0]
+    stat = tmp_path / "stat"
+    now_s = [1000.0]
     (tmp_path / "meminfo").symlink_to("/proc/meminfo")
     monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
     monkeypatch.setattr("node.base.host.inventory.time.monotonic", lambda: now_s[0])
@@ -167,15 +168,19 @@ def test_pressure_is_read_if_kernel_provides_it(tmp_path: Path) -> None:
 
 
 def test_cpu_usage_is_averaged_between_samples(monkeypatch: pytest.MonkeyPatch) -> None:
-    busy_s, now_s = [100.0], [1000.0]
+    busy_s = [100.0]
+    now_s = [1000.0]
     monkeypatch.setattr("node.base.host.inventory._busy_s", lambda: busy_s[0])
     monkeypatch.setattr("node.base.host.inventory.time.monotonic", lambda: now_s[0])
     sampler = UsageSampler()
-    busy_s[0], now_s[0] = 103.0, 1002.0
+    busy_s[0] = 103.0
+    now_s[0] = 1002.0
     assert sampler.sample().cpu_milli == 1500
-    busy_s[0], now_s[0] = 109.0, 1002.01
+    busy_s[0] = 109.0
+    now_s[0] = 1002.01
     assert sampler.sample().cpu_milli == 1500, "a hundredth of a second says nothing"
-    busy_s[0], now_s[0] = 103.0, 1004.0
+    busy_s[0] = 103.0
+    now_s[0] = 1004.0
     assert sampler.sample().cpu_milli == 0
 
 

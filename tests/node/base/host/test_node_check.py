@@ -215,7 +215,8 @@ def test_restricted_user_namespaces_need_apparmor_4(host: HostView) -> None:
 
 
 def test_fix_enables_disabled_feature_instead_of_installing_it(host: HostView) -> None:
-    mounts, enforce = host.root / "proc/self/mounts", host.root / "sys/fs/selinux/enforce"
+    mounts = host.root / "proc/self/mounts"
+    enforce = host.root / "sys/fs/selinux/enforce"
     mounts.write_text("/dev/sda1 / ext4 rw,relatime 0 0\n")
     enforce.unlink()
     assert findings_of(host)["lxcfs"].fix == "apt-get install lxcfs"

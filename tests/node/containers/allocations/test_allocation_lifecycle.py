@@ -239,7 +239,8 @@ async def test_stopping_unknown_container_reports_exit_immediately(disk: Disk, n
 async def test_restarted_agent_adopts_running_containers_and_reports_exited_ones(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
-    ended, long_running = task(1), task(2)
+    ended = task(1)
+    long_running = task(2)
     held = [disk.allocation("sleep", "10", "7", id=ended), disk.allocation("sleep", "100", id=long_running)]
     async with trio.open_nursery() as first:
         runner = disk.create_runner(first)
@@ -281,7 +282,8 @@ async def test_unstarted_container_is_set_up_again_after_agent_restart(
 async def test_allocation_that_may_have_run_is_not_started_after_host_reboot(
     disk: Disk, autojump_clock: trio.abc.Clock
 ) -> None:
-    unseen, ended = task(1), task(2)
+    unseen = task(1)
+    ended = task(2)
     held = [disk.allocation("exit", "0", id=unseen), disk.allocation("sleep", "1", "7", id=ended)]
     async with trio.open_nursery() as first:
         disk.create_runner(first).start(held[1])

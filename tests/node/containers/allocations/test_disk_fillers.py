@@ -41,7 +41,9 @@ def disk_with(used_mib: int) -> os.statvfs_result:
     ],
 )
 async def test_only_the_task_that_fills_the_disk_is_stopped(writes, victims, nursery, autojump_clock):
-    node, sizes_mib, stopped = Node(), Counter(), []
+    node = Node()
+    sizes_mib = Counter()
+    stopped = []
     tasks = {"a": node.run(), "b": node.run()}
 
     async def disk_usage(*, files):
@@ -75,7 +77,8 @@ async def test_oldest_large_logs_are_deleted_until_enough_is_free(tmp_path, low_
         with (tmp_path / name / "stdout").open("wb") as stdout:
             stdout.truncate(100 * MIB if age else 10)
         os.utime(tmp_path / name, (age, age))
-    output, shortages = OutputStore(tmp_path, 100, 4 * GIB), []
+    output = OutputStore(tmp_path, 100, 4 * GIB)
+    shortages = []
 
     async def disk_usage(*, files):
         return {}

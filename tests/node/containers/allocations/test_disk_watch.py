@@ -21,7 +21,8 @@ class Disk:
     """A fake `statvfs` for a disk with 100 GiB and a million inodes."""
 
     def __init__(self) -> None:
-        self.free_bytes, self.free_files = 50 << 30, 900_000
+        self.free_bytes = 50 << 30
+        self.free_files = 900_000
 
     def __call__(self, directory: Path) -> os.statvfs_result:
         return SimpleNamespace(  # type: ignore[return-value]
@@ -34,7 +35,9 @@ class Disk:
 
 
 async def test_container_disk_usage_is_reported_only_when_space_is_low(tmp_path: Path) -> None:
-    runtime, disk, measurements = ProcessRuntime(tmp_path, (sys.executable,)), Disk(), []
+    runtime = ProcessRuntime(tmp_path, (sys.executable,))
+    disk = Disk()
+    measurements = []
     for name in ("1001.0.1", ".2001.3.1.removed", ".spare.1", "kept.5001.0.1"):
         (tmp_path / "containers" / name / "fs").mkdir(parents=True)
         (tmp_path / "containers" / name / "fs" / "fill").write_bytes(b"x" * 3 * MIB)
@@ -54,7 +57,8 @@ async def test_container_disk_usage_is_reported_only_when_space_is_low(tmp_path:
         sizes = dict(measurements[0].tasks)
         assert sizes.keys() == {AllocationId(1001, 0, 1), AllocationId(2001, 3, 1)}
         assert all(3 * MIB <= size < 4 * MIB for size in sizes.values())
-        disk.free_bytes, disk.free_files = 50 << 30, LOW_FILES - 1
+        disk.free_bytes = 50 << 30
+        disk.free_files = LOW_FILES - 1
         with trio.fail_after(60):
             while not measurements[-1].counts_files:
                 await trio.sleep(0.05)
@@ -64,7 +68,8 @@ async def test_container_disk_usage_is_reported_only_when_space_is_low(tmp_path:
 
 
 async def test_work_directory_counts_toward_its_task(tmp_path: Path, nursery: trio.Nursery) -> None:
-    runtime, disk = ProcessRuntime(tmp_path, (sys.executable,)), Disk()
+    runtime = ProcessRuntime(tmp_path, (sys.executable,))
+    disk = Disk()
     (tmp_path / "work/1001.0.1").mkdir(parents=True)
     (tmp_path / "work/1001.0.1/fill").write_bytes(b"x" * MIB)
     disk.free_bytes = 0
@@ -80,7 +85,8 @@ async def test_slow_measurement_is_repeated_early_only_if_disk_keeps_filling(
         await trio.sleep(1)
         return {}
 
-    disk, measurements = Disk(), []
+    disk = Disk()
+    measurements = []
     disk.free_bytes = 800 * MIB
     nursery.start_soon(
         DiskWatch(SimpleNamespace(meter=SimpleNamespace(disk_usage=slow_usage)), tmp_path, 1 << 30, disk).run,
@@ -96,11 +102,14 @@ async def test_slow_measurement_is_repeated_early_only_if_disk_keeps_filling(
 
 
 async def test_only_a_volume_that_grows_on_a_low_disk_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
-    runtime, disk, volumes = ProcessRuntime(tmp_path, (sys.executable,)), Disk(), tmp_path / "volumes"
+    runtime = ProcessRuntime(tmp_path, (sys.executable,))
+    disk = Disk()
+    volumes = tmp_path / "volumes"
     for name in ("idle", ".instance-7-0a"):
         (volumes / "ana" / name).mkdir(parents=True)
         (volumes / "ana" / name / "old").write_bytes(b"x" * 2 * MIB)
-    disk.free_bytes, measurements = 900 * MIB, []
+    disk.free_bytes = 900 * MIB
+    measurements = []
     nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk, volumes=volumes).run, measurements.append)
     with trio.fail_after(60):
         while not (growing := [measurement.volumes for measurement in measurements if measurement.volumes]):

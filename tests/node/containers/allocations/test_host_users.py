@@ -114,7 +114,8 @@ def test_account_from_another_host_must_match_local_account() -> None:
 
 
 def test_only_successful_account_checks_are_cached() -> None:
-    accounts, user = Accounts(), HostUser(name="root", uid=0, gid=0)
+    accounts = Accounts()
+    user = HostUser(name="root", uid=0, gid=0)
     assert not accounts.recently_verified(user)
     accounts.verify(user)
     with pytest.raises(AccountMismatch):

@@ -82,7 +82,8 @@ async def test_system_containers_get_as_many_cores_as_their_cpu_limits_need(benc
     files = FileMounts(volumes=(VolumeMount(VolumeRoot("own", Path("/")), "ana", "box", ROOT_MOUNT, True),))
     for name, limit_milli in (("2.0.1", 1500), ("3.0.1", 3000)):
         await bench.start(name, Limits(), files=files, cpu_limit_milli=limit_milli)
-    first, second = bench.cores("2.0.1"), bench.cores("3.0.1")
+    first = bench.cores("2.0.1")
+    second = bench.cores("3.0.1")
     assert (len(first), len(second), len({0, 1, *first, *second})) == (2, 3, 7)
     await bench.start("4.0.1", Limits(), cpu_limit_milli=1500)
     assert len(bench.cores("4.0.1")) == 6

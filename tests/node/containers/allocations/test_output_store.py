@@ -82,7 +82,8 @@ def test_slurm_job_steps_are_stored_with_container_output(tmp_path: Path, logs: 
 
 def test_truncated_stream_retains_head_and_tail_at_original_offsets(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 30)
-    head, tail = os.urandom(300_000), os.urandom(500_000)
+    head = os.urandom(300_000)
+    tail = os.urandom(500_000)
     logs.write("1.0.1", "stdout", (0, head), (500_000, tail))
     adopt(store, logs, "1.0.1")
     assert store.read("1.0.1", "stdout", 0, 1 << 20) == LogChunk(0, head, 1_000_000)
@@ -91,7 +92,8 @@ def test_truncated_stream_retains_head_and_tail_at_original_offsets(tmp_path: Pa
 
 
 def test_oldest_outputs_are_evicted_by_count_and_by_bytes(tmp_path: Path, logs: Logs) -> None:
-    by_count, by_bytes = OutputStore(tmp_path / "a", 3, 1 << 20), OutputStore(tmp_path / "b", 100, 3_100)
+    by_count = OutputStore(tmp_path / "a", 3, 1 << 20)
+    by_bytes = OutputStore(tmp_path / "b", 100, 3_100)
     for index in range(10):
         logs.write(f"{index}.0.1", "stdout", (0, b"z" * 1000))
         adopt(by_count, logs, f"{index}.0.1")

@@ -44,8 +44,10 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lxc]
 
-JOB, SINGLE_JOB = 7001, 8001
-BRIDGE, SUBNET = f"ffrange{os.getpid() % 100_000}", "10.213.11.0/27"
+JOB = 7001
+SINGLE_JOB = 8001
+BRIDGE = f"ffrange{os.getpid() % 100_000}"
+SUBNET = "10.213.11.0/27"
 MIB = 1 << 20
 
 

@@ -33,7 +33,8 @@ from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import requirements
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES
 
-KEY, OTHER = b"k" * 32, b"o" * 32
+KEY = b"k" * 32
+OTHER = b"o" * 32
 PLAINTEXT = b"hunter2"
 
 
@@ -221,7 +222,8 @@ def test_insufficient_free_disk_is_node_fault_so_other_nodes_are_tried(tmp_path:
 
 @pytest.mark.root
 def test_volume_without_idmapped_mounts_is_not_offered(tmp_path: Path) -> None:
-    memory, disk = tmp_path / "memory", tmp_path / "disk"
+    memory = tmp_path / "memory"
+    disk = tmp_path / "disk"
     memory.mkdir()
     disk.mkdir()
     mount_calls.mount("ramfs", memory)

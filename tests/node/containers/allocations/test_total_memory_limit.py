@@ -8,7 +8,8 @@ from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 
 
 async def test_lower_limit_is_set_once_the_tasks_fit(nursery, autojump_clock):
-    used_bytes, limits = 500, []
+    used_bytes = 500
+    limits = []
     throttler = SimpleNamespace(used_bytes=lambda: used_bytes, set_total_limit=limits.append)
     nursery.start_soon(MemoryWatch(throttler, 400, lambda: 400, {}.get).run, list, [].append)
     await trio.sleep(5)

@@ -68,7 +68,8 @@ class _Container:
     def plan(self, at_s: float, ending: Exit) -> None:
         """Schedule the container's exit at `at_s`, unless an earlier exit is already scheduled."""
         if at_s < self.ends_at_s:
-            self.ends_at_s, self.ending = at_s, ending
+            self.ends_at_s = at_s
+            self.ending = ending
             self.wake()
 
     def set_time_limit(self, now_s: float) -> None:

@@ -140,7 +140,8 @@ def test_every_limit_is_written_on_cgroup_v2() -> None:
 
 @pytest.mark.parametrize("unified", [False, True])
 def test_removed_limit_is_reset(unified: bool) -> None:
-    applied, freed = written(unified, ALL), written(unified, Limits(), ALL)
+    applied = written(unified, ALL)
+    freed = written(unified, Limits(), ALL)
     assert [file for file, _ in freed] == [file for file, _ in applied]
     assert not set(freed) & set(applied)
 
@@ -153,7 +154,8 @@ def test_unchanged_limit_is_not_rewritten(unified: bool) -> None:
 
 
 def test_v1_memsw_limit_grows_before_memory_limit_and_shrinks_after_it() -> None:
-    small, large = Limits(memory_bytes=1 << 20), Limits(memory_bytes=1 << 30)
+    small = Limits(memory_bytes=1 << 20)
+    large = Limits(memory_bytes=1 << 30)
     growing = order_memory_writes(changes(False, small, large), memsw_bytes=1 << 20)
     shrinking = order_memory_writes(changes(False, large, small), memsw_bytes=1 << 30)
     assert [write.file.names[0] for write in growing] == ["memory.memsw.limit_in_bytes", "memory.limit_in_bytes"]
@@ -217,7 +219,8 @@ def test_partially_failed_update_is_rolled_back(tmp_path: Path) -> None:
     (payload / "memory.max").write_text(str(1 << 20))
     (payload / "memory.swap.max").write_text("0")
     (payload / "pids.max").symlink_to("/dev/null")
-    old, new = Limits(memory_bytes=1 << 20, pids_max=5), Limits(memory_bytes=2 << 20, pids_max=6)
+    old = Limits(memory_bytes=1 << 20, pids_max=5)
+    new = Limits(memory_bytes=2 << 20, pids_max=6)
     with pytest.raises(CgroupError, match=r"pids\.max"):
         Cgroups("fofoca", fake_v2(tmp_path)).update("a", old, new)
     assert (payload / "memory.max").read_text() == str(1 << 20)

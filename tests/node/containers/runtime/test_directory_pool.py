@@ -96,13 +96,15 @@ def test_missing_container_directory_is_not_pooled_for_reuse(tmp_path: Path) -> 
 
 
 def test_modified_layer_is_deleted_without_following_symlinks(tmp_path: Path) -> None:
-    spares, outside = DirectoryPool(tmp_path / "pool"), tmp_path / "etc"
+    spares = DirectoryPool(tmp_path / "pool")
+    outside = tmp_path / "etc"
     (tmp_path / "pool").mkdir()
     outside.mkdir()
     (outside / "hosts").write_text("the host's")
     for number, wrote in enumerate(("etc/hosts", "etc/more", "link")):
         former = exited_container(tmp_path / "pool", f"{number}.0.1")
-        delta, work = former.path / "fs" / "delta", former.path / "fs" / "work" / "work"
+        delta = former.path / "fs" / "delta"
+        work = former.path / "fs" / "work" / "work"
         work.mkdir(parents=True)
         os.utime(former.path / "config", ns=(0, 0))  # Setup happened earlier.
         if wrote == "link":
@@ -138,7 +140,8 @@ def test_unmodified_layer_is_reused_and_xattr_counts_as_modification(tmp_path: P
 
 
 def test_layer_with_unreliable_timestamps_is_treated_as_modified(tmp_path: Path) -> None:
-    spares, second_ns = DirectoryPool(tmp_path), 1_000_000_000
+    spares = DirectoryPool(tmp_path)
+    second_ns = 1_000_000_000
     for number, clock in enumerate(("set back meanwhile", "of whole seconds")):
         former = exited_container(tmp_path, f"{number}.0.1")
         (former.path / "fs" / "delta" / "etc").mkdir()

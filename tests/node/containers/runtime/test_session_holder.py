@@ -26,7 +26,8 @@ class SessionClient:
     """A client for one session."""
 
     def __init__(self, holders: SessionHolders) -> None:
-        self.holders, self.token = holders, next(tokens)
+        self.holders = holders
+        self.token = next(tokens)
 
     async def start(self, *argv: str, tty: bool = False) -> SessionClient:
         await self.holders.start(self.token, argv, SESSION, ExecRequest(tty=tty, rows=30, columns=90))
@@ -40,10 +41,12 @@ class SessionClient:
 
         `out` is the part of stdout that the caller has already read.
         """
-        err, code = b"", RUNNING
+        err = b""
+        code = RUNNING
         while code == RUNNING:
             code, more, errors = await self.holders.request(self.token, READ, len(out), len(err), WAIT_S)
-            out, err = out + more, err + errors
+            out = out + more
+            err = err + errors
         await self.holders.request(self.token, END)
         return out, err, code
 

@@ -92,13 +92,15 @@ async def test_output_is_complete_at_default_limit_and_has_gap_one_byte_past_it(
 
 @pytest.mark.parametrize("lines", [100, 5_000, 30_000])
 async def test_large_output_retains_head_and_tail_within_limit(start: Start, lines: int) -> None:
-    bound, total = 16384, lines * 8
+    bound = 16384
+    total = lines * 8
     directory = start(f"seq -f %07.0f 1 {lines}", log_bytes=bound)
     await exit_of(directory)
     stored_bytes = sum(path.stat().st_size for path in directory.path.glob("stdout*"))
     assert stored_bytes <= bound
     assert stored_bytes == total or stored_bytes >= bound // 2
-    seen, offset = b"", 0
+    seen = b""
+    offset = 0
     while (chunk := read_log(directory.path, "stdout", offset, 1000)).data:
         for start_at in range(chunk.offset + (-chunk.offset % 8), chunk.offset + len(chunk.data) - 7, 8):
             line = chunk.data[start_at - chunk.offset :][:8]
@@ -111,7 +113,8 @@ async def test_large_output_retains_head_and_tail_within_limit(start: Start, lin
 
 
 async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start, tmp_path: Path) -> None:
-    bound, lines = 16384, 30_000
+    bound = 16384
+    lines = 30_000
     go = tmp_path / "go"
     directory = start(f"{until_exists(go)}; seq -f %07.0f 1 {lines}; echo end >&2", log_bytes=bound)
     await_reader(directory.path, "stdout", 0, 60)
@@ -135,7 +138,8 @@ async def test_attached_log_reader_gets_output_left_in_pipe_at_exit(start: Start
 
     The reader has read those segments, but not the output that follows.
     """
-    bound, lines = 16384, 8_000
+    bound = 16384
+    lines = 8_000
     os.mkfifo(go := tmp_path / "go")
     directory = start(f"read -r line <{go}; seq -f %07.0f 1 {lines}", log_bytes=bound)
     await_reader(directory.path, "stdout", 2 * bound, 60)
@@ -228,7 +232,8 @@ async def test_lock_is_held_exactly_while_supervisor_runs(start: Start, tmp_path
 
 
 async def test_silent_command_and_command_that_closes_pipes_both_exit(start: Start) -> None:
-    quiet, closing = start("exec >&- 2>&-; exit 5"), start("exit 6")
+    quiet = start("exec >&- 2>&-; exit 5")
+    closing = start("exit 6")
     assert (await exit_of(quiet)).exit_code == 5
     assert (await exit_of(closing)).exit_code == 6
 
@@ -348,9 +353,11 @@ def test_supervisor_in_another_pid_namespace_is_not_signalled_by_pid(tmp_path: P
 
 
 async def test_output_lines_are_timestamped(start: Start, tmp_path: Path) -> None:
-    second, third = tmp_path / "second", tmp_path / "third"
+    second = tmp_path / "second"
+    third = tmp_path / "third"
     line = f"echo first; {until_exists(second)}; echo second; {until_exists(third)}; echo third; printf rest"
-    earliest_ms, latest_ms = [now_ms()], []
+    earliest_ms = [now_ms()]
+    latest_ms = []
     directory = start(line, log_bytes=16384)
     for printed, gate in ((b"first\n", second), (b"first\nsecond\n", third)):
         await output(directory, len(printed))

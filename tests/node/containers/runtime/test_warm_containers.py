@@ -14,7 +14,8 @@ from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.spec import ContainerSpec, HostFolders, Session
 
 SET_UP_S = 0.3
-TASKS, CONCURRENCY = 100, 8
+TASKS = 100
+CONCURRENCY = 8
 
 
 @dataclass
@@ -74,7 +75,8 @@ def task(index: int) -> ContainerSpec:
 
 def element(index: int) -> ContainerSpec:
     """Return the spec of one element of a batch script's array. It has its own output file and an unknown duration."""
-    session, directories = Session(1000, 1000, stdout=f"/home/ana/{index}"), HostFolders(system=True)
+    session = Session(1000, 1000, stdout=f"/home/ana/{index}")
+    directories = HostFolders(system=True)
     return replace(task(index), tmpfs_bytes=0, session=session, host_folders=directories, host_network=True)
 
 
@@ -82,7 +84,9 @@ async def run_tasks(
     maker: FakeContainerFactory, task_s: float, tasks: int = TASKS, task: Callable[[int], ContainerSpec] = task
 ) -> float:
     """Run an array's tasks, `CONCURRENCY` at a time, and return the total duration in seconds."""
-    containers, slots, start_s = WarmContainers(maker), trio.CapacityLimiter(CONCURRENCY), trio.current_time()
+    containers = WarmContainers(maker)
+    slots = trio.CapacityLimiter(CONCURRENCY)
+    start_s = trio.current_time()
 
     async def run(index: int) -> None:
         async with slots:
@@ -129,7 +133,8 @@ async def test_many_short_tasks_get_one_warm_container_per_slot(
 async def test_cancelled_waiter_passes_warm_container_to_next_waiter(
     maker: FakeContainerFactory, autojump_clock: MockClock
 ) -> None:
-    containers, entered = WarmContainers(maker), []
+    containers = WarmContainers(maker)
+    entered = []
 
     async def enter(index: int, patience: trio.CancelScope) -> None:
         with patience:

@@ -60,7 +60,8 @@ async def test_ledger_location_survives_restart(tmp_path: Path) -> None:
 
 def test_certificates_derive_from_cluster_keys_and_survive_early_rotation_steps(tmp_path: Path) -> None:
     """When the new key becomes primary, other nodes may not trust its certificate authority yet."""
-    first, second = b"1" * 32, b"2" * 32
+    first = b"1" * 32
+    second = b"2" * 32
     assert write_certificates(tmp_path / "a", [first], "10.0.0.1")
     write_certificates(tmp_path / "b", [first], "10.0.0.2")
     assert verifies(tmp_path / "a", tmp_path / "b")
@@ -78,7 +79,8 @@ def verifies(presented: Path, trusted: Path, address: str = "127.0.0.1") -> bool
     """
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(presented / NODE_CERTIFICATE)
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     server = serving.wrap_bio(to_server, to_client, server_side=True)
     client = client_tls_context(str(trusted / AUTHORITIES)).wrap_bio(to_client, to_server, server_hostname=address)
     for side in (client, server, client):
@@ -106,7 +108,8 @@ async def test_concurrent_updates_leave_the_newest_location_on_disk(tmp_path: Pa
 
 
 def test_certificate_follows_an_address_change_and_keeps_its_authority(tmp_path: Path) -> None:
-    first, second = b"1" * 32, b"2" * 32
+    first = b"1" * 32
+    second = b"2" * 32
     write_certificates(tmp_path / "a", [first], "10.0.0.1")
     write_certificates(tmp_path / "b", [first], "10.0.0.2")
     write_certificates(tmp_path / "a", [second, first], "10.0.0.1")
