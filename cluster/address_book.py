@@ -149,8 +149,9 @@ class AddressBook:
     def detach(self, name: str) -> None:
         self.revision += 1
         local = self._local.pop(name, None)
-        for address in local.tasks[0].addresses if local else ():
-            self._owner_at.pop(address, None)
+        if local:
+            for address in local.tasks[0].addresses:
+                self._owner_at.pop(address, None)
 
     def _assign_mark(self, owner: str, mark: int) -> None:
         former_owners = [other for other, other_mark in self._marks.items() if other_mark == mark]

@@ -190,7 +190,9 @@ class Core:
 
     def version_for(self, alive: wire.Alive | None) -> int:
         """Return the highest protocol version that both sides support, or the greeting's for an unknown peer."""
-        return GREETING_PROTOCOL if alive is None else min(self.config.protocol_max, alive.protocol_max)
+        if alive is None:
+            return GREETING_PROTOCOL
+        return min(self.config.protocol_max, alive.protocol_max)
 
     def supports(self, lowest: int, highest: int) -> bool:
         """Return whether this node supports any protocol version from `lowest` to `highest`."""

@@ -135,7 +135,9 @@ class Gossip:
 
     def _handle_request(self, frame: wire.Frame) -> wire.Frame | None:
         if isinstance(frame, wire.Ping):
-            return wire.Ack(frame.sequence) if frame.target == self._core.short_id else None
+            if frame.target != self._core.short_id:
+                return None
+            return wire.Ack(frame.sequence)
         if isinstance(frame, wire.Compare | wire.Exchange):
             return self._anti_entropy.handle_request(frame)
         raise BadPacket("malformed", "received a reply instead of a request")

@@ -97,10 +97,16 @@ def corrected(record: Host | None, name: str, seen: Sighting | None, unix_s: flo
         stored_profile = record.profile if record is not None and record.host_id == seen.host_id else None
         return Host(name, seen.number, seen.host_id, profile=seen.profile or stored_profile)
     if record is None:
-        return Host(name, seen.number, seen.host_id) if seen is not None and seen.number else None
+        if seen is not None and seen.number:
+            return Host(name, seen.number, seen.host_id)
+        return None
     if record.state is HostState.ACTIVE:
-        return record if seen is not None else replace(record, state=HostState.EXPIRED, since_unix_s=int(unix_s))
-    return record if record.has_work or unix_s < record.since_unix_s + RETENTION_S else None
+        if seen is not None:
+            return record
+        return replace(record, state=HostState.EXPIRED, since_unix_s=int(unix_s))
+    if record.has_work or unix_s < record.since_unix_s + RETENTION_S:
+        return record
+    return None
 
 
 def removed(

@@ -66,7 +66,8 @@ class MemberStateMachine:
             return
         known = entry.alive
         if (alive.boot_epoch, alive.incarnation) <= (known.boot_epoch, known.incarnation):
-            core.rumours.mark_known(alive.name, wire.encode(alive), source) if core.rumours else None
+            if core.rumours:
+                core.rumours.mark_known(alive.name, wire.encode(alive), source)
             return
         restarted = alive.boot_epoch > known.boot_epoch
         moved = (alive.host, alive.port) != (known.host, known.port)
@@ -74,7 +75,10 @@ class MemberStateMachine:
             self._drop_state(alive.name)
         if entry.status == Status.SUSPECT:
             core.counters.suspicions_false += 1
-        reason = "restarted" if restarted else "refuted" if entry.status != Status.ALIVE else "new incarnation"
+        if restarted:
+            reason = "restarted"
+        else:
+            reason = "refuted" if entry.status != Status.ALIVE else "new incarnation"
         self._change(
             entry, Status.ALIVE, f"{reason} at {alive.host}:{alive.port}" if moved else reason, alive.name, alive
         )
@@ -258,7 +262,9 @@ class MemberStateMachine:
 
     def retention_s(self, status: Status) -> float:
         config = self._core.config
-        return config.forget_left_after_s if status == Status.LEFT else config.forget_after_s
+        if status == Status.LEFT:
+            return config.forget_left_after_s
+        return config.forget_after_s
 
     def _forget(self, entry: MemberEntry, status: Status, since_s: float) -> None:
         core = self._core

@@ -141,7 +141,9 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         new = replace(self, error=self.error or error, cancellation="" if error else self.cancellation)
         later = (number for number, rule in enumerate(self.rules) if number > self.position and new._runs(rule))
         new = replace(new, position=next(later, len(self.rules)))
-        return replace(new, payload=b"", memo={}, finished_unix_s=unix_s) if new.is_finished else new
+        if not new.is_finished:
+            return new
+        return replace(new, payload=b"", memo={}, finished_unix_s=unix_s)
 
 
 def overlapping(targets: Collection[str], operations: Iterable[Operation]) -> list[Operation]:

@@ -78,7 +78,9 @@ class VersionView:
             return Step.RISE
         if active == UNDECIDED:
             return self._first_step()
-        return Step.PROPOSE if not blockers and not self.held and self.me == min(self.agents) else Step.WAIT
+        if not blockers and not self.held and self.me == min(self.agents):
+            return Step.PROPOSE
+        return Step.WAIT
 
     def _has_older_host(self, blockers: Mapping[str, Blocker]) -> bool:
         return any(blockers.get(name) is Blocker.NOT_UPGRADED for name in self.hosts)

@@ -101,10 +101,12 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
     def __getattr__(name):
         from importlib import import_module
 
-        for module in _MODULES if name in __all__ else ():
-            if (value := getattr(import_module(f"fofoca.{module}"), name, None)) is not None:
-                globals()[name] = value
-                return value
+        if name in __all__:
+            for module in _MODULES:
+                value = getattr(import_module(f"fofoca.{module}"), name, None)
+                if value is not None:
+                    globals()[name] = value
+                    return value
         raise AttributeError(f"module 'fofoca' has no attribute {name!r}")
 
     def __dir__():

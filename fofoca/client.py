@@ -71,7 +71,9 @@ def _perform(cluster: Failover, step: Step) -> Any:
     if isinstance(step, Send):
         method, target, body, headers, timeout_s = step.request
         return cluster.agents(step.address).request(method, target, body, headers=headers, read_timeout_s=timeout_s)
-    return time.sleep(step.seconds) if isinstance(step, Sleep) else step.function()
+    if isinstance(step, Sleep):
+        return time.sleep(step.seconds)
+    return step.function()
 
 
 class Client:

@@ -103,13 +103,16 @@ def select_agents(
             raise ClientError("All nodes of the lab are stopped. Start one with `fofoca lab start NODE`.")
         return Agents(sockets, token or lab.token)
     # Processes inside a lab inherit the variable, but may not see the lab's record.
-    if (name := os.environ.get("FOFOCA_LAB")) and not (os.environ.get(IN_LAB) or os.environ.get("FOFOCA_JOB_ID")):
+    name = os.environ.get("FOFOCA_LAB")
+    if name and not (os.environ.get(IN_LAB) or os.environ.get("FOFOCA_JOB_ID")):
         raise ClientError(
             f"The lab {name} is not running. Start it with `fofoca lab up`, or unset FOFOCA_LAB to use another cluster."
         )
-    if (logins := read_logins()).current:
+    logins = read_logins()
+    if logins.current:
         return agents(logins.named(logins.current))
-    if (configured := preferences()).api:
+    configured = preferences()
+    if configured.api:
         return agents(Login((configured.api,), configured.token))
     return agents(Login((LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL), configured.token), NO_CLUSTER_HINT)
 
@@ -124,4 +127,6 @@ def _lab_address(lab: LabAccess, url: str) -> AgentAddress | None:
     node = next((node for node in lab.nodes if url in (node.url, node.outer_url)), None)
     if node is None:
         return None
-    return parse_address(node.url) if os.environ.get(IN_LAB) else AgentAddress(label=url, socket_path=node.socket)
+    if os.environ.get(IN_LAB):
+        return parse_address(node.url)
+    return AgentAddress(label=url, socket_path=node.socket)

@@ -87,12 +87,19 @@ def _find_uv(index: str) -> str:
                 f"error: The package index {url} does not exist in the task. "
                 "Correct its path, or use a directory that the tasks can read."
             )
-        trusted = ["--trusted-host", parts.netloc.rpartition("@")[2]] if parts.scheme == "http" else []  # as uv does
+        # as uv does
+        if parts.scheme == "http":
+            trusted = ["--trusted-host", parts.netloc.rpartition("@")[2]]
+        else:
+            trusted = []
         variables = {**os.environ, "PIP_INDEX_URL": url} if url else None
         if subprocess.call([python, "-m", "pip", "install", *options, *trusted, "uv"], env=variables) == 0:
             return os.path.abspath("tools/bin/uv")
     is_users_index = index not in ("", os.environ.get(OPERATORS_INDEX))
-    setting = "the index that you have named" if is_users_index else "python_index in policy/default"
+    if is_users_index:
+        setting = "the index that you have named"
+    else:
+        setting = "python_index in policy/default"
     sys.exit(  # The node of a sealed lab appends its own advice.
         "error: The installer uv cannot be downloaded, because the package index is unreachable from the nodes or "
         f"lacks it. Check {setting}, or add uv to the image. {_describe_index()}"

@@ -118,7 +118,8 @@ def build(
         digest = (yield from operations.tasks(status.id))[1][0].artifacts
         if digest and not (yield from operations.fetch(API.find_missing_files({"digests": [digest]})))["digests"]:
             return digest
-    if not (job_id := next((status.id for status in earlier if not status.is_finished), 0)):
+    job_id = next((status.id for status in earlier if not status.is_finished), 0)
+    if not job_id:
         yield from operations.cluster.transfer(partial(upload_archive, archive=source))
         job_id = yield from operations.submit_body(merged(job, {"name": name, "files": {"uploads": [source.digest]}}))
     return (yield from _follow(operations, job_id))

@@ -98,7 +98,8 @@ class Failover:
 
         def attempt(address: AgentAddress) -> Operation[ApiResponse[Decoded]]:
             nonlocal home, is_in_doubt
-            home = home if is_in_doubt else self._names[address]
+            if not is_in_doubt:
+                home = self._names[address]
             # The home node is always specified, because the address may belong to a load balancer.
             pinned = submission._replace(target=target(submission.target, {"home": home, "key": key}))
             try:
@@ -133,7 +134,8 @@ class Failover:
                 failures += 1
                 if is_sent and not repeatable and not isinstance(error, NoAgent):
                     raise
-                deadline = self.clock() + self._retry_s if deadline is None else deadline
+                if deadline is None:
+                    deadline = self.clock() + self._retry_s
                 tried_all = failures >= len(self.addresses)
                 # A cluster that has never responded is probably misconfigured, so that waiting would not help.
                 is_hopeless = not self._names or (isinstance(error, ApiProblem) and error.status == DISK_FULL)

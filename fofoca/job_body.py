@@ -64,7 +64,8 @@ def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:
 def _with_gpus(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options with `gpus` converted into the equivalent `extra`."""
     rest = dict(options)
-    if (gpus := rest.pop("gpus", None)) not in (None, 0):
+    gpus = rest.pop("gpus", None)
+    if gpus not in (None, 0):
         extra = _fields_of("extra", rest.get("extra")).get("extra", {})
         if any(name.partition(":")[0] == "gpu" for name in extra):
             raise InvalidArgument("gpus", gpus, 'Use either `gpus=` or a "gpu" entry in `extra=`, not both.')
@@ -87,7 +88,8 @@ def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any
 
 
 def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
-    if (row := FIELDS.get(ALIASES.get(keyword, keyword))) is None:
+    row = FIELDS.get(ALIASES.get(keyword, keyword))
+    if row is None:
         from difflib import get_close_matches
 
         close = get_close_matches(keyword, [*FIELDS, *ALIASES, "gpus"], 1)
@@ -98,7 +100,10 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     path, form, is_collection = row
     is_mapping = form in _MAPPING_FORMS and isinstance(value, Mapping)
     if (is_collection or form == "dependencies") and not is_mapping:
-        value = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else [value]
+        if isinstance(value, Iterable) and not isinstance(value, str | Mapping):
+            value = list(value)
+        else:
+            value = [value]
     if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(element, str) for element in value):
         raise InvalidArgument(keyword, "...", "Use a dictionary, or a list of strings as on the command line.")
     # An array is text on the command line, but Python also has ranges and lists for it.
@@ -119,7 +124,9 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any, _keyword: str) -> Any:
-    return [_path_as_text(element) for element in value] if isinstance(value, list) else _path_as_text(value)
+    if not isinstance(value, list):
+        return _path_as_text(value)
+    return [_path_as_text(element) for element in value]
 
 
 def _text(value: float | str) -> str:
@@ -171,7 +178,9 @@ def _assignment(text: str, keyword: str) -> tuple[str, str]:
 
 def _variable(value: Any) -> Any:
     """Format a path, or a number or a Boolean from a workflow file, as the command line does."""
-    return str(value).lower() if isinstance(value, int | float) else _path_as_text(value)
+    if isinstance(value, int | float):
+        return str(value).lower()
+    return _path_as_text(value)
 
 
 def _path_as_text(value: Any) -> Any:

@@ -74,7 +74,9 @@ def parse_dependencies(text: str, unit: str = "s", parse_job: JobParser = _split
     after = list({frozenset(dependency.items()): dependency for dependency in dependencies}.values())
     if singleton:
         return singleton | ({"after": after} if after else {})
-    return {"after": after, "after_any": True} if "?" in text else {"after": after}
+    if "?" not in text:
+        return {"after": after}
+    return {"after": after, "after_any": True}
 
 
 def _dependencies(part: str, text: str, unit: str, parse_job: JobParser) -> list[dict[str, Any]]:

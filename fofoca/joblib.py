@@ -55,7 +55,8 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         """Apply the keyword arguments of `Parallel`, which take precedence over those of `parallel_config`."""
         own = {name: value for name, value in options.items() if name not in _JOBLIB_OPTIONS}
         wanted = _with_defaults({**self._options, **own})
-        n_jobs = -1 if n_jobs is None else n_jobs
+        if n_jobs is None:
+            n_jobs = -1
         if n_jobs < 0:
             self._available = _BatchExecutor(**wanted).parallelism
         if n_jobs not in (-1, 0):  # joblib dispatches more batches than may run at once.
@@ -74,9 +75,12 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        n_jobs = -1 if n_jobs is None else n_jobs
+        if n_jobs is None:
+            n_jobs = -1
         # With 1, joblib would run the calls in this process. Only an explicit n_jobs=1 requests that.
-        return n_jobs if n_jobs > 0 else max(2, (self._available or self._executor.parallelism) + 1 + n_jobs)
+        if n_jobs > 0:
+            return n_jobs
+        return max(2, (self._available or self._executor.parallelism) + 1 + n_jobs)
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Future[Any]:
         future = self._executor.submit(func)

@@ -52,7 +52,8 @@ def _read_token() -> str:
 def log_out(name: str | None) -> str:
     """Remove a stored login, by default the current one. Return the message for the user."""
     logins = read_logins()
-    if not (name := name or logins.current):
+    name = name or logins.current
+    if not name:
         raise ClientError("There is no current login. Run `fofoca login URL` to store one.")
     logins.named(name)
     del logins.clusters[name]

@@ -105,7 +105,9 @@ class Operations:
 
     def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
         response = yield from self._change(Request(method, path, body), repeatable=method in ("GET", "PUT"))
-        return response.json() if "json" in response.headers.get("content-type", "") else response.body
+        if "json" in response.headers.get("content-type", ""):
+            return response.json()
+        return response.body
 
     def fetch(self, request: Request[Decoded]) -> Operation[Decoded]:
         """Send a request, and return its decoded response."""
@@ -122,11 +124,14 @@ class Operations:
 
     def _body(self, command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
         body = job_body(command, options)
-        return {"image": self._default_image, **body} if self._default_image else body
+        if not self._default_image:
+            return body
+        return {"image": self._default_image, **body}
 
     def upload(self, body: Mapping[str, Any], base: LocalPath = ".") -> Operation[dict[str, Any]]:
         """Upload the local paths in a job's body, and return the body with their digests instead."""
-        if not (paths := body.get("files", {}).get("uploads")):
+        paths = body.get("files", {}).get("uploads")
+        if not paths:
             return dict(body)
         digests = yield from self.cluster.transfer(
             partial(files.upload, paths=paths, progress=self.progress, base=base)
@@ -192,7 +197,8 @@ class Operations:
         while True:
             response = yield from self._list(API.list_jobs(**query, limit=JOBS_PER_PAGE, after=after))
             jobs += (JobStatus.from_json(raw, counts=raw["tasks"]) for raw in response.json())
-            if not (after := response.headers.get("x-next-after")):
+            after = response.headers.get("x-next-after")
+            if not after:
                 return jobs
 
     def wait(self, job_id: int, timeout: float | None, check: bool) -> Operation[JobStatus]:
@@ -215,7 +221,9 @@ class Operations:
                 raise WaitTimeout(f"Job {job_id} is still {status.state} after {timeout:g} s.")
 
     def _wait_s(self, until: float | None) -> float:
-        return LONG_POLL_S if until is None else round(max(0.0, min(LONG_POLL_S, until - self.cluster.clock())), 3)
+        if until is None:
+            return LONG_POLL_S
+        return round(max(0.0, min(LONG_POLL_S, until - self.cluster.clock())), 3)
 
     def _is_past(self, until: float | None) -> bool:
         return until is not None and self.cluster.clock() >= until
@@ -325,7 +333,9 @@ class Operations:
     def operate(self, request: Request[OperationDocument], *, wait: bool) -> Operation[ClusterOperation]:
         """Start an operation of the cluster, and by default wait for it."""
         started = ClusterOperation.from_json((yield from self._change(request, repeatable=False)).json())
-        return (yield from self.wait_for_operation(started.id, None)) if wait else started
+        if not wait:
+            return started
+        return (yield from self.wait_for_operation(started.id, None))
 
     def create_container(self, name: str, command: Command, options: Mapping[str, Any]) -> Operation[ClusterOperation]:
         request = API.create_container(name, self._body(command, {"name": name, **options}))

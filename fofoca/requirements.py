@@ -48,7 +48,8 @@ class Requirements:
         pending = [line.removeprefix("./").partition("-")[0] if line.startswith("./") else line for line in self.lines]
         seen = set[str]()
         while pending:
-            if (line := pending.pop()) in seen or not (name := _NAME.match(line)):
+            line = pending.pop()
+            if line in seen or not (name := _NAME.match(line)):
                 continue
             seen.add(line)
             try:
@@ -104,7 +105,8 @@ class _Reader:
                 joined = ""
 
     def add(self, line: str, base: Path, target: list[str], source: str) -> None:
-        if (local := _FILE_URL.fullmatch(line)) and os.path.isfile(unquote(local[1])):
+        local = _FILE_URL.fullmatch(line)
+        if local and os.path.isfile(unquote(local[1])):
             line = unquote(local[1])
         if include := _INCLUDE.fullmatch(line):
             self.read_file(base / include[4], self.result.constraints if "c" in include.groups()[:3] else target)

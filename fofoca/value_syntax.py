@@ -36,7 +36,9 @@ def parse_http_check(text: str, name: str) -> dict[str, Any]:
     port, slash, path = text.partition("/")
     if not port.isdigit():
         raise InvalidArgument(name, text, "Use PORT or PORT/PATH, such as 8080/healthz.")
-    return {"port": int(port), "path": f"/{path}"} if slash else {"port": int(port)}
+    if not slash:
+        return {"port": int(port)}
+    return {"port": int(port), "path": f"/{path}"}
 
 
 def parse_statuses(text: str, name: str) -> dict[str, int]:
@@ -55,7 +57,8 @@ def parse_volume(text: str) -> dict[str, Any]:
     """Parse `homes:shimoo/home:/home/shimoo[:ro]`, `homes/shimoo/home:/home/shimoo` or `data:/data:ro`."""
     words = text.split(":")
     read_only = words[-1] == "ro"
-    words = words[:-1] if words[-1] in ("ro", "rw") else words
+    if words[-1] in ("ro", "rw"):
+        words = words[:-1]
     name, _, subdirectory = words[0].partition("/")
     if not name:
         raise InvalidArgument(

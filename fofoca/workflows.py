@@ -71,7 +71,8 @@ def _options(location: str, table: object) -> dict[str, Any]:
         raise WorkflowError(f"{location} must be a table, as in [{location}].")
     options: dict[str, Any] = {}
     for key, value in table.items():
-        if (name := PLURALS.get(key, key.replace("_", "-"))) in options:
+        name = PLURALS.get(key, key.replace("_", "-"))
+        if name in options:
             raise WorkflowError(f"{location}: {name} is set twice with different spellings. Remove one of them.")
         options[name] = value
     return options
@@ -82,7 +83,10 @@ def _step(location: str, options: dict[str, Any]) -> Step:
         raise WorkflowError(f"{location}.name: A job is named after its step. Remove this key.")
     command = options.pop("command", [])
     needs = options.pop("needs", [])
-    words = ("sh", "-c", command) if isinstance(command, str) else _strings(f"{location}.command", command)
+    if isinstance(command, str):
+        words = ("sh", "-c", command)
+    else:
+        words = _strings(f"{location}.command", command)
     return Step(words, (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs), options)
 
 

@@ -62,7 +62,15 @@ class Components:
         self.diagnoses, self.releases = DiagnosisCache(self.view), ReleaseEstimates(self.view)
         self.job_policy = JobPolicy(config, ClusterSettings(), WallClock(), self.version)
         self.clock = self.job_policy.wall
-        shared = Shared(config, self.view, self.timers, number, boot_epoch, self.job_policy, self.version)
+        shared = Shared(
+            config=config,
+            view=self.view,
+            timers=self.timers,
+            number=number,
+            boot_epoch=boot_epoch,
+            job_policy=self.job_policy,
+            version=self.version,
+        )
         self.settings = SettingsTable(shared)
         # The lambdas refer to controllers that need the roles, and are therefore constructed after them.
         self.home = Home(shared, lambda fx, job_id: self.sites.on_evict(fx, job_id))
@@ -92,10 +100,20 @@ class Components:
         if leader.leading:
             position = leader.position(job_id)
             waiting = leader.waitlist.waiting
-        reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES
+        if job.waiting:
+            reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now))
+        else:
+            reserved = NO_RESERVED_NODES
         try:
             explanation = explain(
-                job, self.diagnoses, position, waiting, now, self.home.describe_unavailable, policy.settings, reserved
+                job,
+                self.diagnoses,
+                position,
+                waiting=waiting,
+                now=now,
+                describe_unavailable=self.home.describe_unavailable,
+                settings=policy.settings,
+                reserved=reserved,
             )
         except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
             self.on_unexplained(job_id, bug)

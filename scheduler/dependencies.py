@@ -81,8 +81,13 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
         return [image.rpartition("@")[2] for image in spec.image_digest.split(";") if image]
     if kind is DataKind.VOLUME:
         is_instance = workload.kind == "job" and spec.service is not None  # its service is listed instead
-        return [] if is_instance else [f"{workload.owner}/{volume}" for volume in spec.files.personal_volumes]
-    names = spec.files.archives if kind is DataKind.UPLOAD else [str(job_input.job) for job_input in spec.files.inputs]
+        if is_instance:
+            return []
+        return [f"{workload.owner}/{volume}" for volume in spec.files.personal_volumes]
+    if kind is DataKind.UPLOAD:
+        names = spec.files.archives
+    else:
+        names = [str(job_input.job) for job_input in spec.files.inputs]
     return [f"{workload.owner}/{name}" for name in names]
 
 

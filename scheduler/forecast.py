@@ -89,7 +89,10 @@ def earliest_start(
     The search considers the present and each later start or end of a reservation. If `preempts` is true, running
     tasks do not delay the start.
     """
-    from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s)) if spec.queueing.begin_unix_s else now
+    if spec.queueing.begin_unix_s:
+        from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s))
+    else:
+        from_s = now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
             free_s, nodes = _earliest_capacity(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
@@ -109,7 +112,9 @@ def _earliest_capacity(
     nodes = [node for node in view.nodes() if node.usable and first_unmet(constraints, node.labels) is None]
 
     def free_s(size: Resources, node: Node) -> float:
-        return -inf if preempts and fits(size, node.largest) else releases.earliest_free_s(node, size)
+        if preempts and fits(size, node.largest):
+            return -inf
+        return releases.earliest_free_s(node, size)
 
     if members := members_in(constraints):
         start_s, chosen = earliest_assignment(members, nodes, free_s)
@@ -118,7 +123,8 @@ def _earliest_capacity(
     nodes.sort(key=lambda node: times[node.name])
     count = spec.gang.nodes if spec.gang else 1
     rule = rule_in(constraints)
-    if not (enough := shortest_prefix(nodes, count, rule)):
+    enough = shortest_prefix(nodes, count, rule)
+    if not enough:
         return inf, ()
     return times[enough[-1].name], tuple(node.name for node in choose_nodes(enough, count, rule))
 

@@ -52,14 +52,14 @@ def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownT
     counts = Counter(view.state for view in views)
     started = [view.started_unix_s for view in views if view.started_unix_s]
     return JobSummary(
-        job,
-        allocation.spec.name,
-        allocation.home,
-        State.RUNNING if counts[State.RUNNING] else State.PENDING,
-        allocation.owner,
-        min(started, default=0.0),
-        dict(counts),
-        sum(view.condition.frozen for view in views),
+        id=job,
+        name=allocation.spec.name,
+        home=allocation.home,
+        state=State.RUNNING if counts[State.RUNNING] else State.PENDING,
+        owner=allocation.owner,
+        submitted_unix_s=min(started, default=0.0),
+        counts=dict(counts),
+        frozen=sum(view.condition.frozen for view in views),
         spec=allocation.spec,
         started_unix_s=min(started, default=0.0),
         tasks=views if shown is not ShownTasks.NONE else (),
@@ -72,9 +72,10 @@ def _task_view(held: Occupant, node: str) -> TaskView:
     result = held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING
     started_unix_s = held.started_unix_s if result is None else result.started_unix_s
-    reason = (
-        f"exited ({result.describe()}), but its home node has not received the result" if result is not None else ""
-    )
+    if result is not None:
+        reason = f"exited ({result.describe()}), but its home node has not received the result"
+    else:
+        reason = ""
     return TaskView(
         id_.index, state, node, id_.attempt, None, reason, condition=held.condition, started_unix_s=started_unix_s
     )

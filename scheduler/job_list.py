@@ -72,7 +72,9 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
         if self.after is None:
             return True
         position = (submitted_unix_s, job_id)
-        return position < self.after if self.newest_first else position > self.after
+        if self.newest_first:
+            return position < self.after
+        return position > self.after
 
 
 EVERY_JOB = JobFilter()
@@ -121,4 +123,6 @@ def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
     if job_filter.newest_first:
         end = len(ordered) if after is None else bisect_left(ordered, after, key=list_position)
         return ordered[:end][::-1]
-    return ordered if after is None else ordered[bisect_right(ordered, after, key=list_position) :]
+    if after is None:
+        return ordered
+    return ordered[bisect_right(ordered, after, key=list_position) :]

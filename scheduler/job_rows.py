@@ -175,7 +175,8 @@ class JobRows:
             self._size_bytes += len(encoded)
 
     def _discard(self, entries: dict[int, _Entry], job_id: int) -> None:
-        if (entry := entries.pop(job_id, None)) is not None:
+        entry = entries.pop(job_id, None)
+        if entry is not None:
             self._size_bytes -= len(entry.row[2])
 
     def _forget(self, job_id: int) -> None:
@@ -193,13 +194,15 @@ class JobRows:
 
     def _parts_of(self, job: Job, summary: JobSummary, indices: list[int]) -> Iterator[JobSummary]:
         for first in range(0, len(indices), PART_TASKS):
-            view = job_view(job, summary.home, "", indices, first, PART_TASKS)
+            view = job_view(job, summary.home, pending_reason="", chosen=indices, first=first, count=PART_TASKS)
             view = with_running(view, self._parts.home.batch_grace.presumed_running(job))
             yield replace(summary, tasks=view.tasks)
 
     def _with_aliases(self, job: Job, tasks: ShownTasks, reasons: ListedReasons, ids: list[int]) -> JobSummary:
         summary, _, _ = self._summary(job, tasks, reasons)
-        return replace(summary, aliases=find_aliases(job.id, job.spec, ids)) if ids else summary
+        if not ids:
+            return summary
+        return replace(summary, aliases=find_aliases(job.id, job.spec, ids))
 
     def _summary(
         self, job: Job, tasks: ShownTasks, reasons: ListedReasons

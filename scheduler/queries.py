@@ -139,7 +139,14 @@ class Queries(LedgerQueries, WorkloadQueries):
         """
         job = self._parts.home.job(job_id)
         reason = "" if job.finished or count == 0 else self.explain(job_id).summary
-        view = job_view(job, self._parts.node, reason, chosen_tasks(job, tasks, states), first, count)
+        view = job_view(
+            job,
+            home=self._parts.node,
+            pending_reason=reason,
+            chosen=chosen_tasks(job, tasks, states),
+            first=first,
+            count=count,
+        )
         return with_running(view, self._parts.home.batch_grace.presumed_running(job))
 
     def task_states(self, job_id: int, tasks: Ranges) -> Counter[State]:
@@ -154,7 +161,9 @@ class Queries(LedgerQueries, WorkloadQueries):
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
         named = self._parts.home.jobs.resolve(id_)
-        return None if named is None or named[1] is None else (named[0].id, named[1])
+        if named is None or named[1] is None:
+            return None
+        return (named[0].id, named[1])
 
     def is_archived(self, id_: int) -> bool:
         """Return whether a job or an array element of this home can only be in the archive."""
@@ -185,7 +194,9 @@ class Queries(LedgerQueries, WorkloadQueries):
     def node_status(self, name: str) -> NodeStatus | None:
         """Return a node's status, or None if the node is unknown."""
         node = self._parts.view.get(name)
-        return NodeStatus(node.name, node.number, node.membership, node.report) if node is not None else None
+        if node is None:
+            return None
+        return NodeStatus(node.name, node.number, node.membership, node.report)
 
     def waiting(self, now: float = 0.0, owner: str | None = None, count: int | None = None) -> list[WaitingView]:
         """Return the waiting jobs in queue order, if this node is the queue leader.
@@ -312,7 +323,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         units, quota, dimension = units_within(
             self._parts.job_policy.settings, self._parts.leader.waitlist.quotas.totals, draws
         )
-        return QuotaHeadroom(units) if units else QuotaHeadroom(0, quota, dimension)
+        if units:
+            return QuotaHeadroom(units)
+        return QuotaHeadroom(0, quota, dimension)
 
     def forecast(self, owner: str, spec: JobSpec, now: float, headroom: QuotaHeadroom | None = None) -> Forecast:
         """Predict where and when a job would start. Raises InvalidSpec if this owner could not submit it.
@@ -345,12 +358,13 @@ class Queries(LedgerQueries, WorkloadQueries):
         unaided_s = in_s
         if self._parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
             in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
-            nodes = nodes if in_s == unaided_s else preempted_nodes
+            if in_s != unaided_s:
+                nodes = preempted_nodes
         return Forecast(
-            placements,
-            None if blocked else in_s,
-            waiting,
-            explain(
+            places=placements,
+            start_in_s=None if blocked else in_s,
+            waiting=waiting,
+            why=explain(
                 job,
                 self._parts.diagnoses,
                 -1,
@@ -358,8 +372,8 @@ class Queries(LedgerQueries, WorkloadQueries):
                 settings=self._parts.settings.settings,
                 reserved=self._parts.job_policy.reserved_nodes(spec, now),
             ),
-            never,
-            spec.queueing.partition,
+            never=never,
+            partition=spec.queueing.partition,
             needs_preemption=not blocked and in_s != unaided_s,
             expected_nodes=() if blocked else nodes,
         )
@@ -387,11 +401,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         If all nodes use one runtime, return that runtime.
         """
         all_runtimes = self._parts.view.label_values(RUNTIME, Resources(), ())
-        return (
-            all_runtimes
-            if len(all_runtimes) < 2
-            else self._parts.view.label_values(RUNTIME, spec.request, requirements(spec))
-        )
+        if len(all_runtimes) < 2:
+            return all_runtimes
+        return self._parts.view.label_values(RUNTIME, spec.request, requirements(spec))
 
     def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
         """Return the reasons why a job would wait even in an idle cluster.

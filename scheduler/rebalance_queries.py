@@ -208,7 +208,15 @@ def _gossiped_inventories(parts: Components) -> list[Inventory]:
                 )
                 residents[name].append(resident)
     return [
-        Inventory(node.name, node.labels, node.largest, node.free, NOTHING, NOTHING, tuple(residents[node.name]))
+        Inventory(
+            name=node.name,
+            labels=node.labels,
+            largest=node.largest,
+            free=node.free,
+            headroom=NOTHING,
+            margin=NOTHING,
+            residents=tuple(residents[node.name]),
+        )
         for node in parts.view.nodes()
         if node.usable
     ]

@@ -46,12 +46,14 @@ def encrypted_files(spec: JobSpec) -> tuple[Secret | Config, ...]:
 def on_reencrypt_secrets(parts: Components, fx: Effects, event: ReencryptSecrets) -> None:
     """Rewrite this node's jobs, tasks and sites, and the services and schedules that it controls."""
     for job in parts.home.jobs.values():
-        if (spec := event.apply_to(job.spec)) is not job.spec:
+        spec = event.apply_to(job.spec)
+        if spec is not job.spec:
             job.record = replace(job.record, spec=spec)
             put_job(fx, job.record)
     # A range is not rewritten. `workloads` lists its old ciphertexts until it finishes a few seconds later.
     for local in parts.executor.individual_allocations().values():
-        if (spec := event.apply_to(local.allocation.spec)) is not local.allocation.spec:
+        spec = event.apply_to(local.allocation.spec)
+        if spec is not local.allocation.spec:
             local.allocation = replace(local.allocation, spec=spec)
             local.write(fx)
     parts.sites.replace_equivalent_specs(fx, event.apply_to)

@@ -133,7 +133,10 @@ class Scheduler(Queries):
         fx = Effects(now)
         self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         proposal = self._events[type(event)](fx, event)
-        stored = proposal.table.stored_form(fx, proposal.entry) if proposal.entry is not None else None
+        if proposal.entry is not None:
+            stored = proposal.table.stored_form(fx, proposal.entry)
+        else:
+            stored = None
         return events.ProposalCommitted(proposal, tuple(fx.outcome().notices)), stored
 
     def transaction(self) -> AbstractContextManager[None]:
@@ -448,7 +451,10 @@ class Scheduler(Queries):
 
     def _on_messages(self, fx: Effects, event: events.MessagesReceived) -> None:
         decoded = [codec.decode(message) for message in (event.message, *event.more)]
-        items = decoded[0] if len(decoded) == 1 else _with_newest_report([item for items in decoded for item in items])
+        if len(decoded) == 1:
+            items = decoded[0]
+        else:
+            items = _with_newest_report([item for items in decoded for item in items])
         fx.report_only = len(items) == 1 and isinstance(items[0], messages.ReportUpdate)
         for item in items:
             self._messages[type(item)](fx, event.sender, item)

@@ -82,7 +82,8 @@ class StoredUsage:
         self, timelines: Iterable[Timeline], totals: Iterable[tuple[UsageKey, UsageTotals]]
     ) -> dict[str, UsageDay]:
         """Return the entries that the store lacks of a ledger's daily totals, by their keys in the store."""
-        if not (ids := _ids(timelines)):
+        ids = _ids(timelines)
+        if not ids:
             return {}
         ledger = min((name for name, known in self._timelines.items() if not known.isdisjoint(ids)), default=ids[0])
         days: dict[int, UsageDay] = {}
@@ -137,7 +138,10 @@ class StoredUsage:
         leader = self._parts.leader
         if not leader.leading or not (self._must_check or self._must_recount or self._epoch != leader.epoch):
             return
-        absent = self._ledgers_without({*parts.view.alive_nodes(), *leader.reported_homes}) if self._days else set()
+        if self._days:
+            absent = self._ledgers_without({*parts.view.alive_nodes(), *leader.reported_homes})
+        else:
+            absent = set()
         is_outdated = absent != self._counted or (absent and (self._must_recount or self._epoch != leader.epoch))
         self._counted = absent
         self._epoch = leader.epoch

@@ -106,7 +106,10 @@ def parse_toml(text: str) -> dict[str, Any]:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         position = _TOML_POSITION.search(str(error))
-        character = text.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :][:1] if position else ""
+        if position:
+            character = text.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :][:1]
+        else:
+            character = ""
         raise BadText(f"{error}{f': {character!r}' if character else ''}") from None
     if _depth(tables) > DEPTH_MAX:
         raise BadText(TOO_DEEP)

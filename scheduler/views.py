@@ -281,7 +281,9 @@ def _unattempted_bounds(job: Job, free: Ranges, held: Ranges) -> tuple[int, int]
     if not job.untouched:
         return None
     untouched = union_ranges(free, held)
-    return (job.indices[untouched[0][0]], job.indices[untouched[-1][1]]) if untouched else None
+    if not untouched:
+        return None
+    return (job.indices[untouched[0][0]], job.indices[untouched[-1][1]])
 
 
 def _unattempted_by_state(job: Job, free: Ranges, held: Ranges) -> dict[str, str]:
@@ -333,12 +335,13 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
     """
     if not tasks and not states:
         return None
-    chosen = (
-        chain.from_iterable(job.indices[low : high + 1] for low, high in job.find_positions(tasks))
-        if tasks
-        else job.indices
-    )
-    return (index for index in chosen if _state(job, index) in states) if states else chosen
+    if tasks:
+        chosen = chain.from_iterable(job.indices[low : high + 1] for low, high in job.find_positions(tasks))
+    else:
+        chosen = job.indices
+    if not states:
+        return chosen
+    return (index for index in chosen if _state(job, index) in states)
 
 
 def task_states(job: Job, tasks: Ranges) -> Counter[State]:
@@ -348,7 +351,9 @@ def task_states(job: Job, tasks: Ranges) -> Counter[State]:
 
 def _state(job: Job, index: int) -> State:
     record = job.task(index)
-    return State.CANCELLED if phase_of(record) is Phase.WAITING and job.is_cancelled(index) else record.state
+    if phase_of(record) is Phase.WAITING and job.is_cancelled(index):
+        return State.CANCELLED
+    return record.state
 
 
 def job_view(
@@ -389,22 +394,22 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         since_unix_s = record.result.started_unix_s
     limit_s = job.record.time_limit_of(index, record.attempt)
     return TaskView(
-        index,
-        state,
-        record.node,
-        record.attempt,
-        exit_code,
-        reason,
-        record.result,
-        endpoint,
-        condition,
-        since_unix_s,
-        record.previous,
-        msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
-        record.preempted_unix_s,
-        job.record.former_terms,
-        job.resizes.get(index),
-        tuple(evictions(record)),
+        index=index,
+        state=state,
+        node=record.node,
+        attempt=record.attempt,
+        exit_code=exit_code,
+        reason=reason,
+        result=record.result,
+        reach=endpoint,
+        condition=condition,
+        started_unix_s=since_unix_s,
+        previous=record.previous,
+        time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
+        preempted_unix_s=record.preempted_unix_s,
+        former_terms=job.record.former_terms,
+        resize=job.resizes.get(index),
+        evictions=tuple(evictions(record)),
     )
 
 

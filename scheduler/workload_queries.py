@@ -60,7 +60,9 @@ class WorkloadQueries:
     def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
         """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
         services = self._parts.services
-        return {key: services.serving(key) for key in services.table.services()} if services.table.settled else None
+        if not services.table.settled:
+            return None
+        return {key: services.serving(key) for key in services.table.services()}
 
     def service_address_steps(self) -> dict[str, int]:
         """Map each service's key to its `address_step`, which selects another IP address after a collision.
@@ -105,4 +107,6 @@ class WorkloadQueries:
             name = candidates[0]
         service = self._parts.services.definitions.get(service_key(owner, name))
         spec = service.spec_of(service.version) if service is not None else None
-        return "" if spec is not None and are_separated(allocation.spec, spec) else name
+        if spec is not None and are_separated(allocation.spec, spec):
+            return ""
+        return name

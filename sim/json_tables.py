@@ -88,7 +88,10 @@ def _notes(kind: str, items: list[Any]) -> Iterable[str]:
         yield f"{count} cordoned nodes are left out"
     for field, count in Counter(name for spec in specs for name in _unused_fields(kind, spec)).items():
         yield f"the field {field} of {count} {kind.lower()}{'s'[: count != 1]} is ignored"
-    amounts = (node["status"]["allocatable"] for node in items) if kind == "Node" else map(_requested, specs)
+    if kind == "Node":
+        amounts = (node["status"]["allocatable"] for node in items)
+    else:
+        amounts = map(_requested, specs)
     if names := sorted({name for amount in amounts for name in amount if _is_unused_resource(name, amount[name])}):
         yield f"these resources are ignored: {', '.join(names)}"
     if kind == "Node" and any("pods" in node["status"]["allocatable"] for node in items):
@@ -214,7 +217,11 @@ def _number(value: object) -> object:
     """
     if isinstance(value, dict):
         value = value.get("number") if value.get("set") and not value.get("infinite") else None
-    return "" if value is None else int(value) if isinstance(value, float) and value.is_integer() else value
+    if value is None:
+        return ""
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    return value
 
 
 # --- Kubernetes

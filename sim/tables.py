@@ -53,10 +53,14 @@ class Table:
     """
 
     def __init__(
-        self, findings: Findings, rows: _csv.Reader | _UnquotedRows, lines_above: int, names: list[str],
-            columns: dict[str, int],
+        self,
+        findings: Findings,
+        rows: _csv.Reader | _UnquotedRows,
+        lines_above: int,
+        names: list[str],
+        columns: dict[str, int],
         separator: str,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.names = names
         self.columns = columns
         self.separator = separator
@@ -141,7 +145,10 @@ def open_table(
         header = find_header(head, needed, separator or SEPARATORS)
         if header.missing:
             other = find_header(head, needed)
-            reason = f"the columns are separated by {other.separator!r}, not {separator!r}" if not other.missing else ""
+            if not other.missing:
+                reason = f"the columns are separated by {other.separator!r}, not {separator!r}"
+            else:
+                reason = ""
             raise BadTrace(
                 findings.path,
                 reason or _describe_missing(header) + (advice if head else " (the file is empty)"),
@@ -174,13 +181,27 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
             for candidate in separator or SEPARATORS
         }
         separator = max(wide, key=wide.__getitem__)
-        yield Table(findings, _reader(chain(head[lines_above:], lines), separator), lines_above, [], {}, separator)
+        yield Table(
+            findings=findings,
+            rows=_reader(chain(head[lines_above:], lines), separator),
+            lines_above=lines_above,
+            names=[],
+            columns={},
+            separator=separator,
+        )
 
 
 def converted_table(findings: Findings, names: list[str], wanted: Mapping[str, Names], lines: Iterable[str]) -> Table:
     """Return the table of `|`-separated lines without a header, to which a reader has converted another format."""
     columns = {field: _find_column(names, accepted) for field, accepted in wanted.items()}
-    return Table(findings, csv.reader(lines, delimiter="|", quoting=csv.QUOTE_NONE), 0, names, columns, "|")
+    return Table(
+        findings=findings,
+        rows=csv.reader(lines, delimiter="|", quoting=csv.QUOTE_NONE),
+        lines_above=0,
+        names=names,
+        columns=columns,
+        separator="|",
+    )
 
 
 def _find_ruler(lines: Sequence[str]) -> list[slice]:
@@ -191,7 +212,9 @@ def _find_ruler(lines: Sequence[str]) -> list[slice]:
 
 def _split_fixed_width(line: str, ruler: Sequence[slice]) -> str:
     """Convert a line of a fixed-width table to a `|`-separated line."""
-    return "|".join(line[span].strip().replace("|", " ") for span in ruler) + "\n" if line.strip() else line
+    if not line.strip():
+        return line
+    return "|".join(line[span].strip().replace("|", " ") for span in ruler) + "\n"
 
 
 def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str = SEPARATORS) -> _Header:

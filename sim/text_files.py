@@ -308,7 +308,8 @@ class _Utf8Stream(io.BufferedIOBase):
             if self._plain and data.isascii():
                 return data
             self._plain = False
-            if (text := self._decode(data)) or not data:
+            text = self._decode(data)
+            if text or not data:
                 return text.encode()
 
     def _decode(self, data: bytes) -> str:

@@ -185,7 +185,10 @@ def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool 
             raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a date in the format {form!r}") from None
     else:
         numbered = _NUMERIC_DATE.fullmatch(text)
-        when = _parse_numeric_date(text, numbered, day_first) if numbered else _parse_datetime(text)
+        if numbered:
+            when = _parse_numeric_date(text, numbered, day_first)
+        else:
+            when = _parse_datetime(text)
     if when.tzinfo is None:
         assume(NO_ZONE)
         when = when.replace(tzinfo=UTC)
@@ -202,12 +205,15 @@ def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None)
     elif day_first is None and first != second:
         if max(first, second) > 12 >= min(first, second):
             raise DayOrder(text, day_first=first > 12)
-        raise Ambiguous(f'{text[:QUOTED_CHARS_MAX]!r} could have the day or the month first; write the year first, or '
-                        'set '
-                        'form = '
-                        f'"%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..." in a mapping')  # fmt: skip
+        raise Ambiguous(
+            f"{text[:QUOTED_CHARS_MAX]!r} could have the day or the month first; write the year first, or "
+            "set "
+            "form = "
+            f'"%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..." in a mapping'
+        )
     day, month = (first, second) if day_first else (second, first)
-    year = year if len(year) == 4 else f"20{year}"
+    if len(year) != 4:
+        year = f"20{year}"
     hours = int(hour or 0)
     if am_pm:
         hours = hours % 12 + 12 * (am_pm in "Pp") if 1 <= hours <= 12 else 24

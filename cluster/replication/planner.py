@@ -96,7 +96,10 @@ def choose_members(
     """
     eligible = sorted(hosts, key=lambda host: host.name)
     threshold = LARGE_CLUSTER_HOSTS_MIN if len(present) > MEMBERS else LARGE_CLUSTER_HOSTS
-    count = MEMBERS_LARGE if len(eligible) >= threshold or len(requested) >= MEMBERS_LARGE else MEMBERS
+    if len(eligible) >= threshold or len(requested) >= MEMBERS_LARGE:
+        count = MEMBERS_LARGE
+    else:
+        count = MEMBERS
     chosen: list[CandidateHost] = []
     racks = Counter[str]()
     while eligible and len(chosen) < count:
@@ -127,11 +130,9 @@ def next_step(
     """
     lost = next((member for member in members if member.lost and member.silent_s > LOST_S), None)
     if lost is not None:
-        return (
-            Remove(lost)
-            if lost.is_learner or can_remove(lost, [member for member in members if not member.is_learner])
-            else None
-        )
+        if lost.is_learner or can_remove(lost, [member for member in members if not member.is_learner]):
+            return Remove(lost)
+        return None
     silent_s = {member.host: member.silent_s for member in members}
     retiring = {member.host for member in members if member.retiring}
     eligible = [
@@ -151,7 +152,9 @@ def next_step(
     if missing:
         return Add(missing[0])
     surplus = [member for member in outgoing if member.retiring or len(desired) >= MEMBERS]
-    return Remove(surplus[0]) if surplus and can_remove(surplus[0], voters) else None
+    if surplus and can_remove(surplus[0], voters):
+        return Remove(surplus[0])
+    return None
 
 
 def _learner_step(
@@ -163,7 +166,9 @@ def _learner_step(
         return None
     if outgoing and outgoing[0].silent_s:
         return Remove(outgoing[0]) if can_remove(outgoing[0], voters) else None
-    return Promote(learner) if failure_tolerance(len(voters) + 1, _count_healthy(voters) + 1) >= 0 else None
+    if failure_tolerance(len(voters) + 1, _count_healthy(voters) + 1) >= 0:
+        return Promote(learner)
+    return None
 
 
 def can_remove(member: EtcdMember, voters: Sequence[EtcdMember]) -> bool:

@@ -208,4 +208,6 @@ def _removal_reason(member: EtcdMember, host: HostView | None) -> str:
         return f"it {describe_fault(host.status.fault)}"
     if member.lost:
         return "it lost its etcd data"
-    return "its etcd does not respond" if member.silent_s else "another host replaces it"
+    if member.silent_s:
+        return "its etcd does not respond"
+    return "another host replaces it"

@@ -55,7 +55,8 @@ def split(records: Iterable[Record]) -> Iterator[Sync]:
     size = 0
     for record in records:
         batch.append(record)
-        if (size := size + _size(record)) >= MESSAGE_BYTES:
+        size = size + _size(record)
+        if size >= MESSAGE_BYTES:
             yield Sync(tuple(batch))
             batch = []
             size = 0

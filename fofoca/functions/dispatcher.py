@@ -193,10 +193,12 @@ class Dispatcher:
         with self._changed:
             calls = [call]
             while calls:
-                if not (next_call := calls.pop()).is_urgent:
+                next_call = calls.pop()
+                if not next_call.is_urgent:
                     next_call.is_urgent = True
                     needs = set(next_call.needs)
-                    calls += (other for other in self._backlog if other.future in needs) if needs else ()
+                    if needs:
+                        calls += (other for other in self._backlog if other.future in needs)
             self._wake()
 
     def _stop(self, call: Call) -> bool:
@@ -207,7 +209,8 @@ class Dispatcher:
                 call.data = b""
                 call.needs = []
                 return True
-            if (shipment := call.shipment) is None:
+            shipment = call.shipment
+            if shipment is None:
                 return True
             if any(other.shipment is shipment and other is not call for other in shipment.calls):
                 return False
@@ -280,7 +283,10 @@ class Dispatcher:
                 count = min(SHARED_CALLS_MAX, int(SHARED_JOB_S / max(expected_s, 1e-6)))
                 return list(islice(self._companions(call), count))
             is_probed = expected_s is None and self._active[call.key] >= PROBES
-            hold_s = HOLD_S if is_full else PROBE_S if is_probed else 0.0
+            if is_full:
+                hold_s = HOLD_S
+            else:
+                hold_s = PROBE_S if is_probed else 0.0
             if is_exiting or not may_hold or now >= call.queued_at + hold_s:
                 return [call]
         return []
@@ -380,7 +386,8 @@ class Dispatcher:
                     call.data = b""
                     call.needs = []
                     finished.append((call.future, outcomes[position]))
-            self._backlog = dict.fromkeys(returned) | self._backlog if returned else self._backlog
+            if returned:
+                self._backlog = dict.fromkeys(returned) | self._backlog
             self._backlog_bytes += sum(len(call.data) for call in returned)
             self._changed.notify_all()
             if self._backlog or self._undecided:

@@ -147,7 +147,10 @@ class Executor(concurrent.futures.Executor):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Wait for all calls. After Ctrl-C, cancel them instead."""
-        self._interrupt() if isinstance(error, KeyboardInterrupt) else self.shutdown()
+        if isinstance(error, KeyboardInterrupt):
+            self._interrupt()
+        else:
+            self.shutdown()
 
     @cached_property
     def parallelism(self) -> int:
@@ -192,13 +195,33 @@ class Executor(concurrent.futures.Executor):
             size = self.parallelism
             future._repeat = partial(_repeat_weakly, weakref.ref(self), call)  # A failed future must not hold workers.
             receiver = _CallReceiver(self._track(future))
-            self._warm.add(WarmCall(future, receiver, [call.data], needs, call.blobs, call.code, find_caller()), size)
+            self._warm.add(
+                WarmCall(
+                    future=future,
+                    receiver=receiver,
+                    sections=[call.data],
+                    needs=needs,
+                    blobs=call.blobs,
+                    code=call.code,
+                    origin=find_caller(),
+                ),
+                size,
+            )
         else:
             uploads = self._jobs.store(call.blobs, call.code)
             future._repeat = partial(self._submit, call)
             self._track(future)
             self._dispatcher.add(
-                Call(future, call.name, call.key, call.data, needs, uploads, find_caller(), call.code.digest)
+                Call(
+                    future=future,
+                    name=call.name,
+                    key=call.key,
+                    data=call.data,
+                    needs=needs,
+                    uploads=uploads,
+                    origin=find_caller(),
+                    code=call.code.digest,
+                )
             )
         return future
 
@@ -212,7 +235,8 @@ class Executor(concurrent.futures.Executor):
         expanded = set[Future[Any]]()
         settled = set[Future[Any]]()
         while pending:  # A chain of calls can be longer than the recursion limit.
-            if (current := pending[-1]) not in expanded and current not in settled:
+            current = pending[-1]
+            if current not in expanded and current not in settled:
                 expanded.add(current)
                 pending += map(_latest, current._needs)
                 continue
@@ -312,7 +336,16 @@ class Executor(concurrent.futures.Executor):
             batches = [Batch(self._track(Future()), batch_size) for batch_size in sizes]
             origin = find_caller()
             for batch, section in zip(batches, sections, strict=True):
-                call = WarmCall(batch.future, batch, [function, section], [*needs], blobs, code, origin, keep_going)
+                call = WarmCall(
+                    future=batch.future,
+                    receiver=batch,
+                    sections=[function, section],
+                    needs=[*needs],
+                    blobs=blobs,
+                    code=code,
+                    origin=origin,
+                    keep_going=keep_going,
+                )
                 self._warm.add(call, self.parallelism)
             return None, batches
         resolved = _resolve_blocking(list(needs))
@@ -325,7 +358,8 @@ class Executor(concurrent.futures.Executor):
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
         text = str(int(call_id)) if isinstance(call_id, SupportsInt) else str(call_id)
-        if not (match := re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())):
+        match = re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())
+        if not match:
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
         job = self._existing(int(match[1]), is_map=False)
         future = self._track(Future[Any](job, int(match[2]) if match[2] else None), is_own=False)
@@ -340,7 +374,10 @@ class Executor(concurrent.futures.Executor):
         job = self._existing(job_id, is_map=True)
         status = job.status()
         shape = MapShape.of(status.raw["asked"]["command"])
-        sizes = dict(enumerate(shape.batch_sizes())) if shape else {task.index: 0 for task in job.tasks()}
+        if shape:
+            sizes = dict(enumerate(shape.batch_sizes()))
+        else:
+            sizes = {task.index: 0 for task in job.tasks()}
         if shape and shape.token.endswith(BUFFERED):
             warn_caller(
                 f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
@@ -398,7 +435,10 @@ class Executor(concurrent.futures.Executor):
         jobs = self._dispatcher.stop() | {future._job.id for future in own if future._job and not future._is_warm}
         try:
             for future in reversed(own):
-                future.cancel() if future._is_warm else future._mark_cancelled()
+                if future._is_warm:
+                    future.cancel()
+                else:
+                    future._mark_cancelled()
             for job_id in sorted(jobs, reverse=True):  # Dependent jobs come first.
                 self.client.job(job_id).cancel()
                 jobs.remove(job_id)

@@ -70,7 +70,9 @@ class Future(concurrent.futures.Future[Value]):
                 "keep_warm", True, "The cluster does not store the calls of warm workers, so they have no ID."
             )
         job_id = self.job.id
-        return str(job_id) if self._position is None else f"{job_id}:{self._position}"
+        if self._position is None:
+            return str(job_id)
+        return f"{job_id}:{self._position}"
 
     def running(self) -> bool:
         return self._is_started and not self.done()
@@ -172,5 +174,8 @@ def _require_success(future: Future[Any]) -> None:
         cause = None if future.cancelled() else future.exception()
         if isinstance(cause, DependencyFailed):  # In a chain of calls, the first failure is the useful one.
             cause = cause.__cause__ or cause
-        detail = f" The cause is {type(cause).__name__}: {str(cause)[:200]}" if cause is not None else ""
+        if cause is not None:
+            detail = f" The cause is {type(cause).__name__}: {str(cause)[:200]}"
+        else:
+            detail = ""
         raise DependencyFailed(job_id, state, f"Its future is an argument of the call.{detail}") from cause

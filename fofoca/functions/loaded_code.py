@@ -143,7 +143,10 @@ def _behaviour(code: CodeType) -> object:
             argument = bisect_left(offsets, argument)
         elif step.opcode in dis.hasconst and step.arg is not None:
             constant = code.co_consts[step.arg]
-            argument = _behaviour(constant) if isinstance(constant, CodeType) else (type(constant), constant)
+            if isinstance(constant, CodeType):
+                argument = _behaviour(constant)
+            else:
+                argument = (type(constant), constant)
         steps.append((step.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument))
     return code.co_varnames, steps
 
@@ -177,7 +180,8 @@ def _functions(module: ModuleType) -> Iterator[FunctionType]:
                 yield value
             pending += gc.get_referents(*value.__closure__ or ())
         elif issubclass(kind, type):
-            pending += vars(value).values() if value.__module__ == module.__name__ else ()
+            if value.__module__ == module.__name__:
+                pending += vars(value).values()
         elif kind in (staticmethod, classmethod, property):
             pending += gc.get_referents(value)
         elif callable(value):

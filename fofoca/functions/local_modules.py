@@ -198,7 +198,10 @@ class LocalModules:
             self._code = None
             del self._packages[package.name]
             self._foreign.add(package.name)
-            reason = f"{error.filename} cannot be read ({error.strerror})" if isinstance(error, OSError) else error
+            if isinstance(error, OSError):
+                reason = f"{error.filename} cannot be read ({error.strerror})"
+            else:
+                reason = error
             warn_caller(
                 f"The module {package.name} is not sent to the tasks, because {reason}. "
                 "Pass the files that the tasks need in upload=, or install the package with pip=."

@@ -32,7 +32,10 @@ class Batch(NamedTuple):
             self.future.set_result(outcomes)
 
     def fail(self, error: BaseException | None) -> None:
-        self.future._mark_cancelled() if error is None else self.deliver([Outcome([], error)])
+        if error is None:
+            self.future._mark_cancelled()
+        else:
+            self.deliver([Outcome([], error)])
 
 
 def _until_error(outcomes: list[Outcome]) -> tuple[list[Any], BaseException | None]:
@@ -128,4 +131,7 @@ class Results(Iterator[Value]):
         if self._owns_job and self.job is not None and not all(batch.future.done() for batch in batches):
             self.job.cancel()
         for batch in batches:
-            batch.future.cancel() if batch.future._is_warm else batch.future._mark_cancelled()
+            if batch.future._is_warm:
+                batch.future.cancel()
+            else:
+                batch.future._mark_cancelled()

@@ -75,12 +75,17 @@ class MapShape(NamedTuple):
 def interpreters(python: str, has_image: bool) -> list[str]:
     """Return three names for a task's interpreter. Without an image, the client's own is preferred."""
     versioned = f"python{PYTHON_VERSION}"
-    return [python] * 3 if python else [versioned if has_image else sys.executable, versioned, "python3"]
+    if python:
+        return [python] * 3
+    return [versioned if has_image else sys.executable, versioned, "python3"]
 
 
 def command(python: str, has_image: bool, shape: MapShape | None = None) -> list[str]:
     """Return the command of a task. Without an image, the task sees the client's modules."""
-    paths = [] if has_image else [str(Path(directory).absolute()) for directory in sys.path if Path(directory).is_dir()]
+    if has_image:
+        paths = []
+    else:
+        paths = [str(Path(directory).absolute()) for directory in sys.path if Path(directory).is_dir()]
     script = f"{_TITLE} {shape or ''}\n{_LAUNCHER}"
     return ["sh", "-c", script, "sh", *interpreters(python, has_image), PYTHON_VERSION, *paths]
 
@@ -170,7 +175,9 @@ def _compare(remote: Mapping[str, str]) -> str:
         if local.get(name, version) != version
     ]
     advice = "Install the same packages on both sides. pip= uses this process's versions by default."
-    return f"The versions differ: {', '.join(differences)}. {advice}" if differences else advice
+    if not differences:
+        return advice
+    return f"The versions differ: {', '.join(differences)}. {advice}"
 
 
 def _decode_exception(exception: bytes, traceback: str) -> BaseException:
@@ -196,7 +203,10 @@ def _with_source_lines(traceback: str) -> str:
     """Add the lines of the main script or notebook, whose files the task does not have."""
 
     def complete(frame: re.Match[str]) -> str:
-        line = linecache.getline(frame[1], int(frame[2])).strip() if frame[1] in sent_sources else ""
+        if frame[1] in sent_sources:
+            line = linecache.getline(frame[1], int(frame[2])).strip()
+        else:
+            line = ""
         return f"{frame[0]}    {line}\n" if line else frame[0]
 
     return re.sub(r'(?m)^  File "(.+)", line (\d+), in .+\n(?!    )', complete, traceback)

@@ -84,7 +84,9 @@ class _ResultUnpickler(pickle.Unpickler):
 
 def small(data: bytes, references: References) -> bytes:
     """Return an equivalent pickle that is small, so that the client can retain it."""
-    return data if len(data) < LARGE_BYTES else dumps(_Indirect(references.add(data)), references=references)
+    if len(data) < LARGE_BYTES:
+        return data
+    return dumps(_Indirect(references.add(data)), references=references)
 
 
 def put(value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
@@ -149,7 +151,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             view = memoryview(value)
             if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.blobs) >= OBJECTS_MAX:
                 return None
-            kind = "read-only" if view.readonly and not isinstance(value, bytes) else _BUFFERS[type(value)]
+            if view.readonly and not isinstance(value, bytes):
+                kind = "read-only"
+            else:
+                kind = _BUFFERS[type(value)]
             self._large[id(value)] = value, (kind, references.add(pickle.PickleBuffer(view).raw()), len(self._large))
         return self._large[id(value)][1]
 
@@ -204,7 +209,10 @@ def defining_module(value: object) -> list[str]:
     if isinstance(value, ModuleType):
         return [value.__name__]
     # Other callables, such as those of `functools.cache`, are also pickled by name.
-    name = getattr(value, "__module__", None) if isinstance(value, FunctionType | type) or callable(value) else None
+    if isinstance(value, FunctionType | type) or callable(value):
+        name = getattr(value, "__module__", None)
+    else:
+        name = None
     return [name] if isinstance(name, str) and name in sys.modules else []
 
 

@@ -201,10 +201,14 @@ class Session:
         try:  # Retrying this request would let the session expire after its agent has returned.
             job = self._cluster.agents().get_job(self._job_id).json()
         except (AgentUnreachable, Unavailable):
-            return RESTART_S if state in ("alive", "suspect", "left", "down") else FAILED_HOME_S
+            if state in ("alive", "suspect", "left", "down"):
+                return RESTART_S
+            return FAILED_HOME_S
         task = Task.from_json(job["tasks"][0])
         is_same_attempt = (task.node, task.attempt) == (self._node, self._attempt)
-        return RESTART_S if is_same_attempt and task.state not in FINAL_STATES else 0.0
+        if is_same_attempt and task.state not in FINAL_STATES:
+            return RESTART_S
+        return 0.0
 
 
 def _rechunked(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -88,7 +88,8 @@ class WarmPool:
     def add(self, call: WarmCall, size: int) -> None:
         """Queue a call for one of up to `size` workers, as soon as the futures among its arguments have finished."""
         with self._changed:
-            self._workers_max = self._workers_max if self._backlog else size
+            if not self._backlog:
+                self._workers_max = size
         call.future._is_warm, call.future._stop = True, partial(self._cancel, call)
         remaining = set(call.needs)
         waiting = [call]  # A future retains its callbacks, and must not retain the arguments through them.
@@ -343,5 +344,7 @@ class WarmPool:
             job.wait(EXIT_WAIT_S)
             status, (task,) = self._jobs.run(self._jobs.operations.tasks(job.id))
         except ClientError:
-            return error if isinstance(error, ApiProblem) else JobFailed(job.id, "lost", str(error))
+            if isinstance(error, ApiProblem):
+                return error
+            return JobFailed(job.id, "lost", str(error))
         return crash_of(status, task, with_output=with_output)

@@ -95,9 +95,10 @@ class Watcher:
             if not watched:
                 return
             for event in events:
-                for receivers in watched.get(event.job or 0, ()) if event.kind == "task.started" else ():
-                    if receiver := receivers.get(0):
-                        receiver.mark_started()
+                if event.kind == "task.started":
+                    for receivers in watched.get(event.job or 0, ()):
+                        if receiver := receivers.get(0):
+                            receiver.mark_started()
             self._mark_stale([event.job for event in events if event.job and event.kind != "task.started"])
             if time.monotonic() >= resync_at:
                 self._mark_stale(list(watched))
@@ -141,7 +142,10 @@ class Watcher:
             elif task.index in receivers and task.state in FINAL_STATES:
                 outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
                 receiver = receivers.pop(task.index)
-                receiver.deliver(outcome) if isinstance(outcome, list) else receiver.fail(outcome)
+                if isinstance(outcome, list):
+                    receiver.deliver(outcome)
+                else:
+                    receiver.fail(outcome)
 
     def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | JobFailed | None]:
         if task.state == "cancelled":

@@ -78,7 +78,9 @@ def name_of(block: bytes) -> bytes:
     name = block[:100].partition(b"\0")[0]
     prefix = block[345:500].partition(b"\0")[0]
     # The GNU format stores timestamps where POSIX stores the prefix.
-    return prefix + b"/" + name if prefix and block[257:263] == b"ustar\0" else name
+    if prefix and block[257:263] == b"ustar\0":
+        return prefix + b"/" + name
+    return name
 
 
 def pax_records(text: bytes) -> dict[bytes, bytes]:

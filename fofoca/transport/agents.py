@@ -65,7 +65,9 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
     def risk_warnings(self) -> list[str]:
         """Return the warnings about data that the request may have lost or put at risk. They are the last ones."""
         codes = self.headers.get(RISKS_HEADER)
-        return json.loads(self.body)["warnings"][-len(codes.split(",")) :] if codes else []
+        if not codes:
+            return []
+        return json.loads(self.body)["warnings"][-len(codes.split(",")) :]
 
     @property
     def missing(self) -> str:
@@ -91,7 +93,10 @@ def url_of(text: str) -> str:
     text = text.strip()
     if text and "://" not in text:
         bare = text.count(":") > 1 and not text.startswith("[")
-        text = f"unix://{text}" if text.startswith("/") else f"http://[{text}]" if bare else f"http://{text}"
+        if text.startswith("/"):
+            text = f"unix://{text}"
+        else:
+            text = f"http://[{text}]" if bare else f"http://{text}"
     return text.rstrip("/")
 
 
@@ -148,7 +153,10 @@ def _tls_context(ca_file: str | None) -> ssl.SSLContext:
     try:
         return client_tls_context(ca_file)
     except OSError as error:
-        reason = "contains no certificates" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
+        if isinstance(error, ssl.SSLError):
+            reason = "contains no certificates"
+        else:
+            reason = f"cannot be read: {error.strerror}"
         raise InvalidArgument(
             "ca-file", ca_file, f"The file {reason}. Use a PEM file with the CA certificates to trust."
         ) from None
@@ -200,7 +208,10 @@ class Agents(ResponseApi):
         read_timeout_s: float = READ_TIMEOUT_S,
     ) -> ApiResponse:
         content, content_type = (None, {}) if body is None else (encode_body(body), JSON)
-        send = self._request if self.risk_prompt is None or method == "GET" else self._request_with_consent
+        if self.risk_prompt is None or method == "GET":
+            send = self._request
+        else:
+            send = self._request_with_consent
         return send(method, path, content, read_timeout_s, {**content_type, **(headers or {})})
 
     def _request_with_consent(
@@ -244,7 +255,9 @@ class Agents(ResponseApi):
         self, request: Request, read_timeout_s: float, on_length: Callable[[int], None]
     ) -> Iterator[bytes]:
         """Like `get_stream`, but first pass the body's length in bytes to `on_length`, or 0 if it is unknown."""
-        yield from self._stream("GET", request.target, None, read_timeout_s, {}, on_length)
+        yield from self._stream(
+            method="GET", path=request.target, body=None, read_timeout_s=read_timeout_s, headers={}, on_length=on_length
+        )
 
     def post_stream(self, request: Request, read_timeout_s: float) -> Iterator[bytes]:
         """Post a JSON body and yield the response body in chunks as they arrive.
@@ -364,7 +377,9 @@ def problem_of(status: int, body: bytes) -> ApiProblem:
 def _status_phrase(status: int) -> str:
     from http import HTTPStatus
 
-    return HTTPStatus(status).phrase if status in set(HTTPStatus) else f"HTTP status {status}"
+    if status in set(HTTPStatus):
+        return HTTPStatus(status).phrase
+    return f"HTTP status {status}"
 
 
 def _describe_error(error: Exception) -> str:

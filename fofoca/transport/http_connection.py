@@ -103,7 +103,10 @@ class Response:
         length = fields.get("content-length", "")
         if length and not length.isdigit():
             raise BadResponse("the response has an invalid Content-Length")
-        self._remaining = 0 if self._chunked else int(length) if length else None
+        if self._chunked:
+            self._remaining = 0
+        else:
+            self._remaining = int(length) if length else None
         self._finished = status in (204, 304)
 
     def read(self, bytes_max: int) -> bytes:

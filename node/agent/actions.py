@@ -138,5 +138,8 @@ def _log_orphans(change: OrphansChanged) -> None:
         log.warning(
             "these tasks are orphaned because their home node restarted without a record of them; they will be stopped "
             "unless its previous ledger is restored in time",
-            home=change.home, count=len(change.ids), tasks=task_list, end_in_s=change.grace_s,
-        )  # fmt: skip
+            home=change.home,
+            count=len(change.ids),
+            tasks=task_list,
+            end_in_s=change.grace_s,
+        )

@@ -133,7 +133,8 @@ async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
     """
     posted_s = inf
     while True:
-        if (until_s := record.held_until_s) != posted_s:
+        until_s = record.held_until_s
+        if until_s != posted_s:
             driver.post(HomeHeldUntil(until_s))
             posted_s = until_s
         with trio.move_on_after(HELD_UNTIL_CHECK_S if record.in_etcd else inf):
@@ -409,7 +410,8 @@ class Agent:
 
         async def on_peer_up(name: str) -> None:
             base.store.exchange.on_peer_up()
-            if (timeline := await identity.compare_with_peer(name, base.members)) is not None:
+            timeline = await identity.compare_with_peer(name, base.members)
+            if timeline is not None:
                 parts.driver.post(timeline)
             await self._sync_with_peer(name, base, parts)
 

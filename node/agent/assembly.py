@@ -159,7 +159,10 @@ class Assembly:
         self._local_version = LocalVersion(directory.root, has_data=directory.ledger.exists())
         self.version = self._local_version.active
         self.containers = NodeContainers(config, directory, edges, failover_host, has_keys=self._keys is not None)
-        self.tls = server_context(config.api.tls_cert, config.api.tls_key or "") if config.api.tls_cert else None
+        if config.api.tls_cert:
+            self.tls = server_context(config.api.tls_cert, config.api.tls_key or "")
+        else:
+            self.tls = None
 
     @property
     def api_address(self) -> str:
@@ -234,12 +237,12 @@ class Assembly:
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=HighAvailability(
-                local_etcd,
-                gossip,
-                peers,
-                events.local.emit,
-                hosts.removed(),
-                hosts.unfit_for_storage if self._config.node.diskless else hosts.unfit_for_etcd,
+                local=local_etcd,
+                gossip=gossip,
+                peers=peers,
+                emit=events.local.emit,
+                removed=hosts.removed(),
+                unfit_for_storage=hosts.unfit_for_storage if self._config.node.diskless else hosts.unfit_for_etcd,
             )
             if local_etcd
             else None,
@@ -253,17 +256,24 @@ class Assembly:
 
         is_host = not self._failover_host
         return VersionMonitor(
-            self._local_version, gossip, peers, store, others, hosts.holder, record.require_version, is_host=is_host
+            local=self._local_version,
+            gossip=gossip,
+            peers=peers,
+            store=store,
+            hosts=others,
+            holder=hosts.holder,
+            protect_ledger=record.require_version,
+            is_host=is_host,
         )
 
     def _volumes(self, store: Store, peers: Peers, emit: EventSink) -> UserVolumes:
         return UserVolumes(
-            VolumeRegistry(store),
-            VolumeQuotas(store),
-            self._directory.user_volumes,
-            self._config.files.own_volumes_bytes,
-            peers,
-            emit,
+            registry=VolumeRegistry(store),
+            quotas=VolumeQuotas(store),
+            directory=self._directory.user_volumes,
+            bytes_max=self._config.files.own_volumes_bytes,
+            peers=peers,
+            notify=emit,
             has_disk=not self._failover_host,
         )
 
@@ -298,7 +308,15 @@ class Assembly:
             on_remove=runtime.forget_rootfs,
             share_files=settings.share_files,
         )
-        return ImageExchange(store, names, peers, members.alive, settings, client, hosts.homes)
+        return ImageExchange(
+            store=store,
+            names=names,
+            peers=peers,
+            alive=members.alive,
+            settings=settings,
+            client=client,
+            homes=hosts.homes,
+        )
 
     def _key_rotation(self, ring: KeyRing | None, peers: Peers, members: Members) -> KeyRotation | None:
         path = self._config.key_file
@@ -315,7 +333,14 @@ class Assembly:
         if mounts:
             allowances = allowances.without_unmappable_volumes()
         files = SecretFiles(self._directory.root / "secrets")
-        return Grants(allowances, JobSecrets(ring), files, volumes.prepare, volumes.mark_created, instance_volumes.add)
+        return Grants(
+            allowances=allowances,
+            secrets=JobSecrets(ring),
+            files=files,
+            use_volumes=volumes.prepare,
+            volumes_mounted=volumes.mark_created,
+            add_instance_volumes=instance_volumes.add,
+        )
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)
@@ -384,26 +409,26 @@ class Assembly:
         usage_copies = UsageCopies(base.store, driver)
         read_ledger = partial(read_home, self._config.ledger, self._config.cluster.name, locator=locator)
         return SchedulerParts(
-            number,
-            driver,
-            handlers,
-            home,
-            runner,
-            sessions,
-            sites,
-            node_services,
-            meter,
-            memory,
-            self.containers.disk_watch(base, services.output),
-            notifier,
-            load,
-            files,
-            hooks,
-            usage_copies,
-            HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
-            hosts,
-            homes,
-            IngressDirectory(base.store, base.credentials, machine),
+            number=number,
+            driver=driver,
+            handlers=handlers,
+            home=home,
+            runner=runner,
+            exec_sessions=sessions,
+            sites=sites,
+            services=node_services,
+            meter=meter,
+            memory=memory,
+            disk=self.containers.disk_watch(base, services.output),
+            notifier=notifier,
+            load=load,
+            files=files,
+            hooks=hooks,
+            usage_copies=usage_copies,
+            host_removal=HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
+            hosts=hosts,
+            homes=homes,
+            ingress=IngressDirectory(base.store, base.credentials, machine),
         )
 
     def _sites(
@@ -417,7 +442,14 @@ class Assembly:
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)
-        machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
+        machine = Scheduler(
+            config=self._scheduler_config(),
+            node=self._name,
+            number=number,
+            boot_epoch=boot_epoch,
+            seed=seed,
+            version=self.version.number,
+        )
         machine.report_unexplained(lambda job, _bug: log.exception("cannot explain a job", job=job))
         return machine
 

@@ -203,12 +203,12 @@ class NodeContainers:
         bridges = base.network.links.values() if base.network is not None else ()
         has_ipv6_pool = any(":" in address for addresses in bridges for address in addresses)
         return HostGrants(
-            self._name,
-            self._config.host,
-            self.accounts,
-            fetch,
-            directory,
-            base.runtime.allow_devices,
+            node=self._name,
+            settings=self._config.host,
+            accounts=self.accounts,
+            fetch=fetch,
+            agent=directory,
+            allow_devices=base.runtime.allow_devices,
             has_unrouted_ipv6=has_ipv6_pool and ":" not in base.gossip.address[0],
         )
 
@@ -253,14 +253,25 @@ class NodeContainers:
         # cgroup v1 limits memory and swap together, so the host could swap out a container's whole allowance.
         can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._uses_part_of_host and swap_bytes() > 0
         swaps = can_swap and bool(self._config.resources.overcommit_settings()["learn_memory"])
-        dedicated = DedicatedCores(read_cores(), self._config.node.number or 0) if self._core_mode(base) else None
+        if self._core_mode(base):
+            dedicated = DedicatedCores(read_cores(), self._config.node.number or 0)
+        else:
+            dedicated = None
         if self._config.limits.dedicated_cores and self._core_mode(base) != DEDICATED:
-            why = "the node offers more cores than its host has" if dedicated else "there is no cpuset controller"
+            if dedicated:
+                why = "the node offers more cores than its host has"
+            else:
+                why = "there is no cpuset controller"
             log.warning("batch scripts will share cores although limits.dedicated_cores is set", why=why)
         return Limiter(
-            base.limit_policy, pool, runtime.features, runtime.limits.update,
-            swaps=swaps, dedicated=dedicated, cpu_milli=base.inventory.allocatable.cpu_milli,
-        )  # fmt: skip
+            base.limit_policy,
+            pool,
+            runtime.features,
+            runtime.limits.update,
+            swaps=swaps,
+            dedicated=dedicated,
+            cpu_milli=base.inventory.allocatable.cpu_milli,
+        )
 
     def _core_mode(self, base: BaseParts) -> str:
         """Return the value of the node's CPU_BINDING label, or "" if batch scripts are not bound to cores."""
@@ -284,27 +295,29 @@ class NodeContainers:
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
         built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS})
         built_in |= self._host_grants(base).labels(runtime.features)
-        built_in |= network.labels() if network is not None else {}
+        if network is not None:
+            built_in |= network.labels()
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
         built_in |= {
             SERVICES: INSTANCES,
             IMAGES: ",".join((ARGUMENTS, INIT, *([PREFETCH] if "rootfs" in runtime.features else ()))),
         }
         built_in |= {RANGES: RANGES_FOR_ALL}
-        built_in |= {CPU_BINDING: mode} if (mode := self._core_mode(base)) else {}
+        if mode := self._core_mode(base):
+            built_in |= {CPU_BINDING: mode}
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
         period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
-            base.inventory,
-            labels,
-            sampler,
-            runtime.meter,
-            base.new_work.check,
-            period_s,
-            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
+            inventory=base.inventory,
+            labels=labels,
+            host=sampler,
+            containers=runtime.meter,
+            check_fault=base.new_work.check,
+            period_s=period_s,
+            dynamic_labels=lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )

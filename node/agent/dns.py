@@ -145,7 +145,10 @@ class NodeDns:
     async def save_snapshot(self) -> int | None:
         """Update the stored snapshot if its inputs have changed. Return its size in bytes, or None on failure."""
         async with self._saving:
-            snapshot = self._snapshot_of_services() if self._network.attachments() else self._empty_snapshot()
+            if self._network.attachments():
+                snapshot = self._snapshot_of_services()
+            else:
+                snapshot = self._empty_snapshot()
             versions = [(service.key, service.version, service.versions) for service in self._definitions()]
             is_caught_up = trio.current_time() >= self._caught_up_s
             inputs = (self._network.book.revision, is_caught_up, versions, msgspec.msgpack.encode(snapshot))

@@ -133,12 +133,16 @@ class EtcdWait:
         fault = self.local.supervisor.fault
         down = await member_calls.unreachable(urls)
         parts = [f"etcd has no quorum, which needs {quorum(len(urls))} of the members {', '.join(urls)}."]
-        parts += [f"Unreachable: {', '.join(down)}."] if down else []
-        parts += [f"This host {describe_fault(fault)}."] if fault else []
+        if down:
+            parts.append(f"Unreachable: {', '.join(down)}.")
+        if fault:
+            parts.append(f"This host {describe_fault(fault)}.")
         waiting = self.membership.other_waiting_nodes()
-        parts += [f"Also waiting: {', '.join(waiting)}."] if waiting else []
+        if waiting:
+            parts.append(f"Also waiting: {', '.join(waiting)}.")
         command = "`fofoca cluster recover`"
-        command = command if self.membership.services else "`fofoca cluster recover --here CONFIG` on a member"
+        if not self.membership.services:
+            command = "`fofoca cluster recover --here CONFIG` on a member"
         parts.append(f"If the missing hosts are permanently gone, run {command}.")
         return " ".join(parts)
 

@@ -68,7 +68,9 @@ def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
     if former in ("", config.node_name):
         return ""
     allocations = read_table(rows, ALLOCATIONS, AllocationRecord).values()
-    return former if any(allocation.result is None for allocation in allocations) or any_unfinished(rows) else ""
+    if any(allocation.result is None for allocation in allocations) or any_unfinished(rows):
+        return former
+    return ""
 
 
 async def check_name(config: AgentConfig, gossip: GossipService, other_name: str, newest: int, in_etcd: bool) -> str:
@@ -304,7 +306,8 @@ class HomeIdentity:
         """Gossip the newest job sequence number periodically, until cancelled."""
         published = 0
         while True:
-            if (newest := self.witness.newest) > published:
+            newest = self.witness.newest
+            if newest > published:
                 gossip.set_state(NEWEST, b"%d" % newest, often=True)
                 published = newest
             await aligned_sleep(max(NEWEST_INTERVAL_S, len(gossip.members()) / NEWEST_RATE_MAX))

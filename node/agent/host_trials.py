@@ -39,7 +39,10 @@ def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
 
 def try_etcd() -> Finding:
     reason = etcd_program.unusable_reason()
-    state = f"this host {reason}" if reason else format_version(etcd_program.installed_version())
+    if reason:
+        state = f"this host {reason}"
+    else:
+        state = format_version(etcd_program.installed_version())
     severity = Severity.WARNING if etcd_program.find_program() else Severity.NOTE
     meaning = "it cannot be one of the three hosts that high availability needs"
     fix = f"install a build of etcd {format_version(VERSION_MIN)} or newer for this system"
@@ -84,4 +87,11 @@ def try_volume(host: HostView, configured: Iterable[VolumeRoot] = ()) -> Finding
     state = "; ".join(filter(None, errors))
     meaning = "this node does not offer the volumes there, so their jobs need another node"
     fix = "use a kernel with idmapped mounts, and a directory on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
-    return finding("test volume", state or "mounts", not state, Severity.WARNING, meaning, fix)
+    return finding(
+        name="test volume",
+        state=state or "mounts",
+        passed=not state,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )

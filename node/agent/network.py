@@ -120,7 +120,9 @@ def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
 
     A container's connection would come from the node's address, so it could pose as a trusted reverse proxy.
     """
-    return (split_address("gateway.listen", config.door.listen)[1],) if config.door.listen is not None else ()
+    if config.door.listen is None:
+        return ()
+    return (split_address("gateway.listen", config.door.listen)[1],)
 
 
 async def join_cluster(

@@ -72,7 +72,8 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
         while trio.run(_run_agent, restarts, restarts.next_agent()):
             logs.configure(config.log.level, config.log.format, restarts.config.node_name)
     except BaseException as error:
-        if (cause := _to_operator_error(first_leaf(error))) is error:
+        cause = _to_operator_error(first_leaf(error))
+        if cause is error:
             raise
         raise cause from error
 

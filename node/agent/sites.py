@@ -51,13 +51,13 @@ class NodeSites:
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
         self.local_sites = LocalSites(driver, peers, nursery)
         self.call_handlers = SiteCallHandlers(
-            driver,
-            peers,
-            self.local_sites,
-            home.resolve_site_spec,
-            sessions.set_frozen,
-            usage_of,
-            home.check_site_limits,
+            driver=driver,
+            peers=peers,
+            local_sites=self.local_sites,
+            complete=home.resolve_site_spec,
+            set_frozen=sessions.set_frozen,
+            usage_of=usage_of,
+            check_limits=home.check_site_limits,
         )
         self.directory = SiteDirectory(
             peers,

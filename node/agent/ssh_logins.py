@@ -72,7 +72,10 @@ class SshLogins:
                 pid, _, _ = PEER.unpack(stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
                 text, descriptors = self._decide(int(uid), origin, pid if verb == "join" else None)
                 try:
-                    rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))] if descriptors else []
+                    if descriptors:
+                        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))]
+                    else:
+                        rights = []
                     await stream.socket.sendmsg([b"\0"], rights)
                 finally:
                     for descriptor in descriptors:
@@ -88,7 +91,8 @@ class SshLogins:
             host = (self._address_of(node) or "").rpartition(":")[0].strip("[]")
             return origin == host or origin.partition(".")[0] == node
 
-        if (own := job_to_join(self._running(), uid, is_origin)) is None:
+        own = job_to_join(self._running(), uid, is_origin)
+        if own is None:
             return "no you have no running job on this node.", []
         if pid is None:
             return f"yes {slurm_job_id(own)}", []

@@ -135,8 +135,9 @@ def _wrapped(value: object) -> list[str]:
     text = re.sub(
         r'"(?:[^"\\]|\\.)*"', lambda word: word[0].replace(" ", _SPACE), json.dumps(value, ensure_ascii=False)
     )
-    lines = textwrap.wrap(text, WIDTH, initial_indent="    ", subsequent_indent="     ", break_long_words=False,
-                          break_on_hyphens=False)  # fmt: skip
+    lines = textwrap.wrap(
+        text, WIDTH, initial_indent="    ", subsequent_indent="     ", break_long_words=False, break_on_hyphens=False
+    )
     return [line.replace(_SPACE, " ") for line in lines]
 
 

@@ -167,12 +167,15 @@ class BackupCollector:
     async def _on_read(self, sender: str, request: str) -> bytes:
         """Return the next piece of a snapshot of this node's ledger, or b"" at its end."""
         if request == FIRST:
-            if (abandoned := self._streams.pop(sender, None)) is not None:
+            abandoned = self._streams.pop(sender, None)
+            if abandoned is not None:
                 await abandoned.aclose()
-            if (backups := self.local_backups()) is None:
+            backups = self.local_backups()
+            if backups is None:
                 raise Conflict("Its ledger is in an etcd that the backup did not read, or is being moved.")
             self._streams[sender] = await backups.make()
-        if (stream := self._streams.pop(sender, None)) is None:
+        stream = self._streams.pop(sender, None)
+        if stream is None:
             raise Conflict("Its agent restarted during the backup.")
         if piece := await anext(stream, b""):
             self._streams[sender] = stream

@@ -80,8 +80,9 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
         merged[TASKS] |= {
             key: row for key, row in rows.get(TASKS, {}).items() if home_number(parse_task_key(key)[0]) in numbers
         }
-        for table in rows.keys() - _SPECIAL_TABLES if part == 1 else ():
-            merged[table] |= rows[table]
+        if part == 1:
+            for table in rows.keys() - _SPECIAL_TABLES:
+                merged[table] |= rows[table]
     for table in REPLICATED_TABLES:
         merged[table] = {key: row for key, (_, row) in _newest_entries(ledgers, table).items()}
     merged[USAGE] = _usage(ledgers, merged[JOBS], daily=part == 1)

@@ -81,6 +81,9 @@ def write(backup: ClusterBackup, rows: Content, ledger: Path, files: list[Path],
         if path != homes and path.name in backup.files:
             write_durably(path, backup.files[path.name], 0o600)
     # Nodes may have joined after the backup. An incomplete list makes every new node skip ahead of their job IDs.
-    known = home_registry.decode(backup.files[homes.name]).homes if homes.name in backup.files else ()
+    if homes.name in backup.files:
+        known = home_registry.decode(backup.files[homes.name]).homes
+    else:
+        known = ()
     write_durably(homes, msgspec.msgpack.encode(home_registry.HomeList(False, known)), 0o600)
     replacement.create(ledger, rows, LedgerOrigin(why="backup", unix_s=backup.unix_s, cluster=backup.cluster))

@@ -116,7 +116,9 @@ def _timestamp(record: logging.LogRecord) -> str:
 
 def _redact_and_truncate(text: str) -> str:
     text = redact_tokens(text)
-    return text if len(text) <= VALUE_LENGTH_MAX else text[:VALUE_LENGTH_MAX] + "..."
+    if len(text) <= VALUE_LENGTH_MAX:
+        return text
+    return text[:VALUE_LENGTH_MAX] + "..."
 
 
 def _json_value(value: Any) -> Any:
@@ -127,8 +129,12 @@ def _json_value(value: Any) -> Any:
 
 def _text_value(value: Any) -> str:
     text = _printable(_redact_and_truncate(str(value)))
-    return text if text and not any(char in text for char in ' "=') else json.dumps(text, ensure_ascii=False)
+    if text and not any(char in text for char in ' "='):
+        return text
+    return json.dumps(text, ensure_ascii=False)
 
 
 def _printable(text: str) -> str:
-    return text if text.isprintable() else text.encode("unicode_escape").decode("ascii")
+    if text.isprintable():
+        return text
+    return text.encode("unicode_escape").decode("ascii")

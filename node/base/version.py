@@ -103,7 +103,9 @@ def _head_commit(root: str) -> str:
     with open(os.path.join(git_directory, "logs", "HEAD"), "rb") as log:
         log.seek(max(0, log.seek(0, os.SEEK_END) - _REFLOG_TAIL_BYTES))
         _, _, line = log.read().rstrip(b"\n").rpartition(b"\n")
-    return line.split(b" ", 2)[1].decode("ascii") if line.count(b" ") > 1 else ""
+    if line.count(b" ") > 1:
+        return line.split(b" ", 2)[1].decode("ascii")
+    return ""
 
 
 def _git(root: str, *arguments: str) -> str:

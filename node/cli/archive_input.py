@@ -35,7 +35,8 @@ class _Input(io.RawIOBase):
         return True
 
     def read(self, size: int = -1, /) -> bytes:
-        size = BLOCK_BYTES if size < 0 else size
+        if size < 0:
+            size = BLOCK_BYTES
         chunk = self.head[:size]
         self.head = self.head[size:]
         return chunk or os.read(self._fd, size)

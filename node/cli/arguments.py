@@ -32,7 +32,8 @@ _NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,-]*)?", re.DOTALL)
 
 def with_job_id(text: str, *, only_reads: bool) -> str:
     """Replace the job's name in a text such as `sweep` or `sweep.3` with its ID. Raises CommandError."""
-    if (match := _NAMED.fullmatch(text)) is None:
+    match = _NAMED.fullmatch(text)
+    if match is None:
         return text
     find = partial(resolve, connect.agents(), only_reads=only_reads)
     if match[2]:
@@ -51,7 +52,9 @@ class JobReference(click.ParamType[T]):
 
     def text_of(self, value: Any, ctx: click.Context | None) -> str:
         is_completing = ctx is not None and ctx.resilient_parsing
-        return str(value) if is_completing else with_job_id(str(value), only_reads=self._only_reads)
+        if is_completing:
+            return str(value)
+        return with_job_id(str(value), only_reads=self._only_reads)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         return names.complete(names.jobs, incomplete)

@@ -107,7 +107,8 @@ def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[s
     """Look up the first word, unless it is an option. Raises NoSuchCommand with suggestions."""
     if not args or args[0].startswith("-"):
         return None
-    if (command := group.get_command(ctx, args[0])) is not None:
+    command = group.get_command(ctx, args[0])
+    if command is not None:
         return args[0], command, _translate_options(command, args[1:])
     if ctx.resilient_parsing:
         return None
@@ -121,7 +122,10 @@ def _translate_options(command: click.Command, args: list[str]) -> list[str]:
         return args
     translated: list[str] = []
     for word in args:
-        option = translated[-1] if translated and word == "json" else word.removesuffix("=json") * ("=" in word)
+        if translated and word == "json":
+            option = translated[-1]
+        else:
+            option = word.removesuffix("=json") * ("=" in word)
         if option in FORMAT_OPTIONS and option not in own:
             translated[len(translated) - (word == "json") :] = ["--json"]
         elif word in ALL_OPTIONS and word not in own and command.name in ("ls", "list", "ps", "jobs", "nodes"):

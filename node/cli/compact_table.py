@@ -47,10 +47,12 @@ def print_compact(head: Sequence[str], rows: Iterable[Sequence[Any]], width: int
         cells = []
         remaining = width
         for text, column_width, to_right in zip(row, widths, right, strict=True):
-            if (available := min(column_width, remaining)) > 0:
+            available = min(column_width, remaining)
+            if available > 0:
                 shown = truncate(text, available)
                 padding = " " * (available - _cells(shown))
-                shown = output.coloured(shown) if line else shown
+                if line:
+                    shown = output.coloured(shown)
                 cells.append(padding + shown if to_right else shown + padding)
                 remaining -= available + len(output.GAP)
         print(output.GAP.join(cells).rstrip())
@@ -88,4 +90,6 @@ def _fit(head: Sequence[str], natural: Sequence[int], width: int, reductions: Re
 
 def _cells(text: str) -> int:
     """Return the number of character cells that a terminal needs for the text."""
-    return len(text) if text.isascii() else sum(1 + (east_asian_width(char) in "WF") for char in text)
+    if text.isascii():
+        return len(text)
+    return sum(1 + (east_asian_width(char) in "WF") for char in text)

@@ -37,22 +37,45 @@ PROJECT = "compose_project"
 def project_options(*, short_file: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that adds the options that select a project, which may precede or follow the subcommand."""
     file = click.option(
-        "--file", *(("-f",) if short_file else ()), FILES, multiple=True, metavar="FILE", type=click.Path(),
-        expose_value=False, callback=_store_values,
+        "--file",
+        *(("-f",) if short_file else ()),
+        FILES,
+        multiple=True,
+        metavar="FILE",
+        type=click.Path(),
+        expose_value=False,
+        callback=_store_values,
         help="Compose file. Additional files override the first.  [default: compose.yaml]",
-    )  # fmt: skip
+    )
     project = click.option(
-        "--project-name", "--project", "-p", PROJECT, metavar="NAME", expose_value=False, callback=_store_project,
+        "--project-name",
+        "--project",
+        "-p",
+        PROJECT,
+        metavar="NAME",
+        expose_value=False,
+        callback=_store_project,
         help="Project name.  [default: the file's name key, or its directory]",
-    )  # fmt: skip
+    )
     env_file = click.option(
-        "--env-file", ENV_FILES, multiple=True, metavar="FILE", type=click.Path(), expose_value=False,
-        callback=_store_values, help="File of variables for interpolation. Later files win.  [default: .env]",
-    )  # fmt: skip
+        "--env-file",
+        ENV_FILES,
+        multiple=True,
+        metavar="FILE",
+        type=click.Path(),
+        expose_value=False,
+        callback=_store_values,
+        help="File of variables for interpolation. Later files win.  [default: .env]",
+    )
     profile = click.option(
-        "--profile", PROFILES, multiple=True, metavar="NAME", expose_value=False, callback=_store_values,
+        "--profile",
+        PROFILES,
+        multiple=True,
+        metavar="NAME",
+        expose_value=False,
+        callback=_store_values,
         help="Also select the services of this profile.  [default: COMPOSE_PROFILES]",
-    )  # fmt: skip
+    )
     return lambda command: file(project(env_file(profile(connect.connection_options(command)))))
 
 
@@ -84,7 +107,10 @@ class Project:
         name = meta.get(PROJECT, "")
         paths = meta[FILES] or (find_files() if needs_file or not name else [])
         outline = Outline(paths, name) if paths else None
-        name = outline.project if outline else name or checked_project(os.environ.get(VARIABLE, ""))
+        if outline:
+            name = outline.project
+        else:
+            name = name or checked_project(os.environ.get(VARIABLE, ""))
         if outline is None and (needs_file or not name):
             raise CommandError(
                 f"No Compose file found in this directory or above it. Create {DEFAULT_FILES[0]}, or specify "
@@ -153,7 +179,9 @@ class Project:
         return {name: builders[image] for name, image in images.items() if plan and image in builders}
 
     def full_name(self, name: str) -> str:
-        return str(self.deployed[name]["name"]) if name in self.deployed else qualified_name(self.name, name)
+        if name in self.deployed:
+            return str(self.deployed[name]["name"])
+        return qualified_name(self.name, name)
 
     def control(self, action: ProjectAction, names: Iterable[str], **fields: Any) -> None:
         """Start, stop or remove the deployed services among `names`. `fields` are further fields of `Selection`."""

@@ -104,7 +104,12 @@ class Deployment:
                 upload_archive(connect.agents(), archive, progress, path)
         with self.errors():
             compose_volumes.copy_folders(
-                self.body, given["folders"], given["read_only_folders"], self.project, check, planned
+                self.body,
+                once=given["folders"],
+                always=given["read_only_folders"],
+                project=self.project,
+                validate=check,
+                planned=planned,
             )
 
     def apply(self) -> None:
@@ -145,8 +150,9 @@ def deploy_project(
                 _print_project_plan(body, checked)
             if checked.would_fail:
                 raise CommandError(f"{' '.join(checked.would_fail)} Nothing was changed.", TASK_FAILED)
-            for deployment in () if plan else deployments:
-                deployment.copy_folders(checked.volumes, validate=False)
+            if not plan:
+                for deployment in deployments:
+                    deployment.copy_folders(checked.volumes, validate=False)
         if not plan:
             operate(request())
     if not (plan or first.as_json or given["detach"]):
@@ -158,7 +164,8 @@ def _naming_the_service(deployments: Sequence[Deployment]) -> Iterator[None]:
     try:
         yield
     except ApiProblem as problem:
-        if (name := problem.document.get("service")) is None:
+        name = problem.document.get("service")
+        if name is None:
             raise
         try:
             with deployments[0].errors():
@@ -182,7 +189,10 @@ def _print_project_plan(body: ProjectBody, plan: ProjectPlan) -> None:
 def report_plan(plan: ServiceDocument, *, as_json: bool) -> None:
     """Print a deployment plan. Raises CommandError if the deployment would fail."""
     name = plan["name"]
-    output.print_json(plan) if as_json else print(plan_text(name, plan))
+    if as_json:
+        output.print_json(plan)
+    else:
+        print(plan_text(name, plan))
     if reason := plan.get("would_fail"):
         raise CommandError(
             f"Deployment of version {plan['version']} of {name} would fail: {printable(reason)}", TASK_FAILED

@@ -67,7 +67,8 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
     except (NodeError, ClientError) as error:
         return report_error(reword(error), _exit_code(error), getattr(error, "details", ()))
     except UnicodeEncodeError as error:
-        if (word := next((argument for argument in args if not is_utf8(argument)), None)) is None:
+        word = next((argument for argument in args if not is_utf8(argument)), None)
+        if word is None:
             return _report_bug(error)
         return report_error(f"The argument {escape_invalid_bytes(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
     except OSError as error:

@@ -14,6 +14,7 @@ def errors_named(options: Mapping[str, str]) -> Iterator[None]:
     try:
         yield
     except ApiProblem as problem:
-        if (option := options.get(problem.document.get("field", ""))) is None:
+        option = options.get(problem.document.get("field", ""))
+        if option is None:
             raise
         raise InvalidValue(option, problem.document.get("value"), problem.document["expected"]) from None

@@ -91,12 +91,18 @@ def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body for a command, or for the batch script that the command names."""
     context = click.get_current_context()
-    file = None if context.meta.get(DASHES, True) or options["args"] else script.find_script(command)
+    if context.meta.get(DASHES, True) or options["args"]:
+        file = None
+    else:
+        file = script.find_script(command)
     if not command and not options["image"]:
         raise click.UsageError(
             "No command to run. Add the command after --, or use an --image that has a default command.", context
         )
-    body = body_of(command, options) if file is None else _with_script(file, command[1:], options)
+    if file is None:
+        body = body_of(command, options)
+    else:
+        body = _with_script(file, command[1:], options)
     reject_empty_values(context, options)
     if file is None and not body.get("image") and (image := connect.lab_image()):
         body["image"] = image
@@ -179,8 +185,9 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
 
 def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:
     non_null = {name: value for name, value in fields.items() if value is not None}
-    for step in path.split(".") if path and non_null else ():
-        body = body.setdefault(step, {})
+    if path and non_null:
+        for step in path.split("."):
+            body = body.setdefault(step, {})
     body |= non_null
 
 

@@ -38,7 +38,8 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
                 return matches
 
     ids = ([] if only_reads else newest(name=name, state=UNFINISHED)) or newest(name=name)
-    ids = list(dict.fromkeys(newest()[:1] + ids)) if name == LAST else ids
+    if name == LAST:
+        ids = list(dict.fromkeys(newest()[:1] + ids))
     if missing and not (only_reads and ids):
         nodes = abbreviate_list(sorted(missing), 5)
         raise CommandError(

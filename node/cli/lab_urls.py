@@ -27,7 +27,10 @@ def print_urls(service: ServiceDocument) -> None:
     addresses = _wait_for_relay(ports)
     for port in ports:
         if port in addresses:
-            scheme = "udp" if port.endswith("/udp") else "https" if port == HTTPS else "http"
+            if port.endswith("/udp"):
+                scheme = "udp"
+            else:
+                scheme = "https" if port == HTTPS else "http"
             print(f"{name} is published at {scheme}://{addresses[port]}")
     if HTTPS not in addresses:
         return

@@ -47,4 +47,6 @@ def find_local_config() -> Path | None:
         node = lab.node(name) if lab else None
         if node is not None:
             return Path(node.config)
-    return DEFAULT_CONFIG_PATH if os.access(DEFAULT_CONFIG_PATH, os.R_OK) else None
+    if not os.access(DEFAULT_CONFIG_PATH, os.R_OK):
+        return None
+    return DEFAULT_CONFIG_PATH

@@ -132,7 +132,10 @@ def _format_command(path: str, command: click.Command) -> str:
     if others := _other_spellings(path, command):
         lines += [f"Also: {', '.join(f'`fofoca {spelling}`' for spelling in others)}.", ""]
     shown = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
-    job_options = {name for names in groups().values() for name in names} if _takes_job(command) else set()
+    if _takes_job(command):
+        job_options = {name for names in groups().values() for name in names}
+    else:
+        job_options = set()
     if job_options:
         job_option_list = ", ".join(f"`{option.opts[0]}`" for option in shown if option.name in job_options)
         has_all_job_options = isinstance(command, JobCommand)
@@ -169,7 +172,9 @@ def _text(docstring: str) -> str:
 
 
 def _block(text: str) -> str:
-    return "\n".join(f"    {line}" for line in text.split("\n")[1:]) if text.startswith("\b") else text
+    if not text.startswith("\b"):
+        return text
+    return "\n".join(f"    {line}" for line in text.split("\n")[1:])
 
 
 def _paragraphs(docstring: str) -> str:

@@ -70,7 +70,10 @@ def tokens() -> Iterable[tuple[str, str]]:
 
 def keys() -> Iterable[tuple[str, str]]:
     response = _fetch(lambda agents: agents.get_keys(read_timeout_s=REQUEST_TIMEOUT_S))
-    ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"]) if response else ()
+    if response:
+        ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"])
+    else:
+        ids = ()
     return [(key, "") for key in ids]
 
 

@@ -72,7 +72,8 @@ def follow_operation(operation: OperationDocument) -> OperationDocument:
 
 
 def require_success(operation: OperationDocument) -> None:
-    if (error := operation["error"]) is not None:
+    error = operation["error"]
+    if error is not None:
         with _failure_as_exit_code():
             raise ApiProblem.of(error["status"], error)
 
@@ -82,8 +83,12 @@ def wait_for_service(
 ) -> None:
     """Wait until a changed service has settled, and print it. Raises CommandError unless it is healthy."""
     version = status["version"]
-    status = status if detach else evaluate(follow(status, version, owner), has_responded=True)
-    output.print_json(status) if as_json else print(printable(summary(status)))
+    if not detach:
+        status = evaluate(follow(status, version, owner), has_responded=True)
+    if as_json:
+        output.print_json(status)
+    else:
+        print(printable(summary(status)))
     if not detach:
         with _failure_as_exit_code():
             require_deployed(status, version)

@@ -92,7 +92,8 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     texts = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(len(row[column]) for row in [list(head), *texts]) for column in range(len(head))]
     right = [bool(texts) and all(is_number(row[column]) for row in texts) for column in range(len(head))]
-    if (columns := terminal_columns()) is not None:
+    columns = terminal_columns()
+    if columns is not None:
         widths = _fit_widths(widths, columns)
     for line, row in enumerate([list(head), *texts]):
         for pieces in zip_longest(*map(_wrap, row, widths), fillvalue=""):

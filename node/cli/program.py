@@ -83,7 +83,8 @@ def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
     if isinstance(error, click.NoSuchOption):
         problem = f"Unknown option {error.option_name}"
         equivalent = suggestions.for_option(error.option_name, options)
-        see_help = f"See `{path} --help-all`." if "--help-all" in options else see_help
+        if "--help-all" in options:
+            see_help = f"See `{path} --help-all`."
         similar = error.possibilities[0] if error.possibilities else ""
     elif isinstance(error, click.NoSuchCommand):
         problem = f"Unknown command {error.command_name!r}"
@@ -96,4 +97,6 @@ def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
         return f"{error.format_message().rstrip('.')}. {see_help}"
     if equivalent:
         return f"{problem}. Use {equivalent}."
-    return f"{problem}. Did you mean {similar}? {see_help}" if similar else f"{problem}. {see_help}"
+    if similar:
+        return f"{problem}. Did you mean {similar}? {see_help}"
+    return f"{problem}. {see_help}"

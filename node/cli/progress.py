@@ -76,11 +76,10 @@ def transfer_progress(verb: str) -> Iterator[Callable[[str, int, int], None]]:
     with progress_line() as report:
 
         def show(name: str, count: int, total: int) -> None:
-            amount = (
-                f"{output.bar(count / total)} {output.size(count)} of {output.size(total)}"
-                if total
-                else output.size(count)
-            )
+            if total:
+                amount = f"{output.bar(count / total)} {output.size(count)} of {output.size(total)}"
+            else:
+                amount = output.size(count)
             report(f"{verb} {name} {amount}" if count else f"reading {name}")
 
         yield show
@@ -89,4 +88,6 @@ def transfer_progress(verb: str) -> Iterator[Callable[[str, int, int], None]]:
 def _truncate(text: str) -> str:
     """Truncate `text` to the terminal width, because a wrapped line cannot be erased."""
     columns = output.terminal_columns(sys.stderr)
-    return text if columns is None else text[: max(0, columns - len(ELLIPSIS) - 1)]
+    if columns is None:
+        return text
+    return text[: max(0, columns - len(ELLIPSIS) - 1)]

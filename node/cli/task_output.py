@@ -192,7 +192,8 @@ class Stream:
         followed.
         """
         output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
-        output += f" of attempt {gap['attempt']}" if self.newest > 1 else ""
+        if self.newest > 1:
+            output += f" of attempt {gap['attempt']}"
         if gap["end"] is None:
             rest = f" after byte {gap['start']:,}" if gap["start"] else ""
             text = f"Cannot read the {output}{rest}: {gap['why']}"

@@ -64,11 +64,10 @@ class TimedStream(Stream):
 
     def give_up(self, error: AgentUnreachable | ApiProblem) -> None:
         """Report that this task's output is unavailable. The output of other tasks may still be available."""
-        unreachable = (
-            error.status >= 500
-            if isinstance(error, ApiProblem)
-            else last_response_time((self, *self.others)) is not None
-        )
+        if isinstance(error, ApiProblem):
+            unreachable = error.status >= 500
+        else:
+            unreachable = last_response_time((self, *self.others)) is not None
         if self.last_response_at is None and not unreachable:
             raise error
         if not self.incomplete:
@@ -82,7 +81,9 @@ class TimedStream(Stream):
 
     def _take_lines(self) -> list[Line]:
         lines, self._read = self._read, []
-        return sorted(lines, key=lambda line: line.time) if self.name == "both" else lines
+        if self.name != "both":
+            return lines
+        return sorted(lines, key=lambda line: line.time)
 
     def existing_lines(self) -> Iterator[Line]:
         """Yield the lines that exist now, and ignore lines that are written meanwhile."""

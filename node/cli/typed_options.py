@@ -18,7 +18,10 @@ def find_command(root: click.Command, args: Sequence[str]) -> click.Command:
     """Return the command that `args` select, or the innermost group if they name no command."""
     command = root
     for word in args:
-        inner = command.get_command(click.Context(command), word) if isinstance(command, click.Group) else None
+        if isinstance(command, click.Group):
+            inner = command.get_command(click.Context(command), word)
+        else:
+            inner = None
         if inner is None:
             break
         command = inner

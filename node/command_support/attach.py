@@ -40,7 +40,8 @@ def _run(session: ExecSession, interactive: bool) -> int:
             if data:
                 stream.buffer.write(data)
                 stream.buffer.flush()
-        code = code if exit_code is None else exit_code
+        if exit_code is not None:
+            code = exit_code
     return code
 
 

@@ -104,7 +104,8 @@ def login_override() -> str:
 def _lab() -> LabAccess | None:
     from node.lab import state
 
-    if (lab := state.load()) is None:
+    lab = state.load()
+    if lab is None:
         return None
     nodes = (LabAddress(node.api_url, node.outer_api_url, node.api_socket, state.is_on(node)) for node in lab.nodes)
     return LabAccess(lab.token, lab.runtime, tuple(nodes))

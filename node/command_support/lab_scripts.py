@@ -21,5 +21,8 @@ def adapt_script(body: dict[str, Any], runtime: str) -> tuple[list[str], str]:
     else:
         del body["image"]
     account = "runs as the user nobody, and " if runtime == "lxc" else ""
-    suffix = f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored" if ignored else ""
+    if ignored:
+        suffix = f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored"
+    else:
+        suffix = ""
     return ignored, f"in this lab, the script {account}writes its output to `fofoca logs`{suffix}"

@@ -25,7 +25,10 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
     began_at = time.monotonic()
     last_response_at = began_at if known else None
     while True:
-        left = LONG_POLL_S if deadline is None else max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
+        if deadline is None:
+            left = LONG_POLL_S
+        else:
+            left = max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
         if last_response_at is None:
             left = 0.0
         try:

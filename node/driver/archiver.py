@@ -85,7 +85,8 @@ class Archiver:
         while batch := self._machine.jobs_to_archive(time.time(), self._retention.keep_s):
             archived = JobsArchived([(finished.job.record, finished.usage) for finished in batch])
             # A result that the ledger has not stored could still be replaced by another one.
-            if (blocker := await self._driver.wait_durable()) is not None:
+            blocker = await self._driver.wait_durable()
+            if blocker is not None:
                 raise blocker
             await self._write(batch)
             await self._driver.request(archived)

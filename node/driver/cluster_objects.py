@@ -91,7 +91,8 @@ class ClusterObjects:
     def _on_records(self, table: str, records: Sequence[Record], _expired: Sequence[str]) -> None:
         for record in records:
             # Apply a request as such, so that its event and its answer precede the controller's reaction to it.
-            if (change := self._changes.get(record.key)) is not None and change.record == record:
+            change = self._changes.get(record.key)
+            if change is not None and change.record == record:
                 self._apply(change)
         if records:
             # If a record is invalid, this raises before anything has changed, and the cache delivers them one by one.

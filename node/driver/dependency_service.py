@@ -158,7 +158,8 @@ class DependencyService:
         files = {file.sealed: (workload.owner, file) for workload in every for file in encrypted_files(workload.spec)}
         replacements = {}
         for old, (owner, file) in files.items():
-            if (new := self._secrets.reencrypt(owner, file)) is not None:
+            new = self._secrets.reencrypt(owner, file)
+            if new is not None:
                 replacements[old] = new
             await trio.lowlevel.checkpoint()
         return replacements

@@ -129,7 +129,8 @@ class NewWorkCheck:
 
     def require_storage(self) -> None:
         """Raise an error if the disk is full or the ledger is unreachable."""
-        if (ledger_error := self._ledger_error()) is not None:
+        ledger_error = self._ledger_error()
+        if ledger_error is not None:
             raise ledger_error
         if not self._fault:  # A failover agent stores its jobs only in etcd, and has no reserved disk space.
             self._disk.require()

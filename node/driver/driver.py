@@ -168,7 +168,8 @@ class SchedulerDriver:
             raise LedgerUnreachable(f"{blocker} Nothing was {'submitted' if is_submission else 'changed'}.")
         pending = self.enqueue(self._handle(event), done=trio.Event())
         if not is_submission:
-            if (blocker := await self._wait_durable(pending)) is not None:
+            blocker = await self._wait_durable(pending)
+            if blocker is not None:
                 raise OutcomeUnknown(
                     f"{blocker} The request will be carried out as soon as it can be written, unless the agent stops "
                     "or another node takes over first."
@@ -176,7 +177,8 @@ class SchedulerDriver:
             return pending.outcome.answer
         self._submissions[id(pending)] = pending
         try:
-            if (blocker := await self._wait_durable(pending)) is not None:
+            blocker = await self._wait_durable(pending)
+            if blocker is not None:
                 result = WITHDRAWN if isinstance(blocker, LedgerUnreachable) else "Nothing was submitted."
                 self._withdraw(pending, type(blocker)(f"{blocker} {result}"))
         finally:
@@ -203,7 +205,8 @@ class SchedulerDriver:
         while not pending.done.is_set():
             with trio.move_on_after(WRITE_ERROR_POLL_S):
                 await pending.done.wait()
-            if (blocker := self._write_error()) is not None and not pending.done.is_set():
+            blocker = self._write_error()
+            if blocker is not None and not pending.done.is_set():
                 return blocker
         return None
 

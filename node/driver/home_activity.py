@@ -79,7 +79,10 @@ class HomeActivity:
         if len(nodes) <= NODES_CALLED_MAX or self._checks < 4:
             return set(nodes)
         is_unfinished = bool(job_filter.states) and not any(state.final for state in job_filter.states)
-        since_unix_s = inf if is_unfinished else max(job_filter.since_unix_s, job_filter.active_since_unix_s)
+        if is_unfinished:
+            since_unix_s = inf
+        else:
+            since_unix_s = max(job_filter.since_unix_s, job_filter.active_since_unix_s)
         return {
             node
             for node in nodes

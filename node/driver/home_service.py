@@ -331,7 +331,10 @@ class HomeService:
         settings = self.machine.cluster_settings
         if not limits_submissions(settings) or not jobs:
             return
-        checked = self.machine.check_submissions(jobs) if len(jobs) > 1 else [self.machine.check_submission(jobs[0])]
+        if len(jobs) > 1:
+            checked = self.machine.check_submissions(jobs)
+        else:
+            checked = [self.machine.check_submission(jobs[0])]
         specs = (spec for spec in checked if isinstance(spec, JobSpec))
         await self._check_unfinished(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
 
@@ -370,7 +373,10 @@ class HomeService:
         if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
             at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
             spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
-        missing = await self._volumes.describe_missing(owner, spec) if self._volumes is not None else ""
+        if self._volumes is not None:
+            missing = await self._volumes.describe_missing(owner, spec)
+        else:
+            missing = ""
         headroom = await self._quota_headroom(owner, spec)
         forecast = self.machine.forecast(owner, spec, trio.current_time(), headroom)
         if headroom is None:
@@ -393,12 +399,16 @@ class HomeService:
 
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
         volumes = self._volumes if spec.files.volumes else None
-        return spec if volumes is None else implied.with_root_volume(volumes.resolve_names(self.machine, spec))
+        if volumes is None:
+            return spec
+        return implied.with_root_volume(volumes.resolve_names(self.machine, spec))
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         """Return a warning for each subdirectory that a job mounts and its user volume does not have."""
         volumes = self._volumes if spec.files.volumes else None
-        return [] if volumes is None else await volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
+        if volumes is None:
+            return []
+        return await volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
 
     async def with_image_volumes(
         self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int
@@ -452,7 +462,9 @@ class HomeService:
         except (Conflict, Busy) as error:
             return str(error)
         exists = self._volumes is not None and self._volumes.registry.node_of(owner, name)
-        return "" if exists or name in planned else "no node that can run the service has a volume quota"
+        if exists or name in planned:
+            return ""
+        return "no node that can run the service has a volume quota"
 
     def explain(self, job_id: int) -> Explanation:
         """Explain why a job is pending, or why it was placed where it runs."""
@@ -461,13 +473,11 @@ class HomeService:
         if not user_volumes or self._volumes is None or explanation.state is not State.PENDING:
             return explanation
         node = self._volumes.registry.node_of(self.machine.job(job_id, count=0).owner, user_volumes[0])
-        return (
-            msgspec.structs.replace(
+        if node and f" on {node}" not in explanation.summary:
+            return msgspec.structs.replace(
                 explanation, summary=f'{explanation.summary}; its volume "{user_volumes[0]}" is on {node}'
             )
-            if node and f" on {node}" not in explanation.summary
-            else explanation
-        )
+        return explanation
 
     async def check_resize(self, job_id: int, spec: JobSpec) -> list[str]:
         """Return a warning if a job's new size exceeds a limit, counted over all home nodes.

@@ -258,12 +258,12 @@ def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) ->
     capacity = status.report.capacity
     labels = tuple(operator_labels(dict(status.report.labels)).items())
     return HostProfile(
-        api_address,
-        member.address,
-        capacity.cpu_milli,
-        capacity.memory_bytes,
-        capacity.extra,
-        labels,
-        machine.cordon(),
+        api_address=api_address,
+        gossip_address=member.address,
+        cpu_milli=capacity.cpu_milli,
+        memory_bytes=capacity.memory_bytes,
+        extra=capacity.extra,
+        labels=labels,
+        cordon=machine.cordon(),
         is_diskless=DISKLESS_KEY in gossip.state_of(machine.node),
     )

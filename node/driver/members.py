@@ -256,7 +256,8 @@ class Members:
             return
         if change.key == ANNOUNCEMENT_KEY:
             self._apply_announcement(change.name, change.value)
-            if (member := self._gossip.member(change.name)) is not None:
+            member = self._gossip.member(change.name)
+            if member is not None:
                 self._sync_member(member)
         elif change.key == WAITING_KEY and change.value is not None:
             self._peers.set_address(change.name, change.value.decode(errors="replace"))
@@ -326,7 +327,8 @@ class Members:
             return
         if name not in self._announcements and ANNOUNCEMENT_KEY in (state := self._gossip.state_of(name)):
             self._apply_announcement(name, state[ANNOUNCEMENT_KEY])
-        if (absence := to_member_event(name, member.state.name, None)) is None:
+        absence = to_member_event(name, member.state.name, None)
+        if absence is None:
             self._mark_up(member)
         else:
             self._mark_absent(name, absence)

@@ -161,7 +161,8 @@ class Outbox:
         try:
             return await self._peers.call(to, METHOD, batch, timeout_s)
         finally:
-            if (timeout_s := SLOW_FACTOR * (trio.current_time() - began_s)) > DELIVER_TIMEOUT_S:
+            timeout_s = SLOW_FACTOR * (trio.current_time() - began_s)
+            if timeout_s > DELIVER_TIMEOUT_S:
                 self._long_timeouts_s[to] = min(timeout_s, DELIVER_TIMEOUT_MAX_S)
 
     def _receive(self, sender: str, messages: Sequence[bytes]) -> trio.Event | None:

@@ -74,7 +74,8 @@ class RecordedHomes:
 
     async def jobs_of(self, home: str) -> HomeService | None:
         """Return a recent view of a home node's jobs, or None if its ledger cannot be read from etcd in time."""
-        if (load := self._loads.get(home)) is None:
+        load = self._loads.get(home)
+        if load is None:
             load = self._loads[home] = _Load()
             trio.lowlevel.spawn_system_task(self._load_and_expire, home, load)
         with trio.move_on_after(READ_WAIT_S):

@@ -96,14 +96,14 @@ class ServiceControl:
         spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, count)
         check_risks(*risks, *image_change_risks(former, spec))
         event = DeployService(
-            owner,
-            name,
-            spec,
-            replicas,
-            at_once,
-            time.time(),
-            plan,
-            by,
+            owner=owner,
+            name=name,
+            spec=spec,
+            replicas=replicas,
+            at_once=at_once,
+            unix_s=time.time(),
+            plan=plan,
+            by=by,
             operator=operator,
             shared_volumes=shared_volumes,
             retained=retained,
@@ -138,7 +138,15 @@ class ServiceControl:
         spec = self.spec_of(key)
         assert spec is not None
         return DeployService(
-            service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True, retained=retained
+            owner=service.owner,
+            name=service.name,
+            spec=spec,
+            replicas=None,
+            at_once=None,
+            unix_s=time.time(),
+            by=by,
+            force_restart=True,
+            retained=retained,
         )
 
     def show(self, key: str) -> ServiceView:
@@ -176,7 +184,10 @@ class ServiceControl:
             )
             raise InvalidValue("networking.publish", publish[0].port, expected)
         # The agent itself listens on the services' ports on loopback. The scheduler checks which service owns those.
-        busy = listening_ports(self._gateways) - self.machine.published_ports() if publish else frozenset()
+        if publish:
+            busy = listening_ports(self._gateways) - self.machine.published_ports()
+        else:
+            busy = frozenset()
         for published in publish:
             port = published.host_port or published.port
             protocol = published.protocol.value

@@ -83,7 +83,8 @@ class Trend:
             now = TrendStep(int(unix_s // span.step_s))
             while steps and (last := _decode(steps[-1])).number >= now.number:
                 steps.pop()
-                now = last if last.number == now.number else now
+                if last.number == now.number:
+                    now = last
             steps.append(_encode(TrendStep(now.number, now.samples + 1, now.sum + load)))
 
     def steps(self, span: str, unix_s: float) -> list[TrendStep]:

@@ -139,4 +139,6 @@ class UsageMeter:
 
 
 def _percent(pressure: Pressure | None) -> tuple[int, ...]:
-    return (round(pressure.cpu), round(pressure.memory), round(pressure.io)) if pressure is not None else ()
+    if pressure is None:
+        return ()
+    return (round(pressure.cpu), round(pressure.memory), round(pressure.io))

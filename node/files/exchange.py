@@ -211,7 +211,8 @@ class FileExchange:
     async def _ensure_local(self, owner: str, digest: str, source: str = "") -> None:
         self.store.renew(owner, digest)
         if self.store.size(owner, digest) is None:
-            if (fetch := self._fetches.get((owner, digest))) is None:
+            fetch = self._fetches.get((owner, digest))
+            if fetch is None:
                 fetch = self._fetches[owner, digest] = _Fetch()
                 self._nursery.start_soon(self._transfer, owner, digest, source, fetch)
             await fetch.finished.wait()
@@ -294,7 +295,8 @@ class FileExchange:
         store = self.store
         located = {}
         for digest in store.sizes(query.owner) if query.digests is None else query.digests:
-            if (size_bytes := store.size(query.owner, digest)) is None:
+            size_bytes = store.size(query.owner, digest)
+            if size_bytes is None:
                 continue
             if query.action == "renew":
                 store.renew(query.owner, digest)

@@ -106,7 +106,8 @@ class FileStore:
 
     def remove(self, owner: str, digest: str) -> None:
         """Delete an archive, if this node has it. Readers that have opened it are not disturbed."""
-        if (size_bytes := self._sizes.get(owner, {}).pop(digest, None)) is not None:
+        size_bytes = self._sizes.get(owner, {}).pop(digest, None)
+        if size_bytes is not None:
             self._charged[owner] -= max(size_bytes, BLOCK_BYTES)
             self.path(owner, digest).unlink(missing_ok=True)
 

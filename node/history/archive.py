@@ -114,7 +114,9 @@ class JobArchive:
         return [*blocked, *needed, *await self._reruns_of([job, *blocked])]
 
     async def _by_ids(self, ids: Collection[int]) -> list[Job]:
-        return await self._jobs(Query(JobFilter(ids=frozenset(ids)))) if ids else []
+        if not ids:
+            return []
+        return await self._jobs(Query(JobFilter(ids=frozenset(ids))))
 
     async def _reruns_of(self, jobs: Iterable[Job]) -> list[Job]:
         first_runs: defaultdict[str, list[int]] = defaultdict(list)

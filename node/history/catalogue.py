@@ -52,7 +52,9 @@ class Catalogue:
     def expiry_of(self, job_id: int) -> Expired | None:
         """Return the expiry that explains why a job is in neither a ledger nor the archive, if one does."""
         expired = self._expired.get(str(home_number(job_id)))
-        return expired if expired is not None and job_id <= expired.last_id else None
+        if expired is not None and job_id <= expired.last_id:
+            return expired
+        return None
 
     @property
     def latest_expiry(self) -> Expired:

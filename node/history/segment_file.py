@@ -251,10 +251,20 @@ def _index_row(job: Job, block: int) -> tuple[object, ...]:
     record = job.record
     service = job.spec.service.name if job.spec.service is not None else ""
     return (
-        job.id, last_id(job), record.submitted_unix_s, job.last_active_unix_s, record.owner, job.spec.name,
-        job.state.value, service, job.spec.workflow, record.first_run, record.is_cancelled_by_dependency,
-        len(job.tasks), block,
-    )  # fmt: skip
+        job.id,
+        last_id(job),
+        record.submitted_unix_s,
+        job.last_active_unix_s,
+        record.owner,
+        job.spec.name,
+        job.state.value,
+        service,
+        job.spec.workflow,
+        record.first_run,
+        record.is_cancelled_by_dependency,
+        len(job.tasks),
+        block,
+    )
 
 
 def _create(home: str, unix_s: float) -> sqlite3.Connection:

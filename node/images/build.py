@@ -149,7 +149,9 @@ def _command(program: str, request: BuildRequest, target: Path, settings: Images
         command.append(f"--include={','.join(request.include)}")
     command += [request.suite, str(target), *_sources(request.suite, settings.build_mirror)]
     prlimit = shutil.which("prlimit")
-    return [prlimit, f"--fsize={settings.disk_bytes_max}", *command] if prlimit else command
+    if not prlimit:
+        return command
+    return [prlimit, f"--fsize={settings.disk_bytes_max}", *command]
 
 
 def _sources(suite: str, mirror: str | None) -> list[str]:

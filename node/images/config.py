@@ -66,7 +66,9 @@ def to_stored(config: ImageConfig) -> ImageConfig:
 def from_stored(config: ImageConfig) -> ImageConfig:
     """Reverse `to_stored`. Raises msgspec.DecodeError if the health check is damaged."""
     encoded = dict(config.env).get(HEALTHCHECK)
-    return config if encoded is None else config.with_health(msgspec.json.decode(encoded, type=Health))
+    if encoded is None:
+        return config
+    return config.with_health(msgspec.json.decode(encoded, type=Health))
 
 
 def encode(config: ImageConfig) -> bytes:
@@ -114,7 +116,8 @@ def validate_config(config: ImageConfig) -> ImageConfig:
 
 def _check_health(config: ImageConfig) -> None:
     try:
-        if (health_check := config.health) is not None:
+        health_check = config.health
+        if health_check is not None:
             health.check(health_check)
             _require(health_check.command, "HEALTHCHECK", "no command", "The health check needs a command.")
     except InvalidSpec as error:

@@ -110,7 +110,8 @@ def publish(directory: Path, images: Path, metadata: ImageMetadata) -> ImageMeta
     deleted the next time the store opens.
     """
     final = images / hex_of(metadata.digest)
-    if (existing := read_metadata(final)) is not None:
+    existing = read_metadata(final)
+    if existing is not None:
         shutil.rmtree(directory)
         return existing
     if final.exists():

@@ -95,7 +95,10 @@ class ImageExchange:
             Dependents(peers, alive, homes),
             self.settings.unnamed_keep_s,
         )
-        self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
+        if client is not None:
+            self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled)
+        else:
+            self.pulls = None
         self._name_changes: deque[tuple[NamedImage | None, NamedImage]] = deque()
         names.watch(lambda previous, entry: self._name_changes.append((previous, entry)))
         peers.register(HAS, self._on_has)
@@ -165,7 +168,9 @@ class ImageExchange:
             return digest
         if self.pulls is None or not self.pulls.is_allowed(name.name):
             raise UnknownImage(reference, self._not_allowed_message(name))
-        return f"{name}@{digest}" if ":" in reference.partition("@")[0].rpartition("/")[2] else f"{name.name}@{digest}"
+        if ":" in reference.partition("@")[0].rpartition("/")[2]:
+            return f"{name}@{digest}"
+        return f"{name.name}@{digest}"
 
     async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
         """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
@@ -203,8 +208,11 @@ class ImageExchange:
     async def volumes(self, digests: str) -> list[str]:
         """Return the `VOLUME` paths of a stack's images. Raises ImageError or OSError if a registry is unreachable."""
         paths: list[str] = []
-        for digest in split_stack(digests) if digests else ():
-            paths += await self.pulls.volumes(digest) if "@" in digest and self.pulls else self._names.volumes(digest)
+        if digests:
+            for digest in split_stack(digests):
+                paths += (
+                    await self.pulls.volumes(digest) if "@" in digest and self.pulls else self._names.volumes(digest)
+                )
         return sorted(set(paths))
 
     # --- API operations
@@ -416,7 +424,9 @@ class ImageExchange:
         return all(self._find_local(image) for image in images)
 
     def _find_local(self, image: str) -> Image | None:
-        return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
+        if "@" in image:
+            return self.store.pulled(pull_key(image))
+        return self.store.resolve(image)
 
     def acquire_local(self, images: Sequence[str], user: str) -> tuple[str, ...]:
         """Acquire those `images` that are stored locally for `user`, and return their digests."""
@@ -488,7 +498,16 @@ class ImageExchange:
     ) -> None:
         try:
             await self._names.put(
-                NamedImage(name, digest, 0, size_bytes, stop_signal, "", volumes), frees_space=not digest
+                NamedImage(
+                    name=name,
+                    digest=digest,
+                    version=0,
+                    size_bytes=size_bytes,
+                    stop_signal=stop_signal,
+                    registry_digest="",
+                    volumes=volumes,
+                ),
+                frees_space=not digest,
             )
         except NodeError:
             if digest:

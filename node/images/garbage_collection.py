@@ -60,7 +60,10 @@ class ImageGarbageCollector:
 
     async def dependents(self, digest: str) -> Findings:
         """Return the workloads that need an image. They refer to its digest, even if its name has been reassigned."""
-        pulled = self._store.metadata(digest).pulled if self._store.resolve(digest) is not None else ()
+        if self._store.resolve(digest) is not None:
+            pulled = self._store.metadata(digest).pulled
+        else:
+            pulled = ()
         return await self._dependents.of(DataKind.IMAGE, digest, *(origin.partition(" ")[0] for origin in pulled))
 
     async def is_needed(self, digest: str) -> bool:
@@ -105,7 +108,8 @@ class ImageGarbageCollector:
             image: until_s for image, until_s in self._removing_until_s.items() if until_s > now_s
         }
         self._removing_until_s[digest] = now_s + REMOVAL_S
-        if not (has_enough := len(await self._holders(digest)) >= other_copies):
+        has_enough = len(await self._holders(digest)) >= other_copies
+        if not has_enough:
             self._removing_until_s.pop(digest, None)
         return has_enough
 

@@ -70,7 +70,9 @@ def real_path(roots: tuple[Path, ...], path: str) -> str | None:
 
     def target_at(entry_path: bytes) -> bytes | None:
         topmost = _topmost(roots, os.fsdecode(entry_path))
-        return os.readlink(os.fsencode(topmost)) if topmost is not None and topmost.is_symlink() else None
+        if topmost is not None and topmost.is_symlink():
+            return os.readlink(os.fsencode(topmost))
+        return None
 
     real = resolve_symlinks(os.fsencode(path), target_at)
     return None if real is None else os.fsdecode(real)

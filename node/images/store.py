@@ -179,7 +179,8 @@ class ImageStore:
 
     async def forget_name(self, name: str) -> None:
         async with self._index_lock:
-            if (removed := parse_image_name(name)) in self._names:
+            removed = parse_image_name(name)
+            if removed in self._names:
                 await self._set_names(
                     {image_name: digest for image_name, digest in self._names.items() if image_name != removed}
                 )

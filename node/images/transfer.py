@@ -84,7 +84,8 @@ class ImageTransfers:
             raise FetchInterrupted(str(error)) from error
 
     async def _find_local_files(self, holder: str, digest: str) -> list[_LocalFile]:
-        if not (stored := self._store.recent_directories()):
+        stored = self._store.recent_directories()
+        if not stored:
             return []
         listed: list[tuple[RootfsEntry, int]] = []
         try:

@@ -52,7 +52,9 @@ def remove_all() -> list[str]:
 
 def _directories() -> tuple[Path, ...]:
     common = layout.data_directory(), layout.state_directory()
-    return (*common, layout.public_sockets_directory(), _lxc_locks()) if layout.is_root() else common
+    if not layout.is_root():
+        return common
+    return (*common, layout.public_sockets_directory(), _lxc_locks())
 
 
 def _lxc_locks() -> Path:
@@ -220,9 +222,10 @@ def _members(root: str) -> Iterator[int]:
 def _cgroup_directories(root: str) -> list[Path]:
     """Return the directories of a cgroup and its descendants in all hierarchies, deepest first. Empty without root."""
     directories: list[Path] = []
-    for hierarchy in cgroups.detect().hierarchies if layout.is_root() else ():
-        for directory, _, _ in os.walk(hierarchy.mount / root, topdown=False):
-            directories.append(Path(directory))
+    if layout.is_root():
+        for hierarchy in cgroups.detect().hierarchies:
+            for directory, _, _ in os.walk(hierarchy.mount / root, topdown=False):
+                directories.append(Path(directory))
     return directories
 
 

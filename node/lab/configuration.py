@@ -97,9 +97,10 @@ def write_hosts(nodes: Iterable[LabNode]) -> None:
     """Write the /etc/hosts for all nodes: this machine's entries plus one for each node."""
     path = layout.data_directory() / HOSTS
     path.parent.mkdir(parents=True, exist_ok=True)
-    machine_hosts = (
-        Path("/etc/hosts").read_text(errors="replace") if os.path.exists("/etc/hosts") else "127.0.0.1 localhost\n"
-    )
+    if os.path.exists("/etc/hosts"):
+        machine_hosts = Path("/etc/hosts").read_text(errors="replace")
+    else:
+        machine_hosts = "127.0.0.1 localhost\n"
     path.write_text("".join([machine_hosts.rstrip("\n"), "\n", *(f"{node.host} {node.name}\n" for node in nodes)]))
     path.chmod(0o644)
 
@@ -177,18 +178,24 @@ def _probe_timing(count: int) -> dict[str, float]:
     """
     factor = max(1.0, count / QUICK_PROBES_NODES_MAX)
     timing = {"probe_interval_s": PROBE_INTERVAL_S * factor, "probe_timeout_s": PROBE_TIMEOUT_S * factor}
-    return timing if factor == 1 else {**timing, "suspicion_min_s": max(SUSPICION_MIN_S, 3 * PROBE_INTERVAL_S * factor)}
+    if factor == 1:
+        return timing
+    return {**timing, "suspicion_min_s": max(SUSPICION_MIN_S, 3 * PROBE_INTERVAL_S * factor)}
 
 
 def _report_rate(count: int) -> dict[str, int]:
     """Limit the gossip of a large lab, because the same machine handles every report once for each node."""
-    return {"reports_per_second": REPORT_DELIVERIES_PER_S // count} if count > FULL_REPORTS_NODES_MAX else {}
+    if count > FULL_REPORTS_NODES_MAX:
+        return {"reports_per_second": REPORT_DELIVERIES_PER_S // count}
+    return {}
 
 
 def _overcommit(shape: NodeShape) -> dict[str, Any]:
     ratios = {"overcommit_cpu": shape.overcommit_cpu, "overcommit_memory": shape.overcommit_memory}
     fixed = {name: ratio for name, ratio in ratios.items() if ratio is not None}
-    return fixed if len(fixed) == len(ratios) else {"overcommit": "auto", **fixed}
+    if len(fixed) == len(ratios):
+        return fixed
+    return {"overcommit": "auto", **fixed}
 
 
 def _table(name: str, values: dict[str, Any]) -> str:

@@ -287,4 +287,6 @@ def _runs_elsewhere(task: PartialTaskDocument, lost: str) -> bool:
 
 
 def _format_pids(pids: Sequence[int]) -> str:
-    return f"process {pids[0]}" if len(pids) == 1 else "processes " + ", ".join(str(pid) for pid in pids)
+    if len(pids) == 1:
+        return f"process {pids[0]}"
+    return "processes " + ", ".join(str(pid) for pid in pids)

@@ -48,7 +48,9 @@ class _WatchedJob:
     def display_state(self) -> str:
         """The task's state for display. A pending task that has a node is shown as "starting"."""
         task = self.task
-        return "starting" if task["state"] == "pending" and task["node"] else str(task["state"])
+        if task["state"] == "pending" and task["node"]:
+            return "starting"
+        return str(task["state"])
 
     @property
     def task(self) -> PartialTaskDocument:
@@ -172,12 +174,20 @@ def _table(columns: Sequence[str]) -> Table:
 
 def _bar(node: NodeDocument, resource: Literal["cpu_milli", "memory_bytes"]) -> Text:
     whole = node["allocatable"].get(resource, 0)
-    share = node["committed"].get(resource, 0) / whole if whole and node["state"] in REPORTING_STATES else 0.0
+    if whole and node["state"] in REPORTING_STATES:
+        share = node["committed"].get(resource, 0) / whole
+    else:
+        share = 0.0
     filled = round(min(share, 1.0) * BAR_CELLS)
-    colour = "green" if share < 0.7 else "yellow" if share < 0.95 else "red"
+    if share < 0.7:
+        colour = "green"
+    else:
+        colour = "yellow" if share < 0.95 else "red"
     return Text.assemble(("█" * filled, colour), ("░" * (BAR_CELLS - filled), "dim"), f" {share:4.0%}")
 
 
 def _shortened(text: str) -> str:
     line = text.splitlines()[-1] if text else ""
-    return line if len(line) <= OUTPUT_SHOWN_MAX else line[: OUTPUT_SHOWN_MAX - 1] + "…"
+    if len(line) <= OUTPUT_SHOWN_MAX:
+        return line
+    return line[: OUTPUT_SHOWN_MAX - 1] + "…"

@@ -81,7 +81,8 @@ def main() -> int:
     gc.freeze()
     barrier = os.pipe()
     for command in json.load(sys.stdin):
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             exit_with(partial(_start_host, command, barrier))
         if os.waitpid(pid, 0)[1]:
             return 1

@@ -46,7 +46,9 @@ def resource_name() -> str:
 
 def state_directory() -> Path:
     """Return the directory that contains lab.json. For root it disappears on reboot, as the namespaces do."""
-    return Path("/run") / resource_name() if is_root() else user_directory(resource_name())
+    if is_root():
+        return Path("/run") / resource_name()
+    return user_directory(resource_name())
 
 
 def key_path() -> Path:
@@ -56,7 +58,9 @@ def key_path() -> Path:
 
 def data_directory() -> Path:
     """Return the directory that contains each node's data directory."""
-    return Path("/var/lib") / resource_name() if is_root() else user_directory(resource_name()) / "nodes"
+    if is_root():
+        return Path("/var/lib") / resource_name()
+    return user_directory(resource_name()) / "nodes"
 
 
 def relayed_ports_path() -> Path:

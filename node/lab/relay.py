@@ -98,7 +98,10 @@ class PublishedPorts:
                 self._forwarders[host, port].nodes = nodes
                 continue
             with suppress(OSError):
-                listener = self._listen_shared(port) if host == SHARED else _listen(f"{self._prefix}.{host}", port)
+                if host == SHARED:
+                    listener = self._listen_shared(port)
+                else:
+                    listener = _listen(f"{self._prefix}.{host}", port)
                 forwarder = self._forwarders[host, port] = Forwarder(port, nodes)
                 self._nursery.start_soon(forwarder.serve, listener, self._nursery)
         with suppress(OSError):

@@ -76,7 +76,9 @@ def load() -> Lab | None:
         lab = Lab(**{**raw, "nodes": tuple(LabNode(**node) for node in raw["nodes"])})
     except (OSError, ValueError, TypeError, KeyError):
         return None
-    return lab._replace(token=administrator.new_token()) if _keys_changed() else lab
+    if not _keys_changed():
+        return lab
+    return lab._replace(token=administrator.new_token())
 
 
 def _keys_changed() -> bool:

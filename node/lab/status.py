@@ -132,7 +132,8 @@ def wait_until_responsive(lab: Lab, node: LabNode, timeout_s: float) -> bool:
     seen_s = time.monotonic()
     while view_of(lab, node) is None:
         now_s = time.monotonic()
-        seen_s = now_s if agent_pid(node) else seen_s
+        if agent_pid(node):
+            seen_s = now_s
         if now_s > deadline_s or now_s - seen_s > EXITED_AFTER_S:
             return False
         time.sleep(POLL_S)

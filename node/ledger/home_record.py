@@ -186,7 +186,9 @@ class HomeRecord:
     @property
     def location_text(self) -> str:
         """A human-readable description of where the ledger is stored."""
-        return f"etcd at {', '.join(self._access.urls)}" if self._access is not None else "its data directory"
+        if self._access is None:
+            return "its data directory"
+        return f"etcd at {', '.join(self._access.urls)}"
 
     @property
     def held_until_s(self) -> float:
@@ -197,7 +199,9 @@ class HomeRecord:
         """Return the error that currently blocks writes, or None."""
         if self._etcd is not None and self._etcd.write_error:
             return LedgerUnreachable(f"This node's ledger is not accepting writes: {self._etcd.write_error}.")
-        return DiskFull("The disk of this node is full.") if self._reserve.waiting else None
+        if not self._reserve.waiting:
+            return None
+        return DiskFull("The disk of this node is full.")
 
     async def copy(self, path: Path, backup_origin: LedgerOrigin) -> None:
         """Write a backup of the local file to `path`. May raise LedgerError."""

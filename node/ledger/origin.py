@@ -39,4 +39,6 @@ def origin(why: str, node: str = "", cluster: str = "") -> LedgerOrigin:
 def read_origin(rows: Rows) -> LedgerOrigin | None:
     """Return a ledger's origin, or None if it is not marked as possibly lacking commits."""
     stored = rows.get(META, {}).get(MAY_LACK_COMMITS)
-    return None if stored is None else msgspec.json.decode(stored, type=LedgerOrigin)
+    if stored is None:
+        return None
+    return msgspec.json.decode(stored, type=LedgerOrigin)

@@ -145,7 +145,10 @@ def bridge_mtu(bridge: str) -> int:
 
 def uplink_mtu(routes: Path = Path("/proc/net/route")) -> int:
     """Return the MTU of the default route's interface. Larger packets may be dropped silently."""
-    lines = [line.split() for line in routes.read_text().splitlines()[1:]] if routes.exists() else []
+    if routes.exists():
+        lines = [line.split() for line in routes.read_text().splitlines()[1:]]
+    else:
+        lines = []
     defaults = [(int(words[6]), words[0]) for words in lines if words[1] == words[7] == "00000000"]
     return bridge_mtu(min(defaults)[1]) if defaults else MTU_DEFAULT
 

@@ -538,13 +538,17 @@ class ContainerNetwork:
     def labels(self) -> dict[str, str]:
         """Return node labels for the network features that jobs can request."""
         features = ["hosts", "isolation", "local-ports", "mac", "mtu", "publish"]
-        features += ["ipv6"] if self._networks[DEFAULT_NETWORK][1].network6 else []
-        features += ["rates"] if shutil.which("tc") else []
-        features += ["shared"] if shutil.which("unshare") and shutil.which("nsenter") else []
+        if self._networks[DEFAULT_NETWORK][1].network6:
+            features.append("ipv6")
+        if shutil.which("tc"):
+            features.append("rates")
+        if shutil.which("unshare") and shutil.which("nsenter"):
+            features.append("shared")
         named = sorted(set(self._networks) - {DEFAULT_NETWORK})
         mtu = bridge_mtu(self._networks[DEFAULT_NETWORK][0])
         labels = {"network": ",".join(sorted(features)), "max.mtu": str(mtu)}
-        labels |= {"networks": ",".join(named)} if named else {}
+        if named:
+            labels |= {"networks": ",".join(named)}
         return labels | ({"classes": ",".join(sorted(self._settings.classes))} if self._settings.classes else {})
 
     # --- internals
@@ -587,21 +591,24 @@ class ContainerNetwork:
                 self._interface(name, network, index, requested.mac if index == 0 else "", _link_owner(allocation))
                 for index, network in enumerate((DEFAULT_NETWORK, *requested.networks))
             )
-            busy = listening_ports() if any(port.host_port for port in requested.publish) else frozenset[PortKey]()
+            if any(port.host_port for port in requested.publish):
+                busy = listening_ports()
+            else:
+                busy = frozenset[PortKey]()
             for published in (*requested.publish, *self._service_ports(allocation)):
                 port = self._ports.allocate(published.protocol.value, published.host_port, busy, self._routes)
                 ports += (PublishedPort(published.protocol.value, port, published.port),)
             attachment = Attachment(
-                name,
-                allocation.owner,
-                owner_mark,
-                interfaces,
-                ports,
-                requested.open,
-                requested.rate_out,
-                self._class(requested),
-                allocation.spec.gang.size if allocation.spec.gang is not None else 0,
-                (name,) if allocation.spec.network == SHARED else (),
+                name=name,
+                owner=allocation.owner,
+                owner_mark=owner_mark,
+                interfaces=interfaces,
+                ports=ports,
+                open=requested.open,
+                rate_out=requested.rate_out,
+                traffic_class=self._class(requested),
+                gang_size=allocation.spec.gang.size if allocation.spec.gang is not None else 0,
+                members=(name,) if allocation.spec.network == SHARED else (),
                 gang_nodes=allocation.gang_nodes,
                 internal=requested.internal,
             )
@@ -696,7 +703,10 @@ class ContainerNetwork:
 
     def _interface_spec(self, interface: Interface, requested: Networking) -> NetworkSpec:
         bridge, range_ = self._networks[interface.network]
-        six = f"{interface.address6}/{range_.network6.prefixlen}" if range_.network6 and interface.address6 else None
+        if range_.network6 and interface.address6:
+            six = f"{interface.address6}/{range_.network6.prefixlen}"
+        else:
+            six = None
         mtu = min(requested.mtu, bridge_mtu(bridge)) if requested.mtu else bridge_mtu(bridge)
         return NetworkSpec(
             bridge=bridge,
@@ -723,7 +733,9 @@ def _group(name: str) -> str:
 
 
 def _link_owner(allocation: Allocation) -> str:
-    return _group(str(allocation.id)) if allocation.spec.network == SHARED else str(allocation.id)
+    if allocation.spec.network == SHARED:
+        return _group(str(allocation.id))
+    return str(allocation.id)
 
 
 def _without(attachment: Attachment, removed: set[str]) -> Attachment:

@@ -28,13 +28,14 @@ def allow_bridges(bridges: Iterable[str]) -> bool:
     """
     changed = False
     groups = [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
-    for program, present in _chains() if has_interface(LINK) else ():
-        for rules in groups:
-            if not all(f"-A {CHAIN} {rule}" in present for rule in rules):
-                _remove(program, present, rules)
-                for rule in reversed(rules):
-                    run(program, "-w", "-I", CHAIN, *rule.split())
-                changed = True
+    if has_interface(LINK):
+        for program, present in _chains():
+            for rules in groups:
+                if not all(f"-A {CHAIN} {rule}" in present for rule in rules):
+                    _remove(program, present, rules)
+                    for rule in reversed(rules):
+                        run(program, "-w", "-I", CHAIN, *rule.split())
+                    changed = True
     return changed
 
 

@@ -84,7 +84,9 @@ def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
     expected = set(addresses)
     if former is None or not former.addresses & expected:
         return wanted
-    return FORMER_DEFAULT if former.has_containers or former.addresses <= expected else wanted
+    if former.has_containers or former.addresses <= expected:
+        return FORMER_DEFAULT
+    return wanted
 
 
 def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_have_ports: bool = False) -> None:

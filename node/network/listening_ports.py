@@ -32,11 +32,15 @@ def unreachable_port_hint(port: int, proc_net: Path) -> str:
         for address, number in _listening(proc_net / table, LISTENING):
             listened[number] = listened.get(number, True) and LOOPBACK.fullmatch(address) is not None
     if port in listened:
-        return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0" if listened[port] else ""
+        if not listened[port]:
+            return ""
+        return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0"
     others = [str(other_port) for other_port, is_loopback_only in sorted(listened.items()) if not is_loopback_only][
         :PORTS_NAMED_MAX
     ]
-    return f"nothing listens on that port, but a program listens on port {', '.join(others)}" if others else ""
+    if not others:
+        return ""
+    return f"nothing listens on that port, but a program listens on port {', '.join(others)}"
 
 
 def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:

@@ -35,7 +35,10 @@ class Nftables:
             self._change_elements(script)
             return
         text = str(script)
-        error_text = self._run_with_library(text) if self._library is not None else _run_with_command(text)
+        if self._library is not None:
+            error_text = self._run_with_library(text)
+        else:
+            error_text = _run_with_command(text)
         if error_text is not None:
             raise RulesRefused(f"nftables rejected a rule: {' '.join(error_text.split())[:ERROR_LENGTH_MAX]}")
 

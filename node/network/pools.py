@@ -55,11 +55,15 @@ class AddressRange(NamedTuple):
     def gateways(self) -> tuple[str, ...]:
         """The bridge's addresses in CIDR notation."""
         four = f"{self.gateway}/{self.network.prefixlen}"
-        return (four, f"{self.gateway6}/{self.network6.prefixlen}") if self.network6 else (four,)
+        if not self.network6:
+            return (four,)
+        return (four, f"{self.gateway6}/{self.network6.prefixlen}")
 
     def address6(self, address: str) -> str:
         """Return the IPv6 address that corresponds to an IPv4 address, or "" without IPv6."""
-        return str(self.network6[int(IPv4Address(address)) - int(self.network[0])]) if self.network6 else ""
+        if not self.network6:
+            return ""
+        return str(self.network6[int(IPv4Address(address)) - int(self.network[0])])
 
 
 class AddressPool:
@@ -111,7 +115,10 @@ class AddressPool:
         if longest is not None and self._quarantined[longest] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S:
             return longest
         quarantined = sum(until_s > now_s for until_s in self._quarantined.values())
-        rest = f", and {quarantined} will be available again in a few seconds" if quarantined else ""
+        if quarantined:
+            rest = f", and {quarantined} will be available again in a few seconds"
+        else:
+            rest = ""
         raise PoolExhausted(
             f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{rest}."
         )

@@ -137,7 +137,9 @@ def remove_attachments(table: str, attachments: Sequence[Attachment]) -> Script:
 
 def _inverse(command: str) -> str:
     inverse = command.replace("add", "delete", 1)
-    return inverse.partition("{")[0] if inverse.startswith("delete limit") else inverse
+    if not inverse.startswith("delete limit"):
+        return inverse
+    return inverse.partition("{")[0]
 
 
 def unpublish_ports(table: str, attachment: Attachment) -> str:
@@ -416,11 +418,10 @@ def _inet(context: RuleContext) -> str:
     chains = chains.replace("SERVICE_GATEWAYS", f"gateways{version}")
     chains = chains.replace("SERVICE_POOLS", f"pools{version}").replace("SERVICE_POOL", context.services)
     chains = chains.replace("SERVICE_IP", "ip6" if version == "6" else "ip")
-    inside = (
-        f"iifname @bridges ip daddr @gateways4 tcp dport {context.internal_port} accept"
-        if context.internal_port
-        else ""
-    )
+    if context.internal_port:
+        inside = f"iifname @bridges ip daddr @gateways4 tcp dport {context.internal_port} accept"
+    else:
+        inside = ""
     chains = chains.replace("INSIDE", inside)
     chains = chains.replace("NAMES_ELSEWHERE", "\n    ".join(_dns_redirect_rules(context)))
     chains = chains.replace("NAMES_STAY", "\n    ".join(_dns_exemption_rules()))
@@ -432,10 +433,11 @@ def _inet(context: RuleContext) -> str:
 def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
     """Yield rules that redirect DNS queries to the resolver's fallback port."""
     gateways = (gateway for range_ in context.ranges for gateway in (range_.gateway, range_.gateway6) if gateway)
-    for gateway in gateways if context.dns_port != DNS_PORT else ():
-        family, at = ("ip6", f"[{gateway}]") if ":" in gateway else ("ip", gateway)
-        selector = f"iifname @bridges {family} daddr {gateway} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
-        yield f"{selector} dnat {family} to {at}:{context.dns_port}"
+    if context.dns_port != DNS_PORT:
+        for gateway in gateways:
+            family, at = ("ip6", f"[{gateway}]") if ":" in gateway else ("ip", gateway)
+            selector = f"iifname @bridges {family} daddr {gateway} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
+            yield f"{selector} dnat {family} to {at}:{context.dns_port}"
 
 
 def _dns_exemption_rules() -> Iterator[str]:

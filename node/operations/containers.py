@@ -78,7 +78,8 @@ def list_containers(owner: str | None) -> Program[list[Container]]:
     volumes = {(volume["owner"], volume["name"]): volume for volume in (yield from call(API.list_volumes(owner=owner)))}
     containers = []
     for service in (yield from call(API.list_services(owner=owner))):
-        if (name := root_volume_name(service["name"])) not in service.get("volumes", ()):
+        name = root_volume_name(service["name"])
+        if name not in service.get("volumes", ()):
             continue
         root = volumes.get((service["owner"], name))
         is_root_unavailable = root is not None and is_unavailable(root)
@@ -117,8 +118,12 @@ def find(name: str, owner: str | None) -> Program[Container]:
 
 def _state(status: ServiceDocument) -> str:
     if status["replicas"]:
-        return "running" if status["ready"] else "starting" if status["version"] else "failed"
-    return "stopping" if status["leaving"] or status["instances"] else "stopped"
+        if status["ready"]:
+            return "running"
+        return "starting" if status["version"] else "failed"
+    if status["leaving"] or status["instances"]:
+        return "stopping"
+    return "stopped"
 
 
 # --- Steps
@@ -142,7 +147,8 @@ class CreateContainer(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         yield from warnings_of((yield from self.send()))
-        if (root := (yield from volumes_of(self.owner)).get(root_volume_name(self.name))) is None:
+        root = (yield from volumes_of(self.owner)).get(root_volume_name(self.name))
+        if root is None:
             yield API.remove_service(self.name, owner=self.owner)
             raise problem(
                 f"Cannot create {self.name}: no node can run it. Check its resources and constraints, and that the "
@@ -215,9 +221,13 @@ class AwaitContainer(Step, frozen=True):
             if self.running and (reason := (yield from _exit_reason(status, memo["earlier_jobs"]))):
                 yield API.scale_service(name, {"replicas": 0}, owner=self.owner)
                 raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
-            activity = next((instance["reason"] for instance in status["instances"]), "") if self.running else ""
+            if self.running:
+                activity = next((instance["reason"] for instance in status["instances"]), "")
+            else:
+                activity = ""
             now_s = yield Pause(0)
-            placed_s = now_s if any(instance["node"] for instance in status["instances"]) else placed_s
+            if any(instance["node"] for instance in status["instances"]):
+                placed_s = now_s
             if self.needs_room and now_s - placed_s > PLACEMENT_S:
                 reason = activity or status["doing"]
                 raise problem(f"The container {name} cannot start on its new node: {reason}.", FAILED)
@@ -381,7 +391,8 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
         snapshot_volume_name(name, snapshot) for snapshot in container.snapshots if snapshot not in unavailable
     )
     later = [MoveVolume(volume, node, owner=owner) for volume in snapshots if volume in nodes]
-    if not (mounted := [volume for volume in container.volumes if volume in nodes]):
+    mounted = [volume for volume in container.volumes if volume in nodes]
+    if not mounted:
         if not later:
             yield result(f"{name}: already on {node}")
         return Plan(later, [name])

@@ -64,7 +64,8 @@ class RestoreServices(Step, frozen=True):
         if (status["version"], status["replicas"]) == (version, replicas):
             return
         # A service that never had a working version can only be stopped.
-        replicas = replicas if version else 0
+        if not version:
+            replicas = 0
         steps: list[Step] = [Scale(name, min(replicas, status["replicas"]), shared=True, owner=owner)]
         if version:
             steps += [RollBack(name, version, owner=owner), Scale(name, replicas, shared=True, owner=owner)]

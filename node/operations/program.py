@@ -125,7 +125,8 @@ def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Pr
             if str(error) != reported:
                 yield progress(f"Retrying: {(reported := str(error))}")
             now_s = yield Pause(RETRY_S)
-            first_s = now_s if first_s is None else first_s
+            if first_s is None:
+                first_s = now_s
             if now_s - first_s > PATIENCE_S and not forever:
                 raise
 

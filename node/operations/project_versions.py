@@ -98,14 +98,19 @@ def recorded(
     for name, service in services.items():
         spec = service.spec_of(service.version) or service.versions[-1].spec
         # A service that this deployment did not include may be stopped.
-        replicas = service.replicas if name in depends_on or name not in last.members else last.members[name].replicas
+        if name in depends_on or name not in last.members:
+            replicas = service.replicas
+        else:
+            replicas = last.members[name].replicas
         needed = tuple(dependencies.get(name, ()))
         members[name] = Member(service.born, service.version, _fingerprint(spec), replicas, needed)
     if versions and last.is_current(services):
         versions[-1] = replace(last, members=members)
     else:
         versions.append(ProjectVersion(last.number + 1, unix_s, members))
-    return Project(tuple(versions[-VERSION_HISTORY_MAX:])) if services else None
+    if not services:
+        return None
+    return Project(tuple(versions[-VERSION_HISTORY_MAX:]))
 
 
 def _default_target(project: Project, services: Mapping[str, Service]) -> ProjectVersion | None:

@@ -202,12 +202,14 @@ def _ports_of(service: ServiceDocument) -> set[tuple[int, str]]:
 def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
     publishers: dict[tuple[int, str], str] = {}
     for service in services:
-        for port, protocol in () if service.runs_once else service.ports:
-            if (first := publishers.setdefault((port, protocol), service.name)) != service.name:
-                raise problem(
-                    f"The services {first} and {service.name} both publish port {port}/{protocol}. Change one of them. "
-                    "Nothing was changed."
-                )
+        if not service.runs_once:
+            for port, protocol in service.ports:
+                first = publishers.setdefault((port, protocol), service.name)
+                if first != service.name:
+                    raise problem(
+                        f"The services {first} and {service.name} both publish port {port}/{protocol}. Change one of them. "
+                        "Nothing was changed."
+                    )
 
 
 def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str = "") -> Program[Plan]:
@@ -275,7 +277,9 @@ def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Pro
     services = {service["name"]: service for service in listed if service["project"] == project}
     for name in (name for name in names or () if name not in services):
         raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)
-    return services if names is None else {name: services[name] for name in names}
+    if names is None:
+        return services
+    return {name: services[name] for name in names}
 
 
 def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str]]:
@@ -294,7 +298,9 @@ def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str
 
 def _scale(replicas: Mapping[str, int], owner: str | None, *, shared: bool = False) -> list[Step]:
     steps: list[Step] = [Scale(name, count, shared, owner=owner) for name, count in replicas.items()]
-    return [*steps, AwaitServices(tuple(replicas), owner=owner)] if steps else []
+    if not steps:
+        return []
+    return [*steps, AwaitServices(tuple(replicas), owner=owner)]
 
 
 def _removal(stages: Sequence[Sequence[str]], owner: str | None) -> list[Step]:

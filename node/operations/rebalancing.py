@@ -119,7 +119,16 @@ def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
     for move in plan.moves:
         again = move is not last[move.instance]
         steps.append(
-            MoveService(move.service, move.instance, move.source, move.target, key, plan.room, first_for_s, again)
+            MoveService(
+                service=move.service,
+                instance=move.instance,
+                source=move.source,
+                target=move.target,
+                key=key,
+                room=plan.room,
+                first_for_s=first_for_s,
+                moves_again=again,
+            )
         )
     steps.append(CheckMoves(len(plan.moves)))
     if plan.room is not None:

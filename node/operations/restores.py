@@ -164,7 +164,8 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     skipped = []
     without_backups = []
     volumes = [volume for volume in (yield from call(API.list_volumes(owner=owner))) if volume["node"] == host]
-    if not (lost := [volume for volume in volumes if is_unavailable(volume)]):
+    lost = [volume for volume in volumes if is_unavailable(volume)]
+    if not lost:
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
     for volume in lost:
@@ -193,7 +194,8 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
         if len(backups) != 1:
             advice = f"Run `fofoca volume backup ls {name}`."
             raise problem(f"Cannot restore the volume {name}: it has no backup {body.backup}. {advice}")
-    if not (eligible := [backup for backup in backups if body.at_unix_s is None or backup["unix_s"] <= body.at_unix_s]):
+    eligible = [backup for backup in backups if body.at_unix_s is None or backup["unix_s"] <= body.at_unix_s]
+    if not eligible:
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup = eligible[-1]
@@ -207,5 +209,12 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
                 "NAME to try it without stopping a service, or --partial to accept the loss of any damaged files."
             )
     return RestoreVolume(
-        name, backup["id"], backup["unix_s"], body.node, if_unavailable, body.to, body.partial, owner=owner
+        name=name,
+        backup=backup["id"],
+        unix_s=backup["unix_s"],
+        node=body.node,
+        if_unavailable=if_unavailable,
+        to=body.to,
+        partial=body.partial,
+        owner=owner,
     )

@@ -177,7 +177,8 @@ class Operations:
 
     def view(self, id_: str) -> tuple[Operation, str]:
         """Return an operation with all its output so far, and its current activity. Raises NotFound."""
-        if (operation := self._table.get(id_)) is None:
+        operation = self._table.get(id_)
+        if operation is None:
             raise NotFound(f"Operation {id_} has expired.", code="unknown-operation")
         output = self._outputs.get(id_) or Output()
         last = operation.lines[-1].number if operation.lines else 0
@@ -218,10 +219,16 @@ class Operations:
         unix_s = time.time()
         payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps)))
         operation = Operation(
-            id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
+            id=id_,
+            owner=owner,
+            kind=kind,
+            subject=subject,
+            targets=targets,
+            node=self._node,
             created_unix_s=unix_s,
-            rules=tuple(step.rule for step in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
-        ).with_lines(output.lines)  # fmt: skip
+            rules=tuple(step.rule for step in plan.steps),
+            finished_unix_s=0.0 if plan.steps else unix_s,
+        ).with_lines(output.lines)
         if plan.steps:
             operation = await self._payloads.write(operation, payload)
 
@@ -334,7 +341,9 @@ class Operations:
         """
 
         def withdraw(stored: Operation | None) -> Operation | None:
-            return replace(stored, claims=0) if stored and self._owned(mine) else stored
+            if stored and self._owned(mine):
+                return replace(stored, claims=0)
+            return stored
 
         if mine.claims > 1:
             return True
@@ -351,7 +360,9 @@ class Operations:
         """Return the stored operation, unless it has finished or another node has taken over."""
         stored = self._table.get(mine.id)
         is_owned = stored is not None and (stored.node, stored.claims) == (mine.node, mine.claims)
-        return stored if is_owned and stored is not None and not stored.is_finished else None
+        if is_owned and stored is not None and not stored.is_finished:
+            return stored
+        return None
 
     async def _advance(self, operation: Operation, send: Send, output: Output) -> None:
         """Perform the current step, and store its result."""

@@ -43,9 +43,10 @@ class Deploy(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
-        planned = (
-            (yield from call(API.deploy_service(self.name, self.body, **query, plan=1))) if self.recreate else None
-        )
+        if self.recreate:
+            planned = yield from call(API.deploy_service(self.name, self.body, **query, plan=1))
+        else:
+            planned = None
         status = yield from call(API.deploy_service(self.name, self.body, **query))
         yield from warnings_of(status)
         if planned is not None and any(instance["action"] == "keep" for instance in planned["instances"]):
@@ -63,7 +64,9 @@ class Scale(Step, frozen=True):
 
     @property
     def title(self) -> str:
-        return f"scale {self.name} to {self.replicas}" if self.replicas else f"stop {self.name}"
+        if not self.replicas:
+            return f"stop {self.name}"
+        return f"scale {self.name} to {self.replicas}"
 
     def perform(self, memo: Memo) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
@@ -221,7 +224,8 @@ def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[
             yield progress(f"{name}: {(reported := activity)}")
         if status["version"] != version:
             now_s = yield Pause(0)
-            rollback_s = now_s if rollback_s is None else rollback_s
+            if rollback_s is None:
+                rollback_s = now_s
             if now_s - rollback_s > ROLLBACK_S_MAX:
                 break
         status = yield from call(API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner))
@@ -263,11 +267,10 @@ def _is_stopping(status: ServiceDocument) -> bool:
 def _deployment_error(status: ServiceDocument, version: int) -> str:
     if status["failed_version"] == version:
         reason = status["failed_reason"]
-        rollback_note = (
-            f"Version {status['version']} is still running."
-            if status["version"]
-            else "There is no previous version to roll back to."
-        )
+        if status["version"]:
+            rollback_note = f"Version {status['version']} is still running."
+        else:
+            rollback_note = "There is no previous version to roll back to."
         return f"Deployment of version {version} of {status['name']} failed: {reason.rstrip('.')}. {rollback_note}"
     return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
@@ -284,12 +287,16 @@ def display_state(status: ServiceDocument) -> str:
         return "stopping" if _is_stopping(status) else "stopped"
     if status["instances"] and all(instance.get("paused") for instance in status["instances"]):
         return "paused"
-    return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
+    if status["state"] == "degraded" and not status["ready"]:
+        return "down"
+    return str(status["state"])
 
 
 def ready_count(status: ServiceDocument) -> str:
     """Return READY/WANTED for a table. The remaining instances of a service that is stopping do not count."""
-    return f"{status['ready']}/{status['replicas']}" if status["replicas"] else "0/0"
+    if not status["replicas"]:
+        return "0/0"
+    return f"{status['ready']}/{status['replicas']}"
 
 
 def summary(status: ServiceDocument) -> str:

@@ -289,7 +289,10 @@ class AwaitRepositories(Step, frozen=True):
             if not any(map(_is_still_moving, stored)):
                 break
         for policy in stored:
-            reason = policy["error"] if policy["is_moving"] else "no other node can take them. Add a host"
+            if policy["is_moving"]:
+                reason = policy["error"]
+            else:
+                reason = "no other node can take them. Add a host"
             yield warning(f"The backups of {describe(policy)} stay on {policy['repository']}: {reason.rstrip('.')}.")
 
 
@@ -316,7 +319,10 @@ class Regroup(Step, frozen=True):
         if memo.get("continues"):
             return
         for service in (yield from call(API.list_services())):
-            stored = (yield from volumes_of(service["owner"])) if len(service.get("volumes", ())) > 1 else {}
+            if len(service.get("volumes", ())) > 1:
+                stored = yield from volumes_of(service["owner"])
+            else:
+                stored = {}
             nodes = {name: stored[name]["node"] for name in service.get("volumes", ()) if name in stored}
             if targets := sorted(set(nodes.values()) - set(self.nodes)):
                 for name in (name for name, node in nodes.items() if node in self.nodes):

@@ -75,7 +75,9 @@ class Dependents:
 
     async def artifacts(self, inputs: Collection[str]) -> dict[str, list[str]]:
         """Return the archives, as OWNER/DIGEST, that each input stands for. Only the job's home node has its record."""
-        return (await self._collect(ARTIFACTS_METHOD, list(inputs))).values if inputs else {}
+        if not inputs:
+            return {}
+        return (await self._collect(ARTIFACTS_METHOD, list(inputs))).values
 
     async def of_archive(self, owner: str, digest: str) -> list[str]:
         """Return the labels of the workloads that need an archive, as an upload or as another job's artifacts."""
@@ -84,7 +86,8 @@ class Dependents:
         inputs = await self.of(DataKind.INPUT, f"{owner}/")
         labels = uploads.labels_of(archive)
         for source, archives in (await self.artifacts(inputs.values)).items():
-            labels += inputs.values[source] if archive in archives else ()
+            if archive in archives:
+                labels += inputs.values[source]
         return list(dict.fromkeys(labels))
 
     async def reencrypt(self) -> Findings:

@@ -222,7 +222,9 @@ class KeyRotation:
 
     @staticmethod
     def _row(node: str, response: ClusterKeys | str) -> NodeKeys:
-        return NodeKeys(node, (), response) if isinstance(response, str) else NodeKeys(node, _ids(response))
+        if isinstance(response, str):
+            return NodeKeys(node, (), response)
+        return NodeKeys(node, _ids(response))
 
 
 def _ids(keys: ClusterKeys) -> tuple[str, ...]:

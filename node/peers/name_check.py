@@ -75,11 +75,10 @@ class NameCheck:
         """Return the first of `addresses` at which the node `name` responds, skipping this node's own address."""
         inquiry = self._inquiry
         others = set(addresses) - {self._local_address}
-        results = (
-            await _query_all(others, lambda: inquiry.identity_request(name), inquiry.confirms_identity)
-            if others
-            else {}
-        )
+        if others:
+            results = await _query_all(others, lambda: inquiry.identity_request(name), inquiry.confirms_identity)
+        else:
+            results = {}
         return next((address for address, confirmed in results.items() if confirmed), None)
 
 

@@ -194,7 +194,10 @@ class Peers:
             self._outbound, (node, method), f"Too many calls to node {node} are pending. Try again later."
         ):
             with trio.move_on_after(timeout_s):
-                response = await self._execute(self.name, call) if node == self.name else await self._send(call)
+                if node == self.name:
+                    response = await self._execute(self.name, call)
+                else:
+                    response = await self._send(call)
                 if response.refusal:
                     raise response.error(node)
                 return response.payload

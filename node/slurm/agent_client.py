@@ -149,7 +149,9 @@ class AgentClient(DocumentApi):
         """Like `jobs`, but include any number of archived jobs. The first request is sent before this returns."""
         newest = self.jobs(**query, archived=JOBS_PER_PAGE)
         until = self._truncated_at
-        return iter([newest]) if until is None else self._pages_before(newest, {**query, "until": until})
+        if until is None:
+            return iter([newest])
+        return self._pages_before(newest, {**query, "until": until})
 
     def _pages_before(self, newest: list[ListedJob], query: dict[str, QueryValue]) -> Iterator[list[ListedJob]]:
         """Yield the jobs of a query merged with `newest`, which overlaps with it, in the order of submission."""
@@ -276,7 +278,8 @@ class AgentClient(DocumentApi):
 
     def add_expected_starts(self, jobs: Iterable[ListedJob]) -> None:
         """Add the queue leader's estimated start times to pending jobs, where available."""
-        if not (waiting := {job["id"]: job for job in jobs if job["waits_for"]}):
+        waiting = {job["id"]: job for job in jobs if job["waits_for"]}
+        if not waiting:
             return
         try:
             queue = self.get_once(API.get_queue())

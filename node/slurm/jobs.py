@@ -125,7 +125,9 @@ class JobRow:
         """The ID in Slurm's notation: `1001`, `1001_3` or `1001_[4-9%2]`."""
         if self.waiting:
             return f"{self.job['id']}_[{self.waiting}]"
-        return str(self.job["id"]) if self.index is None else f"{self.job['id']}_{self.index}"
+        if self.index is None:
+            return str(self.job["id"])
+        return f"{self.job['id']}_{self.index}"
 
     @property
     def number(self) -> int:
@@ -159,7 +161,9 @@ class JobRow:
         spec: AskedDocument = self.job["asked"]
         if own := self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}:
             spec = cast("AskedDocument", {**spec, **own})
-        return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
+        if "time_limit_s" not in self.task:
+            return spec
+        return {**spec, "time_limit_s": self.task["time_limit_s"]}
 
     @property
     def name(self) -> str:
@@ -195,11 +199,14 @@ class JobRow:
         if not is_gang or len(self.nodes) < len({task["node"] for task in listed}):
             return []
         own = [(self._result_of(task) or {}).get("asked") or task.get("resize") for task in listed]
-        return [cast("AskedDocument", terms) or self.job["asked"] for terms in own] if any(own) else []
+        if not any(own):
+            return []
+        return [cast("AskedDocument", terms) or self.job["asked"] for terms in own]
 
     def _requests(self) -> list[tuple[AskedDocument | GangComponentDocument, int]]:
         """Return each different request among the row's nodes, with the number of nodes that have it."""
-        if not (components := self.asked.get("components")):
+        components = self.asked.get("components")
+        if not components:
             return [(self.asked, self.node_count)]
         members = [component for component in components for _ in range(component.get("nodes", 1))]
         ranks = {task["node"]: task["index"] for task in self.job.get("listed") or ()}
@@ -252,7 +259,9 @@ class JobRow:
     @property
     def priority(self) -> int:
         """The job's priority, including that of its QOS. As in Slurm, 0 means that the job is held."""
-        return 0 if self.reason.startswith("JobHeld") else max(1, self.signed_priority)
+        if self.reason.startswith("JobHeld"):
+            return 0
+        return max(1, self.signed_priority)
 
     @property
     def signed_priority(self) -> int:
@@ -282,7 +291,9 @@ class JobRow:
         sizes = self._sizes()
         if whole in ("memory", "all") and sizes:
             return min(size for _, size in sizes)
-        return requested_bytes * self.cpus // self.requested_cpus if whole == "cores" else requested_bytes
+        if whole != "cores":
+            return requested_bytes
+        return requested_bytes * self.cpus // self.requested_cpus
 
     @property
     def reason(self) -> str:
@@ -298,7 +309,9 @@ class JobRow:
             return "JobHeldAdmin"
         if self.held:
             holds = _parse_indices(self.job.get("operator_holds", ""))
-            return "JobHeldAdmin" if holds and intersect_ranges(holds, self.elements) else _REASONS["hold"]
+            if holds and intersect_ranges(holds, self.elements):
+                return "JobHeldAdmin"
+            return _REASONS["hold"]
         if code == "failed-start":
             # The cause can quote a user's file name, which must not add lines or fields to a listing.
             return "".join(char if char.isprintable() and char != "|" else " " for char in detail)
@@ -306,7 +319,9 @@ class JobRow:
             return "DependencyNeverSatisfied"
         if kind == "limit":
             limit = self.job.get("why_limit") or released_reasons.limit_in(detail)
-            return "Licenses" if code == "licence" else limit_reason(limit) or _REASONS[kind]
+            if code == "licence":
+                return "Licenses"
+            return limit_reason(limit) or _REASONS[kind]
         return _REASONS.get(kind, "None")
 
     @property
@@ -369,7 +384,9 @@ class JobRow:
         if "billing_weights" in self.result:
             return 0
         signal = self.result.get("signal") or 0
-        return signal if self.state == "FAILED" and signal in CRASHES and self.asked.get("directory") else 0
+        if self.state == "FAILED" and signal in CRASHES and self.asked.get("directory"):
+            return signal
+        return 0
 
     @property
     def step_exit_code(self) -> str:

@@ -38,7 +38,9 @@ def limit_reason(limit: Sequence[str] | None) -> str:
     prefix = "QOS" if kind == "qos" else "Assoc"
     is_per_account = kind == "qos" and "@" in name.partition(":")[0]
     if is_per_account and dimension in ("jobs", "submitted"):
-        return "MaxJobsPerAccount" if dimension == "jobs" else "MaxSubmitJobsPerAccount"
+        if dimension == "jobs":
+            return "MaxJobsPerAccount"
+        return "MaxSubmitJobsPerAccount"
     if dimension in _REASONS:
         return _REASONS[dimension].format(prefix, "PerUser" if kind == "qos" else "")
     resource = _RESOURCES.get(re.sub("^(job|min)-|(-run)?-minutes$", "", dimension), "GRES")

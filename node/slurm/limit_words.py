@@ -114,9 +114,10 @@ def find_word(kind: str, name: str) -> Word:
     """Look up a word for a kind of setting. It may be abbreviated. Raises InvalidValue if it cannot be set."""
     known: dict[str, Word | str] = {keyword.lower(): advice for keyword, advice in UNSUPPORTED.items()}
     known |= {spelling.lower(): word for word in WORDS if kind in word.kinds for spelling in word.names.split()}
-    matches = (
-        {known[name.lower()]} if name.lower() in known else {known[e] for e in known if e.startswith(name.lower())}
-    )
+    if name.lower() in known:
+        matches = {known[name.lower()]}
+    else:
+        matches = {known[e] for e in known if e.startswith(name.lower())}
     if len(matches) != 1:
         valid = ", ".join(word.name for word in WORDS if kind in word.kinds)
         raise InvalidValue("option", name, f"Use one of {valid}.")
@@ -242,7 +243,10 @@ def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) 
         if name == "nodes" and "resources" not in field:
             raise InvalidValue(word, assignment, "Nodes have no budget.")
         amounts.pop(name, None)
-        amount = None if value == "-1" else _memory(word, value) if name == "memory" else _count(word, value)
+        if value == "-1":
+            amount = None
+        else:
+            amount = _memory(word, value) if name == "memory" else _count(word, value)
         is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
         if is_native:
             native, scale = _NATIVE_TOTALS[name]
@@ -286,10 +290,14 @@ def format_word(word: Word, fields: Mapping[str, Any]) -> str:
         return ""
     if word.syntax in ("time", "seconds"):
         days, rest = divmod(int(value), 86_400)
-        return format_time(value) if days else time.strftime("%H:%M:%S", time.gmtime(rest))
+        if days:
+            return format_time(value)
+        return time.strftime("%H:%M:%S", time.gmtime(rest))
     if not isinstance(value, dict):
         return ",".join(value) if word.syntax == "qos" else str(value)
     if word.syntax == "tres":
         return format_tres(value)
     name = resource_name(word.syntax)
-    return format_tres({name: value[name]}).partition("=")[2] if name in value else ""
+    if name not in value:
+        return ""
+    return format_tres({name: value[name]}).partition("=")[2]

@@ -48,7 +48,9 @@ def format_time(seconds: float | None) -> str:
     days, hours = divmod(hours, 24)
     if days:
         return f"{days}-{hours:02}:{minutes:02}:{rest:02}"
-    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
+    if hours:
+        return f"{hours}:{minutes:02}:{rest:02}"
+    return f"{minutes}:{rest:02}"
 
 
 def parse_signal(text: str) -> int:
@@ -58,7 +60,10 @@ def parse_signal(text: str) -> int:
     from fofoca.job_syntax import normalize_signal
 
     name = normalize_signal(text)
-    number = int(name) if name.isdecimal() and len(name) < 3 else getattr(signal, f"SIG{name}", None)
+    if name.isdecimal() and len(name) < 3:
+        number = int(name)
+    else:
+        number = getattr(signal, f"SIG{name}", None)
     if not isinstance(number, int) or not 0 < number < signal.NSIG:
         raise InvalidValue("signal", text, "Use a signal name or number.")
     return int(number)

@@ -63,7 +63,8 @@ class Authority:
     async def fetch(self) -> Sequence[str] | None:
         """Merge etcd's records, and return the keys for which etcd is outdated. Return None if it is unavailable."""
         before = self._cache.replica.records()  # Later records are on their way to etcd, or came from it.
-        if (stored := await self.etcd.read_all()) is None:
+        stored = await self.etcd.read_all()
+        if stored is None:
             return None
         self._cache.merge(stored.values())
         return quorum.outdated_keys(stored, before, time.time())

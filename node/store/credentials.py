@@ -22,7 +22,9 @@ class Credentials(EncryptedEntries):
     def get(self, group: str, name: str) -> bytes | None:
         """Return a value, or None if it does not exist or its cluster key was removed."""
         entry = self._find(group, name)
-        return None if entry is None else self._box.decrypt(entry.sealed, entry.key)
+        if entry is None:
+            return None
+        return self._box.decrypt(entry.sealed, entry.key)
 
     def group(self, group: str) -> dict[str, bytes]:
         return {secret.name: value for secret in self.of(group) if (value := self.get(group, secret.name)) is not None}
@@ -40,7 +42,9 @@ class Credentials(EncryptedEntries):
 
         def decide(current: StoredSecret | None) -> StoredSecret | None:
             if value is None:
-                return current if self._find(group, name) is None else StoredSecret(group, name)
+                if self._find(group, name) is None:
+                    return current
+                return StoredSecret(group, name)
             if not self._box.has_key:
                 raise Conflict("Cannot store a password or private key: the cluster has no key. Set cluster.key_file.")
             return StoredSecret(group, name, self._box.encrypt(value, key))

@@ -97,7 +97,8 @@ class Exchange:
         return reply_to(self._cache.replica, message)
 
     async def _on_call(self, _sender: str, message: Sync) -> Sync | None:
-        if (reply := self._receive(message)) is not None:
+        reply = self._receive(message)
+        if reply is not None:
             return reply
         if reason := await self._cache.save():
             raise Busy(f"it cannot write cluster objects to its disk ({reason})")

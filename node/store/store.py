@@ -70,7 +70,10 @@ class Store:
         """The open tables, by the name of their kind."""
         self._quorum_failures = 0
         self._alive = alive
-        self._authority = None if etcd is None else Authority(self.cache, etcd, lambda: 1 + len(list(alive())))
+        if etcd is None:
+            self._authority = None
+        else:
+            self._authority = Authority(self.cache, etcd, lambda: 1 + len(list(alive())))
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._unsent: dict[str, None] = {}
         self._unpromoted: dict[str, None] = {}
@@ -129,7 +132,8 @@ class Store:
         self.offer_soon(records, announce=False)
         failure = await self.cache.save()
         unconfirmed = await self._send(keys)
-        if (authority := self._active_authority()) is not None:
+        authority = self._active_authority()
+        if authority is not None:
             reason = "" if await authority.promote(keys) else _describe_no_quorum(authority)
         else:
             is_on_a_disk = not failure or len(unconfirmed) < len(list(self._alive()))
@@ -176,7 +180,9 @@ class Store:
                     nursery.start_soon(self._promote_offers, promoting)
 
     def _active_authority(self) -> Authority | None:
-        return self._authority if self._authority is not None and self._authority.etcd.is_enabled else None
+        if self._authority is not None and self._authority.etcd.is_enabled:
+            return self._authority
+        return None
 
     async def _commit_to_etcd(self, authority: Authority, changes: Sequence[Change]) -> bool:
         outcome = await authority.commit(changes)
@@ -211,7 +217,8 @@ class Store:
         async with lock:
             while self._unpromoted:
                 keys, self._unpromoted = self._unpromoted, {}
-                if (authority := self._active_authority()) is not None and not await authority.promote(keys):
+                authority = self._active_authority()
+                if authority is not None and not await authority.promote(keys):
                     self._unpromoted |= keys
                     await trio.sleep(RETRY_S)
 

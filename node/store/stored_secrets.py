@@ -79,7 +79,8 @@ class StoredSecrets(EncryptedEntries):
         command = f"`fofoca secret create {name[:63]} FILE"
         if entry is None:
             raise InvalidValue("stored secret", name[:63], f"{self._not_found(owner, name)} Run {command}`.")
-        if (content := self._box.decrypt(entry.sealed, entry.key)) is None:
+        content = self._box.decrypt(entry.sealed, entry.key)
+        if content is None:
             raise InvalidValue("stored secret", name, f"Its cluster key was removed. Run {command} --replace`.")
         return content
 
@@ -112,13 +113,15 @@ class StoredSecrets(EncryptedEntries):
         return removed[-1]
 
     def _require(self, owner: str, name: str) -> StoredSecret:
-        if (entry := self._find(owner, name)) is None:
+        entry = self._find(owner, name)
+        if entry is None:
             raise NotFound(self._not_found(owner, name))
         return entry
 
     def _check_new(self, entry: StoredSecret, *, replace: bool) -> None:
         owner = entry.owner
-        if (former := self._find(owner, entry.name)) is not None and not replace:
+        former = self._find(owner, entry.name)
+        if former is not None and not replace:
             raise Conflict(f"The secret {entry.name} already exists. To change its content, add --replace.")
         for scope, label, limit in ((owner, f"user {owner}", OWNER_BYTES_MAX), ("", "all users", CLUSTER_BYTES_MAX)):
             if (

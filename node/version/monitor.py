@@ -182,12 +182,15 @@ class VersionMonitor:
 
     async def _decide(self) -> Step:
         view = self._view()
-        if (step := view.next_step()) is not Step.PROPOSE:
+        step = view.next_step()
+        if step is not Step.PROPOSE:
             return step
         if not all((await call_all(view.agents, self._request_consent)).values()):
             return Step.WAIT
         now = self._view()
-        return Step.RISE if now.next_step() is Step.PROPOSE and now.agents.keys() == view.agents.keys() else Step.WAIT
+        if now.next_step() is Step.PROPOSE and now.agents.keys() == view.agents.keys():
+            return Step.RISE
+        return Step.WAIT
 
     async def _request_consent(self, host: str) -> bool:
         try:

@@ -105,7 +105,10 @@ def _member(path: str, status: os.stat_result, links: dict[tuple[int, int], str]
     entry.uid, entry.gid, entry.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
     entry.devmajor, entry.devminor = os.major(status.st_rdev), os.minor(status.st_rdev)
     seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 10**9)
-    headers = {"mtime": f"{'-' * (status.st_mtime_ns < 0)}{seconds}.{nanoseconds:09}"} if nanoseconds else {}
+    if nanoseconds:
+        headers = {"mtime": f"{'-' * (status.st_mtime_ns < 0)}{seconds}.{nanoseconds:09}"}
+    else:
+        headers = {}
     entry.pax_headers = headers | _read_attributes(path)
     inode = (status.st_dev, status.st_ino)
     if inode in links:

@@ -52,9 +52,14 @@ def awaited_demand(machine: Scheduler, node_of: Callable[[str, str], str], now: 
 
 
 def candidates(
-    machine: Scheduler, owner: str, name: str, stored: Mapping[str, str], providers: Sequence[str], now: float,
+    machine: Scheduler,
+    owner: str,
+    name: str,
+    stored: Mapping[str, str],
+    providers: Sequence[str],
+    now: float,
     awaited: Mapping[str, Resources],
-) -> list[str]:  # fmt: skip
+) -> list[str]:
     """Return the nodes to which a volume can go, the best first.
 
     `stored` has the nodes of the owner's volumes, and `awaited` is the result of `awaited_demand`.

@@ -44,13 +44,16 @@ def fingerprint(path: Path) -> str:
     if _libc.statx(_AT_FDCWD, bytes(path), 0, _STATX_TYPE_INO_BTIME, buffer):
         return ""
     mode, inode, seconds, nanoseconds = _STATX.unpack(buffer.raw)
-    return f"{inode:x}-{seconds:x}.{nanoseconds:x}" if stat.S_ISDIR(mode) else ""
+    if not stat.S_ISDIR(mode):
+        return ""
+    return f"{inode:x}-{seconds:x}.{nanoseconds:x}"
 
 
 def is_present(root: Path, entry: UserVolume) -> bool:
     """Return whether the directory at a volume's path is the volume, or a restored copy of it."""
     path = root / entry.key
-    if not (current := fingerprint(path)):
+    current = fingerprint(path)
+    if not current:
         return False
     if entry.fingerprint in ("", current):
         return True

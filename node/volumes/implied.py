@@ -68,8 +68,11 @@ def loss_risk(spec: JobSpec, path: str, danger: str) -> Risk:
 def unmounted(spec: JobSpec, paths: Sequence[str]) -> list[str]:
     """Return the image's volume paths for which a spec has no mount. A root volume stores all of them."""
     mounted = [volume.target for volume in spec.files.volumes] + [tmpfs.target for tmpfs in spec.files.tmpfs]
-    mounted += [spec.files.scratch.target] if spec.files.scratch is not None else []
-    return [] if spec.files.root_volume else [path for path in paths if path not in mounted]
+    if spec.files.scratch is not None:
+        mounted.append(spec.files.scratch.target)
+    if spec.files.root_volume:
+        return []
+    return [path for path in paths if path not in mounted]
 
 
 def image_volumes(spec: JobSpec) -> list[Volume]:

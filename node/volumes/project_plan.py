@@ -54,7 +54,8 @@ async def plan_together(
         node = next(iter(stored.values()), "") or await volumes.first_with_quota(
             owner, _candidates(machine, owner, group, services)
         )
-        planned |= dict.fromkeys(new, node) if node else {}
+        if node:
+            planned |= dict.fromkeys(new, node)
     return planned
 
 

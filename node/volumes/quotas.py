@@ -91,7 +91,8 @@ class VolumeQuotas(Table[QuotaEntry]):
         """Return the change of a quota to the result of `value`. None removes it. Its commit can raise InvalidSpec."""
 
         def decide(_current: QuotaEntry | None) -> QuotaEntry:
-            if (quota := value()) is not None:
+            quota = value()
+            if quota is not None:
                 self._check(name, quota)
             return QuotaEntry(name, quota)
 

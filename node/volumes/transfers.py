@@ -88,7 +88,8 @@ class VolumeTransfers:
 
     def get(self, id_: str) -> Transfer:
         """Return a transfer and postpone its expiry. Raises NotFound if there is none."""
-        if (transfer := self._transfers.get(id_)) is None:
+        transfer = self._transfers.get(id_)
+        if transfer is None:
             raise NotFound(NO_TRANSFER)
         transfer.scope.deadline = trio.current_time() + IDLE_S
         return transfer

@@ -79,9 +79,16 @@ class UserVolumes:
     """
 
     def __init__(
-        self, registry: VolumeRegistry, quotas: VolumeQuotas, directory: Path, bytes_max: int, peers: Peers,
-        notify: Callable[[list[Notice]], object], *, has_disk: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        registry: VolumeRegistry,
+        quotas: VolumeQuotas,
+        directory: Path,
+        bytes_max: int,
+        peers: Peers,
+        notify: Callable[[list[Notice]], object],
+        *,
+        has_disk: bool = True,
+    ) -> None:
         self.registry = registry
         self.quotas = quotas
         self.has_disk = has_disk
@@ -191,7 +198,8 @@ class UserVolumes:
             if node != me:
                 advice = "if the task keeps waiting, restart its service or submit its job again"
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {name} is now on {node}; {advice}")
-            if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
+            entry = self.registry.get(owner, name)
+            if entry is not None and self._report_if_missing(entry):
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
         if names:
             self._check_subdirectories(owner, spec)
@@ -221,7 +229,10 @@ class UserVolumes:
             )
 
     def _refuses_risks(self) -> bool:
-        safety = self._machine.cluster_settings.get(Safety, "default") if self._machine is not None else None
+        if self._machine is not None:
+            safety = self._machine.cluster_settings.get(Safety, "default")
+        else:
+            safety = None
         return safety is not None and safety.refuse_risky
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
@@ -319,7 +330,10 @@ class UserVolumes:
         providers = _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
-        nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
+        if requested:
+            nodes = [requested]
+        else:
+            nodes = candidates(self._machine, owner, name, stored=stored, providers=providers, now=now, awaited=awaited)
         if len(nodes) > 1:
             counts = await self._collect_votes(self._machine, owner, name)
             nodes.sort(key=lambda node: -counts[node])
@@ -445,7 +459,8 @@ class UserVolumes:
     def require_present(self, owner: str, name: str) -> None:
         """Raise Conflict if this node should have a volume's files and does not."""
         self._require_disk()
-        if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
+        entry = self.registry.get(owner, name)
+        if entry is not None and self._report_if_missing(entry):
             raise Conflict(f"The volume {_describe_missing(entry)}.")
 
     def users(self, owner: str, name: str) -> list[Allocation]:
@@ -606,11 +621,10 @@ class UserVolumes:
             return
         entry = await self.set_aside(path)
         current_node = self.registry.node_of(owner, name)
-        reason = (
-            f"was created twice or restored, and the one on {current_node} is used"
-            if current_node
-            else f"was deleted while {me} still had its files"
-        )
+        if current_node:
+            reason = f"was created twice or restored, and the one on {current_node} is used"
+        else:
+            reason = f"was deleted while {me} still had its files"
         text = f"volume {name} {reason}; the files on {me} are now volume {entry.name}"
         self._notify([Notice(NoticeKind.VOLUME_RENAMED, text, node=me, owner=owner)])
 

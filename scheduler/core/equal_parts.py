@@ -32,10 +32,12 @@ class EqualParts:
             self._size_bytes = 0
         shared = {}
         for name in self._fields:
-            if not (value := getattr(record, name)):
+            value = getattr(record, name)
+            if not value:
                 continue
             encoded = _encode(value)  # Some values are not hashable.
-            if (known := self._known.get((name, encoded))) is not None:
+            known = self._known.get((name, encoded))
+            if known is not None:
                 shared[name] = known
             else:
                 self._known[name, encoded] = value

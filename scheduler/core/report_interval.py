@@ -13,7 +13,9 @@ IDLE_INTERVAL_FACTOR = 8
 
 def busy_interval_s(config: SchedulerConfig, nodes: int) -> float:
     """Return the minimum interval between two reports of a node whose load keeps changing. 0 means no limit."""
-    return nodes / config.reports_per_second if nodes > config.reports_per_second else 0.0
+    if nodes > config.reports_per_second:
+        return nodes / config.reports_per_second
+    return 0.0
 
 
 def idle_interval_s(config: SchedulerConfig, nodes: int) -> float:

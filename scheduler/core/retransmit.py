@@ -100,7 +100,8 @@ class Retransmitter(Generic[K]):
         state = self._peers.get(peer)
         if state is None:
             return
-        if (sent := state.sent.pop(key, None)) is not None:
+        sent = state.sent.pop(key, None)
+        if sent is not None:
             state.acked_sent_s = min(state.acked_sent_s, sent[1])
         state.unsent.pop(key, None)
         state.wait_s = self._slow.get(peer, self._wait_s)

@@ -110,14 +110,16 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     spare = len(ready) + len(serving) - (min(goal.replicas, goal.served) - goal.at_once)
     stuck = any((instance.waits_s or 0.0) >= CAPACITY_WAIT_S and not instance.behind_others for instance in starting)
     blocked = (stuck and not leaving) or (goal.in_place and missing > start)
-    to_evict = (
-        []
-        if surplus or not blocked
-        else pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
-    )
+    if surplus or not blocked:
+        to_evict = []
+    else:
+        to_evict = pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
     stop += surplus or to_evict
     done = not old and not start and not stop and len(ready) == goal.replicas
-    activity = "" if done else _describe_step(goal, start, stop, starting, to_evict, leaving or old)
+    if done:
+        activity = ""
+    else:
+        activity = _describe_step(goal, start, stop, starting, to_evict, leaving or old)
     return RolloutStep(start, tuple(instance.job for instance in stop), "", done, activity)
 
 
@@ -170,13 +172,13 @@ def _describe_step(
     stopping: Sequence[RolloutInstance],
 ) -> str:
     phrases = []
-    cause = (
-        "the update order is stop-first"
-        if goal.stop_first
-        else "old and new instances would write to the same volumes"
-        if goal.in_place
-        else "there is no capacity for both old and new instances"
-    )
+    if goal.stop_first:
+        cause = "the update order is stop-first"
+    else:
+        if goal.in_place:
+            cause = "old and new instances would write to the same volumes"
+        else:
+            cause = "there is no capacity for both old and new instances"
     if start:
         phrases.append(f"starting {_format_count(start)} of version {goal.version}")
     if stop:
@@ -184,7 +186,10 @@ def _describe_step(
     if not start and not stop and starting:
         first = starting[0]
         reason = f": {first.why}" if first.why else ""
-        where = f" on {first.node}" if first.node and len({instance.node for instance in starting}) == 1 else ""
+        if first.node and len({instance.node for instance in starting}) == 1:
+            where = f" on {first.node}"
+        else:
+            where = ""
         phrases.append(f"waiting for {_format_count(len(starting))} of version {goal.version}{where}{reason}")
     elif not phrases:
         phrases.append(

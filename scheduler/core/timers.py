@@ -33,7 +33,10 @@ class Timers:
     def fire(self, fx: Effects, key: Key) -> None:
         """Run the handler of an expired timer. A kind without a handler is a bug in the code that set the timer."""
         kind, detail = key
-        self._handlers[kind](fx) if detail is None else self._handlers[kind](fx, detail)
+        if detail is None:
+            self._handlers[kind](fx)
+        else:
+            self._handlers[kind](fx, detail)
 
     def set(self, key: Key, at: float) -> None:
         """Set a timer's deadline, replacing any previous deadline for this key."""

@@ -80,9 +80,11 @@ class Admission(NodePart):
             return self._reporter.disabled_reason, 0, 0
         affinity = affinity_constraints(request.spec, request.job)
         constraints = (*requirements(request.spec), *affinity)
-        if (constraint := first_unmet(constraints, self._labels(bool(affinity)))) is not None:
+        constraint = first_unmet(constraints, self._labels(bool(affinity)))
+        if constraint is not None:
             return describe_missing(constraint), 0, 0
-        if (reserved := self._job_policy.refusal(request.spec, self._me, fx.now)) is not None:
+        reserved = self._job_policy.refusal(request.spec, self._me, fx.now)
+        if reserved is not None:
             return JobWarning(reserved, WarningCode.RESERVED), 0, 0
         if self.is_second_writer(request):
             return "another instance of the service is still using its volume", 0, 0
@@ -94,7 +96,8 @@ class Admission(NodePart):
         if not self._reporter.running_tags.addresses.admits(request.job, request.spec):
             return addresses.EXHAUSTED, 0, 0
         free = self._capacity.free
-        if (deficit := shortage(request.spec.request, free)) is not None:
+        deficit = shortage(request.spec.request, free)
+        if deficit is not None:
             return deficit.dimension, deficit.need, deficit.free
         if request.expects_headroom and not has_headroom(request.spec.request, self._capacity.headroom):
             return "the node's load has risen since its last report", 0, 0
@@ -102,16 +105,13 @@ class Admission(NodePart):
 
     def _root_volume_in_use(self, request: Admit) -> str:
         """Return the job's root volume if another task has the same one. Two overlay mounts would corrupt it."""
-        if not (name := request.spec.files.root_volume):
+        name = request.spec.files.root_volume
+        if not name:
             return ""
         others = (allocation.allocation for allocation in self._allocations.values() if allocation.live)
-        return (
-            name
-            if any(
-                (allocation.owner, allocation.spec.files.root_volume) == (request.owner, name) for allocation in others
-            )
-            else ""
-        )
+        if any((allocation.owner, allocation.spec.files.root_volume) == (request.owner, name) for allocation in others):
+            return name
+        return ""
 
     def _labels(self, running_tags: bool) -> dict[str, str]:
         measured = self._reporter.measured

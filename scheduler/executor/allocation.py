@@ -17,17 +17,17 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
     restarts = dict(request.restarts).get(id_.index)
     checkpoint = dict(request.checkpoints).get(id_.index, "")
     return Allocation(
-        id_,
-        home,
-        request.owner,
-        request.spec,
-        request.gang_nodes,
-        request.timeline,
-        restarts,
-        checkpoint,
-        request.awaits_gang,
-        dict(request.memory_peaks).get(id_.index, 0),
-        request.gang_cores,
+        id=id_,
+        home=home,
+        owner=request.owner,
+        spec=request.spec,
+        gang_nodes=request.gang_nodes,
+        timeline=request.timeline,
+        restarts=restarts,
+        checkpoint=checkpoint,
+        awaits_gang=request.awaits_gang,
+        memory_peak_bytes=dict(request.memory_peaks).get(id_.index, 0),
+        gang_cores=request.gang_cores,
     )
 
 

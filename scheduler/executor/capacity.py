@@ -55,7 +55,9 @@ class NodeCapacity:
         If any container is present, it includes the `WHOLE_NODE` resource, so that jobs that need the whole node do not
         fit.
         """
-        return self._committed + WHOLE if self.containers and not self._exclusive else self._committed
+        if self.containers and not self._exclusive:
+            return self._committed + WHOLE
+        return self._committed
 
     @property
     def free(self) -> Resources:

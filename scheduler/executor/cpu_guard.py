@@ -84,23 +84,25 @@ class CpuGuard(NodePart):
             id_: usage.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli
             for id_, usage in live.items()
         }
-        for id_ in excess if self.under_pressure else ():
-            if id_ not in self._throttled and excess[id_] > 0:
-                self._throttled.add(id_)
-                fx.act(SetCpuWeight(id_, THROTTLED_PERMILLE))
-                excess_text = format_amount("cpu", round(excess[id_]))
-                reason = f"{self._me} is low on CPU and the task uses {excess_text} more than it requested"
-                emit_task_event(
-                    fx,
-                    self._me,
-                    self._allocations[id_],
-                    NoticeKind.TASK_SQUEEZED,
-                    format_notice_text("throttled", reason),
-                )
-            elif id_ in self._throttled and excess[id_] < 0:
-                self._unthrottle(fx, id_, "the task no longer uses more than it requested")
-        for id_ in () if self.under_pressure else tuple(self._throttled):
-            self._unthrottle(fx, id_, f"{self._me} has enough CPU again")
+        if self.under_pressure:
+            for id_ in excess:
+                if id_ not in self._throttled and excess[id_] > 0:
+                    self._throttled.add(id_)
+                    fx.act(SetCpuWeight(id_, THROTTLED_PERMILLE))
+                    excess_text = format_amount("cpu", round(excess[id_]))
+                    reason = f"{self._me} is low on CPU and the task uses {excess_text} more than it requested"
+                    emit_task_event(
+                        fx,
+                        self._me,
+                        self._allocations[id_],
+                        NoticeKind.TASK_SQUEEZED,
+                        format_notice_text("throttled", reason),
+                    )
+                elif id_ in self._throttled and excess[id_] < 0:
+                    self._unthrottle(fx, id_, "the task no longer uses more than it requested")
+        if not self.under_pressure:
+            for id_ in tuple(self._throttled):
+                self._unthrottle(fx, id_, f"{self._me} has enough CPU again")
 
     def _unthrottle(self, fx: Effects, id_: AllocationId, reason: str) -> None:
         self._throttled.discard(id_)

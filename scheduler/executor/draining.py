@@ -76,7 +76,10 @@ class DrainState(NodePart):
             self._reporter.cordon_reason = _reason(event)
         self._set(fx, False, True, deadline)
         self._write(fx)
-        when = "may finish" if event.deadline_s is None else f"have {event.deadline_s:g} s to finish"
+        if event.deadline_s is None:
+            when = "may finish"
+        else:
+            when = f"have {event.deadline_s:g} s to finish"
         text = f"drained: services move to other nodes, batch tasks {when}"
         fx.notify(
             Notice(
@@ -161,4 +164,6 @@ class DrainState(NodePart):
 
 
 def _reason(event: SetAccepting | Drain) -> tuple[str, str, int]:
-    return (event.reason[:REASON_CHARS_MAX], event.by, int(event.unix_s)) if event.reason else NO_REASON
+    if not event.reason:
+        return NO_REASON
+    return (event.reason[:REASON_CHARS_MAX], event.by, int(event.unix_s))

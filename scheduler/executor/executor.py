@@ -257,7 +257,17 @@ class Executor(Component):
         if admitted:
             fx.send(home, (Reserved if request.reserve_s else Admitted)(request.job, tuple(admitted)))
         for (cause, need, free), tasks in refused.items():
-            fx.send(home, Refused(request.job, tuple(tasks), str(cause), need, free, warning_code(cause)))
+            fx.send(
+                home,
+                Refused(
+                    job=request.job,
+                    tasks=tuple(tasks),
+                    cause=str(cause),
+                    need=need,
+                    free=free,
+                    code=warning_code(cause),
+                ),
+            )
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
@@ -362,7 +372,10 @@ class Executor(Component):
 
     def on_freeze_change(self, fx: Effects, event: ContainerFrozen | ContainerThawed) -> None:
         freezer = self.freezer
-        local = freezer.on_frozen(fx, event) if isinstance(event, ContainerFrozen) else freezer.on_thawed(fx, event)
+        if isinstance(event, ContainerFrozen):
+            local = freezer.on_frozen(fx, event)
+        else:
+            local = freezer.on_thawed(fx, event)
         if local is not None:
             self._send_condition(fx, local)
 
@@ -480,7 +493,8 @@ class Executor(Component):
     def on_instance_stop_timer(self, fx: Effects, id_: AllocationId) -> None:
         """Stop a departing service instance after its in-flight requests have had time to complete."""
         local = self._allocations.get(id_)
-        if (rerouted_s := self.instances.rerouted_s(id_, fx.now)) > fx.now:
+        rerouted_s = self.instances.rerouted_s(id_, fx.now)
+        if rerouted_s > fx.now:
             self._timers.set(("instance_stop", id_), rerouted_s)
         elif local is not None and local.result is None:
             fx.act(StopContainer(id_, self.freezer.grace_s(local), "the service no longer needs this instance"))
@@ -519,7 +533,10 @@ class Executor(Component):
                 conditions = ()
             running = tuple(allocation.running for allocation in allocations)
             endpoints = tuple(allocation.endpoint for allocation in allocations)
-            started_unix_s = tuple(allocation.started_unix_s for allocation in allocations) if any(running) else ()
+            if any(running):
+                started_unix_s = tuple(allocation.started_unix_s for allocation in allocations)
+            else:
+                started_unix_s = ()
             fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
         more = state.next_sent < len(ids)
         pause_s = self._config.holding_interval_s
@@ -544,7 +561,9 @@ class Executor(Component):
         """Start an attempt or reserve capacity for it. Return the reason if the attempt is refused."""
         local = self._allocations.get(id_)
         if local is not None:
-            return None if _matches_request(local.allocation, home, request) else ("held for another job", 0, 0)
+            if _matches_request(local.allocation, home, request):
+                return None
+            return ("held for another job", 0, 0)
         refusal = self.admission.decide(fx, home, request, id_)
         older = self._current.get((id_.job, id_.index))
         if (
@@ -647,7 +666,10 @@ class Executor(Component):
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
         local.stopping = True
         self._withdraw_requests(local.allocation)
-        grace_s = self.preemption.grace_s(local) if local.is_preempted else self.freezer.grace_s(local)
+        if local.is_preempted:
+            grace_s = self.preemption.grace_s(local)
+        else:
+            grace_s = self.freezer.grace_s(local)
         if linger_s:
             self._timers.set(("instance_stop", id_), fx.now + linger_s)
             self.instances.on_leaving(local, fx.now)
@@ -715,7 +737,10 @@ def _matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
     spec = allocation.spec
     requested = request.spec
     same = (allocation.owner, spec.name, spec.argv, spec.image_digest) == (
-        request.owner, requested.name, requested.argv, requested.image_digest,
-    )  # fmt: skip
+        request.owner,
+        requested.name,
+        requested.argv,
+        requested.image_digest,
+    )
     timeline_unknown = not allocation.timeline or not request.timeline
     return allocation.home == home and same and (timeline_unknown or allocation.timeline == request.timeline)

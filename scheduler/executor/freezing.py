@@ -158,11 +158,10 @@ class PreemptionFreezer(NodePart):
 
         These are the job for which it is currently frozen, if any, and the count and duration of its earlier freezes.
         """
-        condition = (
-            replace(local.condition, freeze_totals=local.freeze_totals)
-            if local.freeze_totals is not None
-            else local.condition
-        )
+        if local.freeze_totals is not None:
+            condition = replace(local.condition, freeze_totals=local.freeze_totals)
+        else:
+            condition = local.condition
         task = self._frozen.get(local.allocation.id)
         if task is None:
             return condition
@@ -220,7 +219,10 @@ class PreemptionFreezer(NodePart):
         if local is None or not (local.running and local.live) or self._is_updating(event.id):
             raise JobBusy(f"Cannot suspend task {event.id}: it is starting, stopping or being updated.")
         if local.frozen_for is not None or not self._host_can_freeze:
-            cause = "its node has already frozen it" if local.frozen_for else "its node cannot freeze tasks"
+            if local.frozen_for:
+                cause = "its node has already frozen it"
+            else:
+                cause = "its node cannot freeze tasks"
             raise OperationNotAllowed(f"Cannot suspend task {event.id}: {cause}.")
         local.frozen_for = FrozenFor(SUSPENDED, self._job_policy.wall.unix_s(fx.now))
         local.write(fx)

@@ -115,7 +115,8 @@ class InstanceAnnouncer(Component):
         A node sends and applies announcements only after its earlier ledger writes, which can take seconds on a busy
         host. A fixed delay is therefore not enough.
         """
-        if (departure := self._departures.get(id_)) is None:
+        departure = self._departures.get(id_)
+        if departure is None:
             return now
         is_waiting = not departure.uninformed.isdisjoint((self._me, *self._peers()))
         return min(now + 1.0 if is_waiting else departure.rerouted_s, departure.deadline_s)
@@ -232,13 +233,13 @@ def _instance(local: LocalAllocation) -> Instance | None:
     behind_nat = bool(local.endpoint.host)  # Other nodes could then reach a private port only through a public one.
     ports = tuple(
         ServedPort(
-            port.protocol.value,
-            port.host_port,
-            address,
-            at,
-            port.port,
-            port.local or (port.loopback and behind_nat),
-            port.loopback,
+            protocol=port.protocol.value,
+            port=port.host_port,
+            address=address,
+            target_port=at,
+            container_port=port.port,
+            local=port.local or (port.loopback and behind_nat),
+            loopback=port.loopback,
         )
         for port in member.publish
         for address, at in local.endpoint.routes_to(port.protocol, port.port)

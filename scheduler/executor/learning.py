@@ -90,7 +90,8 @@ class UsageLearning(Component):
         """The latest sample of each task."""
 
     def restore(self, rows: Rows) -> None:
-        if (value := rows.get(LEARNED, {}).get(ROW)) is not None:
+        value = rows.get(LEARNED, {}).get(ROW)
+        if value is not None:
             restore_history(self.overcommit, value)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> bool | None:

@@ -264,7 +264,8 @@ class MemoryGuard(NodePart):
     def _report_kills(self, fx: Effects, event: MemoryMeasured) -> None:
         """Emit an event for killed processes, because their task may survive them and still appear healthy."""
         for id_, count in event.killed:
-            if (local := self._allocations.get(id_)) is not None and local.live:
+            local = self._allocations.get(id_)
+            if local is not None and local.live:
                 requested = format_amount("memory", local.allocation.spec.request.memory_bytes)
                 reason = f"the kernel killed {count} of its processes on {self._me}; it requests only {requested}"
                 text = format_notice_text("out of memory", reason)

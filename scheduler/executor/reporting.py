@@ -154,7 +154,9 @@ class NodeReporter(Component):
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
         )
-        return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
+        if not self._capacity.exclusive:
+            return report
+        return msgspec.structs.replace(report, committed=report.permitted)
 
     def _expected_releases(self) -> tuple[ExpectedRelease, ...]:
         """Return the times at which committed capacity is expected to become free.
@@ -168,7 +170,10 @@ class NodeReporter(Component):
         expected = []
         for start in range(0, len(releases), size):
             group = releases[start : start + size]
-            amount = group[0].amount if size == 1 else sum((release.amount for release in group), Resources())
+            if size == 1:
+                amount = group[0].amount
+            else:
+                amount = sum((release.amount for release in group), Resources())
             expected.append(ExpectedRelease(math.ceil(group[-1].at_s * 1000), self._capacity.freed_by(amount)))
         if expected and len(releases) == self._capacity.containers:
             if self._capacity.exclusive:  # The report shows everything as committed, whatever the task requested.

@@ -81,7 +81,8 @@ class SleepingSites(NodePart):
         If `urgent` is true there is no time to swap, and sites that are still in memory are stopped first.
         """
         deficit = round(FREE_MEMORY_MIN * self._capacity.allocatable.memory_bytes) - memory.free_bytes
-        deficit = max(deficit, 1) if urgent else deficit
+        if urgent:
+            deficit = max(deficit, 1)
         if deficit <= 0 or (memory.swapping and not urgent):
             return
         deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)

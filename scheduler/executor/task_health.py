@@ -40,7 +40,10 @@ def effective_check(spec: JobSpec, of_image: Health | None) -> Health | None:
     Docker runs the first check after one interval, and the timings in images and Compose files rely on that. Fofoca
     runs it immediately, so the start period is extended to at least one interval.
     """
-    check = spec.life.health if of_image is None else (spec.life.image_health or ImageHealth()).apply_to(of_image)
+    if of_image is None:
+        check = spec.life.health
+    else:
+        check = (spec.life.image_health or ImageHealth()).apply_to(of_image)
     as_docker = of_image is not None or (spec.service is not None and not restarts_when_unhealthy(spec, of_image=False))
     if check is None or not as_docker:
         return check

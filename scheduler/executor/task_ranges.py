@@ -210,12 +210,22 @@ class NodeRanges(NodePart):
     def _admit(self, fx: Effects, home: str, bind: BindRange) -> None:
         request = bind.request
         slots = 0
-        work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline, bind.extended)
+        work = TaskRange(
+            id=bind.id,
+            home=home,
+            owner=request.owner,
+            spec=request.spec,
+            places=bind.positions,
+            slots=0,
+            timeline=request.timeline,
+            extended=bind.extended,
+        )
         claim = claim_of(request.owner, request.spec)._replace(is_slot=True)
         end_s = fx.now + occupancy_s(request.spec, self._config)
         refusal = self._overlap(work)
         while refusal is None and slots < bind.slots:
-            if (refusal := self._admission.refusal_for(fx, home, request)) is None:
+            refusal = self._admission.refusal_for(fx, home, request)
+            if refusal is None:
                 slot = _slot_key(bind.id, slots)
                 self._capacity.reserve(slot, claim, end_s)
                 self._reporter.running_tags.add(slot, request.job, request.spec)
@@ -237,7 +247,9 @@ class NodeRanges(NodePart):
         This happens if the home node reverted to an older ledger.
         """
         local_indices = {id_.index for id_ in self._allocations if id_.job == work.id.job}
-        return (ANSWERED_BEFORE, 0, 0) if local_indices and not local_indices.isdisjoint(work.indices()) else None
+        if local_indices and not local_indices.isdisjoint(work.indices()):
+            return (ANSWERED_BEFORE, 0, 0)
+        return None
 
     def _shorten(self, fx: Effects, id_: RangeId, local_range: _LocalRange, keep: int) -> None:
         if keep < local_range.keep:
@@ -246,7 +258,8 @@ class NodeRanges(NodePart):
                 fx.act(ShortenRange(id_, keep))
 
     def _send_status(self, fx: Effects, home: str, id_: RangeId) -> None:
-        if (local_range := self._ranges.get(id_)) is None:
+        local_range = self._ranges.get(id_)
+        if local_range is None:
             fx.send(home, RangeRefused(id_, self._closed[id_], fx.now - self.started_s))
         elif local_range.home == home:
             fx.send(home, RangeStatus(RangeProgress(id_, local_range.slots), local_range.keep))
@@ -291,4 +304,12 @@ def _progress_of(id_: RangeId, local_range: _LocalRange, indices: list[int]) -> 
     outcomes = [(index, local_range.unacknowledged[index]) for index in indices]
     ended = tuple((index, outcome) for index, outcome in outcomes if isinstance(outcome, Result))
     lasting, untouched, unknown = (tuple(index for index, outcome in outcomes if outcome is kind) for kind in _Outcome)
-    return RangeProgress(id_, local_range.slots, ended, lasting, untouched, unknown, local_range.cause)
+    return RangeProgress(
+        id=id_,
+        slots=local_range.slots,
+        ended=ended,
+        long_running=lasting,
+        untouched=untouched,
+        unknown=unknown,
+        cause=local_range.cause,
+    )

@@ -107,7 +107,9 @@ class ContainerUpdates(NodePart):
 
     def _running(self, id_: AllocationId) -> LocalAllocation | None:
         local = self._allocations.get(id_)
-        return local if local is not None and local.running and local.result is None else None
+        if local is not None and local.running and local.result is None:
+            return local
+        return None
 
     def _refusal(
         self, home: str, spec: JobSpec, local: LocalAllocation | None, update: _Update | None
@@ -124,11 +126,14 @@ class ContainerUpdates(NodePart):
         # Placement rules apply only at the start, but a new limit can need another feature of the node.
         admitted = requirements(local.allocation.spec)
         added = tuple(constraint for constraint in requirements(spec) if constraint not in admitted)
-        if (constraint := first_unmet(added, dict(measured.labels))) is not None:
+        constraint = first_unmet(added, dict(measured.labels))
+        if constraint is not None:
             return describe_missing(constraint), 0, 0
         request = local.allocation.spec.request
         deficit = shortage(_larger(request, spec.request) - request, self._capacity.free)
-        return None if deficit is None else (deficit.dimension, deficit.need, deficit.free)
+        if deficit is None:
+            return None
+        return (deficit.dimension, deficit.need, deficit.free)
 
     def _start_update(self, fx: Effects, home: str, directive: UpdateTasks, allocation: Allocation) -> None:
         changed = msgspec.structs.replace(allocation, spec=directive.spec)

@@ -39,7 +39,8 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
 
 def _produced(jobs: JobTable, job: Job) -> Iterator[tuple[int, str]]:
     for index, run in sorted(successes(jobs, job).items()):
-        if (result := run.task(index).result) is not None and result.artifacts:
+        result = run.task(index).result
+        if result is not None and result.artifacts:
             yield index, result.artifacts
 
 

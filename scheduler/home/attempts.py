@@ -138,11 +138,24 @@ class Attempts(Component):
         if tasks and job.record.own_time_limits:
             spec = replace(spec, time_limit_s=job.record.time_limit_of(*tasks[0]))
         return Admit(
-            job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
-            epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
-            checkpoints_of(job, [index for index, _ in tasks]), self.uses_barrier(job),
-            self._memory_peaks(job, tasks), expects_headroom, self._gang_cores(job.spec, gang_nodes),
-        )  # fmt: skip
+            job=job.id,
+            owner=job.record.owner,
+            spec=_as_sent(spec),
+            tasks=tasks,
+            boot_epoch=boot_epoch,
+            epoch=epoch,
+            directive_id=directive_id,
+            rank=rank,
+            reserve_s=reserve_s,
+            gang_nodes=gang_nodes,
+            timeline=self._job_ids.timeline_of(job.id),
+            restarts=restarts,
+            checkpoints=checkpoints_of(job, [index for index, _ in tasks]),
+            awaits_gang=self.uses_barrier(job),
+            memory_peaks=self._memory_peaks(job, tasks),
+            expects_headroom=expects_headroom,
+            gang_cores=self._gang_cores(job.spec, gang_nodes),
+        )
 
     def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
         can_differ = spec.gang is not None and (spec.gang.components or spec.queueing.exclusive)
@@ -285,13 +298,18 @@ class Attempts(Component):
     def _send_stops(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         for id_ in ids:
             job = self._jobs.get(id_.job)
-            record = job.task(id_.index) if job is not None and job.is_current(id_, node) else UNATTEMPTED
+            if job is not None and job.is_current(id_, node):
+                record = job.task(id_.index)
+            else:
+                record = UNATTEMPTED
             fx.send(node, Stop(id_, record.leaving or "cancelled", record.preempted_unix_s > 0))
 
 
 def _as_sent(spec: JobSpec) -> JobSpec:
     spec = without_home_only_fields(spec)
-    return spec if spec.script is None else replace(spec, script=as_sent(spec.script))
+    if spec.script is None:
+        return spec
+    return replace(spec, script=as_sent(spec.script))
 
 
 def _gang_nodes(job: Job) -> tuple[str, ...]:

@@ -48,7 +48,8 @@ class Backlog:
         size = self._sizes.pop(job_id, None)
         if size is None:
             return
-        if (base := self._bases.pop(job_id, None)) is not None:
+        base = self._bases.pop(job_id, None)
+        if base is not None:
             self._jobs_of_base[base.key] -= 1
             if not self._jobs_of_base[base.key]:
                 del self._jobs_of_base[base.key]

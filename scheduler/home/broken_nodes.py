@@ -155,10 +155,11 @@ class BrokenNodes(HomeComponent):
             suspects = {}
         job.avoided_nodes = {node: streak for node, streak in suspects.items() if not streak.is_probe_due}
         # Separate jobs can run different programs, so their failures are too weak a reason to alert an operator.
-        for node, streak in suspects.items() if cohort.array is not None else ():
-            is_due = fx.now >= streak.reported_s + REPORT_S
-            if is_due and cohort.streaks.expected_by_chance(streak, cohort.successes) < REPORT_BELOW:
-                self._report(fx, job, node, streak)
+        if cohort.array is not None:
+            for node, streak in suspects.items():
+                is_due = fx.now >= streak.reported_s + REPORT_S
+                if is_due and cohort.streaks.expected_by_chance(streak, cohort.successes) < REPORT_BELOW:
+                    self._report(fx, job, node, streak)
         self._drop_if_obsolete(cohort)
         has_changed = not job.finished and former != (job.failing_nodes, list(job.avoided_nodes))
         if has_changed:
@@ -213,7 +214,10 @@ class BrokenNodes(HomeComponent):
         if cohort.streaks.by_node or cohort.waiting:
             self._timers.set(("broken_nodes", key), fx.now + REVIEW_S)
         self._judge(fx, cohort)
-        jobs = [cohort.array] if cohort.array is not None else list(islice(cohort.waiting.values(), REVIEWED_JOBS_MAX))
+        if cohort.array is not None:
+            jobs = [cohort.array]
+        else:
+            jobs = list(islice(cohort.waiting.values(), REVIEWED_JOBS_MAX))
         for job in jobs:
             if self.review(fx, job):
                 self._task_actions.mark_changed(fx, job)

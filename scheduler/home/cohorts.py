@@ -33,7 +33,9 @@ class Cohort:
 
     @property
     def successes(self) -> int:
-        return self.succeeded_jobs if self.array is None else self.array.succeeded_count
+        if self.array is None:
+            return self.succeeded_jobs
+        return self.array.succeeded_count
 
     @property
     def is_obsolete(self) -> bool:

@@ -49,7 +49,8 @@ class JobProgress:
 
     def merge(self, newer: JobProgress) -> None:
         self.known = self.known and newer.known
-        self.begun_s = newer.begun_s if self.begun_s is None else self.begun_s
+        if self.begun_s is None:
+            self.begun_s = newer.begun_s
         self.ended = self.ended or newer.ended
         self.succeeded = self.succeeded or newer.succeeded
         self.is_rerunning = newer.is_rerunning and not self.succeeded
@@ -68,7 +69,10 @@ def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
 
     The start time of a started task is reported as `now`.
     """
-    state = State.CANCELLED if job.is_cancelled(index) and index not in job.tasks else job.task(index).state
+    if job.is_cancelled(index) and index not in job.tasks:
+        state = State.CANCELLED
+    else:
+        state = job.task(index).state
     begun_s = None if state is State.PENDING else now
     return JobProgress(True, begun_s, state.final and index not in (job.stopping or ()), state is State.SUCCEEDED)
 
@@ -82,7 +86,9 @@ def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -
             return DependencyState.MET if progress.known else DependencyState.NEVER
         case After.AFTER:
             begun = progress.begun_s is not None and now >= progress.begun_s + dependency.delay_s
-            return DependencyState.MET if begun or not progress.known else DependencyState.WAITS
+            if begun or not progress.known:
+                return DependencyState.MET
+            return DependencyState.WAITS
         case After.ANY:
             return DependencyState.MET if progress.is_final else DependencyState.WAITS
         case After.OK | After.NOT_OK:
@@ -90,7 +96,9 @@ def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -
                 return DependencyState.NEVER
             if not progress.ended or (progress.is_rerunning and dependency.kind is After.OK):
                 return DependencyState.WAITS
-            return DependencyState.MET if progress.succeeded is (dependency.kind is After.OK) else DependencyState.NEVER
+            if progress.succeeded is (dependency.kind is After.OK):
+                return DependencyState.MET
+            return DependencyState.NEVER
 
 
 def combine(states: Iterable[DependencyState], alternatives: bool) -> DependencyState:

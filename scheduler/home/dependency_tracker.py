@@ -132,7 +132,10 @@ class DependencyTracker:
         """Record the state of one dependency, and return whether it has just become permanently satisfied."""
         dependency = self._after[position]
         progress = self._watches.progress(dependency.target, self._owner)
-        state = DependencyState.MET if position in self._settled else evaluate(dependency, progress, now)
+        if position in self._settled:
+            state = DependencyState.MET
+        else:
+            state = evaluate(dependency, progress, now)
         groups = {DependencyState.WAITS: self._waiting, DependencyState.NEVER: self._job.failed_dependencies}
         for group_state, positions in groups.items():
             if state is group_state:

@@ -127,7 +127,9 @@ class Eligibility(Component):
             return unavailable_reason
         home = self._view.home_of(dependency.job)
         lost = home is not None and timeline_of(self._view.timelines(home), dependency.job) is None
-        return f"its home node, {home}, lost the record of that job, which may still be running" if lost else ""
+        if not lost:
+            return ""
+        return f"its home node, {home}, lost the record of that job, which may still be running"
 
     def enter(self, fx: Effects, job: Job) -> None:
         self.singletons.enter(fx, job)

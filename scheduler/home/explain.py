@@ -194,7 +194,10 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
         return [f"the usage of {quota.replace('/', ' ', 1)} is unknown until an unreachable node returns or fails over"]
     if job.queue_status.quota_dimension == HELD:
         return [f"the free units of {quota.replace('/', ' ', 1)} are held for a job that is ahead in the queue"]
-    limit = describe_limit(settings, quota, job.queue_status.quota_dimension) if settings is not None else ""
+    if settings is not None:
+        limit = describe_limit(settings, quota, job.queue_status.quota_dimension)
+    else:
+        limit = ""
     return [describe_quota(quota) + (f" (limit: {limit})" if limit else "")]
 
 
@@ -255,7 +258,9 @@ def unschedulable_reasons(
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     if diagnosis.able < needed:
         return describe_causes(job, diagnosis)
-    return [reason] if (reason := _describe_components(job, diagnoses.view, reserved, when_idle=True)) else []
+    if reason := _describe_components(job, diagnoses.view, reserved, when_idle=True):
+        return [reason]
+    return []
 
 
 def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
@@ -309,13 +314,16 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
         # Constraints on the location of other tasks can become true without a change to the nodes.
         affinity = affinity_constraints(job.spec)
         lasting = {describe_missing(constraint) for constraint in requirements(job.spec) if constraint not in affinity}
-        return f"no {node} meets the job's requirements" if diagnosis.excluded.keys() <= lasting else ""
+        if diagnosis.excluded.keys() <= lasting:
+            return f"no {node} meets the job's requirements"
+        return ""
     if diagnosis.large_enough:  # Only the topology rule excludes these nodes.
         return f"the job needs {_describe_needed_nodes(job)}, and no such set of nodes can run it"
     short = diagnosis.exhausted()[0]
     if short.never < candidates:
         return f"no {node} has enough of all the requested resources"
-    node = "eligible node" if excluded else node
+    if excluded:
+        node = "eligible node"
     return _describe_oversized(job, short.dimension, short.need, diagnosis.largest[short.dimension], node)
 
 
@@ -367,18 +375,24 @@ def _home_fault(view: ClusterView) -> list[str]:
     """Return a reason if clock skew prevents this home from contacting other nodes."""
     me = view.get(view.me)
     off = me is not None and me.report is not None and me.report.clock_off_s
-    return [f"its home node, {view.me}, cannot contact other nodes{_fault_suffix(view, view.me)}"] if off else []
+    if not off:
+        return []
+    return [f"its home node, {view.me}, cannot contact other nodes{_fault_suffix(view, view.me)}"]
 
 
 def _fault_suffix(view: ClusterView, name: str) -> str:
     node = view.get(name)
-    return f": {node.report.trouble}" if node is not None and node.report is not None and node.report.trouble else ""
+    if node is not None and node.report is not None and node.report.trouble:
+        return f": {node.report.trouble}"
+    return ""
 
 
 def _describe_frozen(job: Job) -> str:
     """Describe how many tasks are frozen by preemption, with the cause for one of them."""
     frozen = [condition for condition in job.conditions.values() if condition.frozen_for is not None]
-    return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}" if frozen else ""
+    if not frozen:
+        return ""
+    return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}"
 
 
 def _describe_first_failure(job: Job) -> str:
@@ -387,7 +401,9 @@ def _describe_first_failure(job: Job) -> str:
     index, record = next(bad, (0, None))
     others = sum(1 for _ in bad)
     total = f"{others + 1} tasks failed, including " if others else ""
-    return f"; {total}task {index} on {record.node}: {record.reason}" if record is not None else ""
+    if record is None:
+        return ""
+    return f"; {total}task {index} on {record.node}: {record.reason}"
 
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
@@ -454,7 +470,9 @@ def _format_node_count(count: int) -> str:
 def _describe_leader(view: ClusterView) -> str:
     node = view.get(view.leader)
     host = failover_host(node.report) if node is not None else ""
-    return f"{view.leader} (running on the failover node {host})" if host else view.leader
+    if not host:
+        return view.leader
+    return f"{view.leader} (running on the failover node {host})"
 
 
 def _position(position: int, waiting: int, leader: str) -> list[str]:

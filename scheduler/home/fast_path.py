@@ -75,7 +75,10 @@ class FastPath(HomeComponent):
         images = image_prefixes(job.spec.image_digest)
         required = next_task_constraints(job, self._job_policy.constraints(job.planning_spec, fx.now), self._view)
         placements = self._view.place(job.spec.request, required, count, job.id, images)
-        explanation = self._explain_choice(job, required, placements, images) if count == 1 and placements else ""
+        if count == 1 and placements:
+            explanation = self._explain_choice(job, required, placements, images)
+        else:
+            explanation = ""
         all_slots = sum(placements.values())
         for node, slots in placements.items():
             reason = f"placed on {node} by its home node{explanation}"
@@ -91,7 +94,9 @@ class FastPath(HomeComponent):
 
     def _directly_placeable(self, job: Job) -> int:
         """Return how many tasks the home may place itself. Only the leader has the usage of quotas."""
-        return job.placeable if job.placeable and not self._quotas.demands(job) else 0
+        if job.placeable and not self._quotas.demands(job):
+            return job.placeable
+        return 0
 
     def _explain_choice(
         self, job: Job, required: tuple[Constraint, ...], placements: Mapping[str, int], images: tuple[bytes, ...]

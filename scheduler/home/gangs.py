@@ -209,14 +209,16 @@ class Gangs(HomeComponent):
         batch script and succeeded, the remaining tasks are released.
         """
         is_setup_failure = result.error is not None and result.exit_code is None
-        may_retry = may_retry if is_setup_failure else job.tasks[index].retried < job.spec.retries
+        if not is_setup_failure:
+            may_retry = job.tasks[index].retried < job.spec.retries
         if result.success:
             self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
         elif may_retry and not job.has_finished_task:
-            for member in () if is_setup_failure else list(job.live):
-                job.put(member, msgspec.structs.replace(job.tasks[member], retried=job.tasks[member].retried + 1))
+            if not is_setup_failure:
+                for member in list(job.live):
+                    job.put(member, msgspec.structs.replace(job.tasks[member], retried=job.tasks[member].retried + 1))
             tries = job.tasks[index].tries
             pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
             self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
@@ -245,8 +247,9 @@ class Gangs(HomeComponent):
         exiting, restart_s = self._exiting.get(job.id, (set(), 0.0))
         if id_ in exiting:
             exiting.remove(id_)
-            for index in () if exiting else filter(job.is_delayed, range(_gang(job).size)):
-                self._timers.set(("retry", (job.id, index)), max(fx.now, restart_s))
+            if not exiting:
+                for index in filter(job.is_delayed, range(_gang(job).size)):
+                    self._timers.set(("retry", (job.id, index)), max(fx.now, restart_s))
 
     def forget(self, job: Job) -> None:
         self._exiting.pop(job.id, None)

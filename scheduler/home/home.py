@@ -119,13 +119,13 @@ class Home(Component):
         self.attempts = Attempts(shared, jobs, self.job_ids)
         self.leases = LeaseGranter(shared)
         actions = self._task_actions = TaskActions(
-            shared,
-            jobs,
-            self._changed,
-            self.attempts,
-            self.job_ids,
-            self.leases,
-            self.meters,
+            shared=shared,
+            jobs=jobs,
+            mark_changed=self._changed,
+            attempts=self.attempts,
+            job_ids=self.job_ids,
+            leases=self.leases,
+            meters=self.meters,
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
@@ -146,10 +146,23 @@ class Home(Component):
         self._topology_waits = TopologyWaits(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
-            shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids, self.quotas
+            shared=shared,
+            jobs=jobs,
+            changed=self._changed,
+            eligibility=self.eligibility,
+            fast_path=self._fast_path,
+            queue_client=self.queue_client,
+            job_ids=self.job_ids,
+            quotas=self.quotas,
         )
         self.node_responses = NodeResponses(
-            actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
+            actions=actions,
+            handovers=self.handovers,
+            gangs=self.gangs,
+            restarts=self._restarts,
+            fast_path=self._fast_path,
+            queue_client=self.queue_client,
+            ranges=self.ranges,
         )
         self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
         self._timers.handle(recalled=lambda _fx: jobs.discard_recalled())
@@ -181,8 +194,9 @@ class Home(Component):
             if job_id in self._jobs:
                 self._jobs[job_id].load_tasks(records)
                 self._task_actions.resume_stops(fx, self._jobs[job_id])
-            for index in () if job_id in self._jobs else records:
-                delete_task(fx, job_id, index)
+            if job_id not in self._jobs:
+                for index in records:
+                    delete_task(fx, job_id, index)
         self.meters.restore(fx, rows)
         self.ranges.restore(fx, rows)
         for job_id in sorted(self._jobs):
@@ -215,7 +229,9 @@ class Home(Component):
         began_s = fx.now
 
         def safe_start_s(job: Job) -> float:
-            return self.leases.all_expired_at_s(began_s, job.spec.stop_grace_s) if job.id in known else -inf
+            if job.id not in known:
+                return -inf
+            return self.leases.all_expired_at_s(began_s, job.spec.stop_grace_s)
 
         self.eligibility.safe_start_s = safe_start_s
         for job in self._jobs.values():
@@ -336,7 +352,8 @@ class Home(Component):
             self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def _on_stopped(self, fx: Effects, job_id: int) -> None:
-        if (job := self._jobs.get(job_id)) is not None and job.stopping is not None:
+        job = self._jobs.get(job_id)
+        if job is not None and job.stopping is not None:
             self.eligibility.on_stopped(fx, job)
 
     def on_eligibility_timer(self, fx: Effects, job_id: int) -> None:
@@ -562,7 +579,10 @@ class Home(Component):
             return ""
         if due_s is None:
             return status
-        consequence = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"
+        if job.spec.on_lost is OnLost.FAIL:
+            consequence = "will be marked as lost"
+        else:
+            consequence = "will be rescheduled"
         return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
 
     def _lease_expiry_s(self, job: Job, node: str) -> float | None:
@@ -622,7 +642,8 @@ class Home(Component):
                 self.eligibility.leave(fx, job)
                 self.intake.backlog.remove(job.id, job.record.owner)
                 self._retention.add(job)
-                if (surplus := self._retention.surplus()) is not None:
+                surplus = self._retention.surplus()
+                if surplus is not None:
                     self._drop(fx, surplus)
         self.attempts.flush(fx)
         self.ranges.flush(fx)
@@ -632,11 +653,12 @@ class Home(Component):
     def _review_exclusive_jobs(self, fx: Effects) -> None:
         """Recount the exclusive jobs against their limits, because the set of node sizes may have changed."""
         self._capacity_version = self._view.capacity_version
-        for job in () if self._settings.empty else self._exclusive_jobs.values():
-            former = job.exclusive_demand
-            self._on_reviewed(fx, self.eligibility.review(fx, job))
-            if job.exclusive_demand != former:
-                self.queue_client.resend(job)
+        if not self._settings.empty:
+            for job in self._exclusive_jobs.values():
+                former = job.exclusive_demand
+                self._on_reviewed(fx, self.eligibility.review(fx, job))
+                if job.exclusive_demand != former:
+                    self.queue_client.resend(job)
 
     # --- Placement
 
@@ -710,4 +732,6 @@ class Home(Component):
 
 def _cancellation_text(reason: str, by: str) -> str:
     """Return the text of a cancellation event, which names the user or else the reason."""
-    return f"cancelled by {by}" if by else format_notice_text("cancelled", reason.removeprefix("cancelled"))
+    if by:
+        return f"cancelled by {by}"
+    return format_notice_text("cancelled", reason.removeprefix("cancelled"))

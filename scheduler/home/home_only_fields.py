@@ -16,7 +16,8 @@ SENT_RANGES_MAX = 100
 
 def without_home_only_fields(spec: JobSpec) -> JobSpec:
     """Return a spec without a gang's topology rule and components, and without dependencies."""
-    if (gang := spec.gang) is not None and (gang.within or gang.prefer_within or gang.components):
+    gang = spec.gang
+    if gang is not None and (gang.within or gang.prefer_within or gang.components):
         spec = replace(spec, gang=Gang(nodes=gang.nodes, tasks_per_node=gang.tasks_per_node))
     if spec.queueing.after:
         spec = replace(spec, queueing=replace(spec.queueing, after=()))

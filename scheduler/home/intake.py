@@ -75,7 +75,9 @@ class IdempotencyKeys:
         if not key:
             return None
         job = self._jobs.get((owner, key))
-        return self.archived.get(owner, key) if job is None else (job.id, submission_hash(job.spec))
+        if job is None:
+            return self.archived.get(owner, key)
+        return (job.id, submission_hash(job.spec))
 
     def remember(self, job: Job) -> None:
         if job.record.key:
@@ -144,11 +146,9 @@ class Intake(Component):
     def on_submit_job(self, fx: Effects, event: SubmitJob) -> int:
         """Accept a job, place the tasks that fit now, and return the job ID. If this raises, nothing has changed."""
         validate_submission = self.check(event)
-        return (
-            validate_submission
-            if isinstance(validate_submission, int)
-            else self._accept(fx, event, validate_submission)
-        )
+        if isinstance(validate_submission, int):
+            return validate_submission
+        return self._accept(fx, event, validate_submission)
 
     def check(self, event: SubmitJob) -> JobSpec | int:
         """Run all checks of `on_submit_job` without changing anything.

@@ -59,7 +59,9 @@ def with_memory_need(
 
 
 def _prefer_others(nodes: set[str]) -> tuple[Constraint, ...]:
-    return (Constraint("node", Operator.NOT_IN, tuple(sorted(nodes)), soft=True),) if nodes else ()
+    if not nodes:
+        return ()
+    return (Constraint("node", Operator.NOT_IN, tuple(sorted(nodes)), soft=True),)
 
 
 def _nodes_with_failures(job: Job) -> set[str]:

@@ -120,7 +120,9 @@ class JobIds:
         if not self.timelines or self.has_issued(job_id) or self.timelines[0].first == 1:
             return None
         first = self.timelines[0].first
-        return unix_s - unix_s_of(first, self._number) if split_job_id(job_id)[0] < first else None
+        if split_job_id(job_id)[0] < first:
+            return unix_s - unix_s_of(first, self._number)
+        return None
 
     def begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
         """Start and store a new timeline (span of job IDs), above all IDs that this home may have issued before."""

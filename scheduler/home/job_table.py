@@ -104,7 +104,8 @@ class JobTable(dict[int, Job]):
         if job is not None:
             return job, None
         ids = self._arrays.get(home_number(id_), [])
-        if not (before := bisect_right(ids, id_)):
+        before = bisect_right(ids, id_)
+        if not before:
             return None
         array = self[ids[before - 1]]
         position = element_position(array.id, id_, len(array.indices))

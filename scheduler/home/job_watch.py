@@ -81,7 +81,9 @@ class JobWatches(Component):
     def peek(self, target: Target, owner: str, now: float) -> JobProgress | None:
         """Return the status of a local or already watched job, without starting to watch it."""
         resolved = self._resolve_for_owner(*target, owner)
-        return self.progress(target, owner) if resolved is None else progress_with_reruns(self._jobs, *resolved, now)
+        if resolved is None:
+            return self.progress(target, owner)
+        return progress_with_reruns(self._jobs, *resolved, now)
 
     def is_final(self, job_id: int, owner: str) -> bool:
         """Return whether the status of a watched job is complete and can no longer change."""
@@ -193,7 +195,8 @@ class JobWatches(Component):
 
     def _poll(self, fx: Effects, keys: list[WatchKey]) -> None:
         for key in keys:
-            if (home := self._live_home(key)) is not None:
+            home = self._live_home(key)
+            if home is not None:
                 fx.send(home, self._request(key))
 
     def _live_home(self, key: WatchKey) -> str | None:
@@ -251,17 +254,17 @@ class JobWatches(Component):
         page = ranges[:BATCH_MAX]
         more = len(ranges) > BATCH_MAX
         return WatchedJobStatus(
-            watch.job,
-            True,
-            ago_s,
-            progress.ended,
-            progress.succeeded,
-            page,
-            watch.past,
-            more,
-            watch.owner,
-            watch.task,
-            progress.is_rerunning,
+            job=watch.job,
+            known=True,
+            begun_ago_s=ago_s,
+            ended=progress.ended,
+            succeeded=progress.succeeded,
+            ranges=page,
+            past=watch.past,
+            more=more,
+            owner=watch.owner,
+            task=watch.task,
+            is_rerunning=progress.is_rerunning,
         )
 
     def job_changed(self, fx: Effects, job: Job) -> None:
@@ -299,7 +302,10 @@ class JobWatches(Component):
 
     def _on_watchers_expired(self, _fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
-        runs = () if job is None else (job, *self._jobs.reruns_of(job), *self._jobs.continuations_of(job_id))
+        if job is None:
+            runs = ()
+        else:
+            runs = (job, *self._jobs.reruns_of(job), *self._jobs.continuations_of(job_id))
         if all(map(has_exited, runs)):
             self._watched.pop(job_id, None)
 
@@ -321,7 +327,9 @@ class JobWatches(Component):
 
     def _resolve_for_owner(self, id_: int, task: int | None, owner: str) -> tuple[Job, int | None] | None:
         resolved = self._jobs.find(id_, task)
-        return resolved if resolved is not None and resolved[0].record.owner == owner else None
+        if resolved is not None and resolved[0].record.owner == owner:
+            return resolved
+        return None
 
     @staticmethod
     def _status_fingerprint(job: Job) -> tuple[bool, int, int]:

@@ -241,7 +241,9 @@ class Job:
     @property
     def unpacked(self) -> Mapping[int, TaskRecord]:
         """The task records that are stored uncompressed. They are fast to iterate, but may omit succeeded tasks."""
-        return self.tasks.others if isinstance(self.tasks, PackedRecords) else self.tasks
+        if isinstance(self.tasks, PackedRecords):
+            return self.tasks.others
+        return self.tasks
 
     def succeeded(self) -> Iterator[int]:
         """Yield the indices of the succeeded tasks, in any order."""
@@ -372,7 +374,9 @@ class Job:
 
         It counts the individually placed tasks, plus the tasks that each batch on a node (task range) runs at once.
         """
-        return len(self.live) + sum(bound.slots for bound in self.ranges.values()) if self.ranges else len(self.live)
+        if not self.ranges:
+            return len(self.live)
+        return len(self.live) + sum(bound.slots for bound in self.ranges.values())
 
     @property
     def open_count(self) -> int:
@@ -410,12 +414,16 @@ class Job:
     @property
     def waiting(self) -> int:
         """The number of unplaced tasks, regardless of why they are waiting."""
-        return 0 if self.record.cancelled else self.untouched + self._counts[Phase.WAITING]
+        if self.record.cancelled:
+            return 0
+        return self.untouched + self._counts[Phase.WAITING]
 
     @property
     def held_waiting(self) -> int:
         """The number of waiting tasks that were put on hold individually, rather than with the whole job."""
-        return 0 if self.record.cancelled else size(self._untried.held) + len(self._held_retries)
+        if self.record.cancelled:
+            return 0
+        return size(self._untried.held) + len(self._held_retries)
 
     def select_positions(self, tasks: Ranges) -> Ranges:
         """Return the positions of the tasks with these indices, or () if they are the whole job.
@@ -468,7 +476,9 @@ class Job:
 
     def next_index(self) -> int:
         """Remove and return the index of the next task to attempt. Retries come before unattempted tasks."""
-        return heapq.heappop(self._retries) if self._retries else self.indices[self._untried.take()]
+        if self._retries:
+            return heapq.heappop(self._retries)
+        return self.indices[self._untried.take()]
 
     def take_open(self, count: int) -> Ranges:
         """Remove and return the positions of the first `count` tasks that are ready for a first attempt.
@@ -534,7 +544,10 @@ class Job:
         """Rebuild the in-memory lists of tasks that wait for a first attempt or a retry, after an agent restart."""
         is_complete = len(self.tasks) == len(self.indices)
         positions = map(self.indices.index, self.tasks)
-        tried = [(0, len(self.indices) - 1)] if is_complete else [(position, position) for position in positions]
+        if is_complete:
+            tried = [(0, len(self.indices) - 1)]
+        else:
+            tried = [(position, position) for position in positions]
         self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)
         if self.record.released:

@@ -83,7 +83,9 @@ class LeaseGranter(Component):
     def expired_at_s(self, id_: AllocationId, stop_grace_s: float) -> float:
         """Return the local time by which an attempt has certainly stopped, or -inf if it never had a lease."""
         granted_s = self._granted.get(id_)
-        return self.all_expired_at_s(granted_s, stop_grace_s) if granted_s is not None else float("-inf")
+        if granted_s is None:
+            return float("-inf")
+        return self.all_expired_at_s(granted_s, stop_grace_s)
 
     def all_expired_at_s(self, granted_s: float, stop_grace_s: float) -> float:
         """Return the time by which any attempt with a lease granted at or before `granted_s` has certainly stopped."""

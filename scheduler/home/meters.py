@@ -142,7 +142,10 @@ class Meters(Component):
         if id_ not in self._started_s or job.tasks[id_.index].state is not State.RUNNING:
             return meter.counted_s  # After a restart of the home, the node may have failed long ago.
         condition = job.conditions.get(id_.index, NO_CONDITION)
-        until_s = min(now, self._wall.to_monotonic(condition.frozen_for.since_unix_s)) if condition.frozen_for else now
+        if condition.frozen_for:
+            until_s = min(now, self._wall.to_monotonic(condition.frozen_for.since_unix_s))
+        else:
+            until_s = now
         frozen_s = condition.freeze_totals.sum_s if condition.freeze_totals else 0.0
         return max(meter.counted_s, until_s - self._started_s[id_] - frozen_s)
 
@@ -174,7 +177,8 @@ class Meters(Component):
     def _set_stored(self, job: Job, id_: AllocationId, meter: Meter) -> None:
         self._live[id_] = meter
         self._stored.add(id_)
-        if (request := meter.request) is not None:
+        request = meter.request
+        if request is not None:
             offset_core_s = (meter.cpu_milli_s - meter.counted_s * request.cpu_milli) / 1000
             job.resizes[id_.index] = Resize(request.cpu_milli, request.memory_bytes, offset_core_s)
 
@@ -280,7 +284,18 @@ class Meters(Component):
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
             payer = _payer(job, meter)
             amount = self._amount(job, id_.index, meter)
-            yield job, payer, interval_usage(self._weights_of(payer), job.spec, amount, length_s, None, 0)
+            yield (
+                job,
+                payer,
+                interval_usage(
+                    weights=self._weights_of(payer),
+                    spec=job.spec,
+                    amount=amount,
+                    run_s=length_s,
+                    result=None,
+                    attempts=0,
+                ),
+            )
 
     def _count(
         self,

@@ -88,7 +88,10 @@ class NodeResponses(HomeComponent):
         if job is not None and self._task_actions.batch_grace.protects(job, node):
             return
         has_restarted = response.cause == NODE_RESTARTED
-        reason = self._task_actions.describe_restart(node) if has_restarted else _describe_refusal(node, response)
+        if has_restarted:
+            reason = self._task_actions.describe_restart(node)
+        else:
+            reason = _describe_refusal(node, response)
         self._fast_path.refused(fx.now)
         is_reserved = response.code == WarningCode.RESERVED or released_reasons.is_reservation(response.cause)
         if job is not None and is_reserved:

@@ -49,7 +49,9 @@ def notify_step(
         reason = new.reason or (result.describe() if result is not None else "")
         reason = "" if reason == new.state.value else reason
         text = format_notice_text(f"{new.state.value}{where}", reason)
-        fx.notify(_task_notice(job, index, new, NoticeKind.TASK_ENDED, text, old.node, result))
+        fx.notify(
+            _task_notice(job, index, record=new, kind=NoticeKind.TASK_ENDED, text=text, node=old.node, result=result)
+        )
     elif old.leaving:
         _notify_task(
             fx, job, index, NoticeKind.TASK_MOVED, format_notice_text(f"moving off {old.node}", new.reason), old.node
@@ -61,10 +63,10 @@ def notify_step(
             fx,
             job,
             index,
-            NoticeKind.TASK_RESTARTED,
-            format_notice_text(f"restarted{where}", new.reason),
-            old.node,
-            result,
+            kind=NoticeKind.TASK_RESTARTED,
+            text=format_notice_text(f"restarted{where}", new.reason),
+            node=old.node,
+            result=result,
         )
 
 
@@ -107,7 +109,7 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
 def _notify_task(
     fx: Effects, job: Job, index: int, kind: NoticeKind, text: str, node: str = "", result: Result | None = None
 ) -> None:
-    fx.notify(_task_notice(job, index, job.tasks[index], kind, text, node, result))
+    fx.notify(_task_notice(job, index, record=job.tasks[index], kind=kind, text=text, node=node, result=result))
 
 
 def _task_notice(

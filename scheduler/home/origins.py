@@ -54,7 +54,9 @@ def keeping_output(spec: JobSpec, *, can_rename: bool) -> JobSpec:
     if can_rename:
         origin = spec.origin or Origin(0, spec.array)
         return replace(spec, origin=replace(origin, keeps_output=True))
-    return replace(spec, script=replace(spec.script, append=True)) if spec.original_job else spec
+    if not spec.original_job:
+        return spec
+    return replace(spec, script=replace(spec.script, append=True))
 
 
 def _is_complete(origin: Origin, spec: JobSpec) -> bool:

@@ -123,16 +123,16 @@ class QueueClient(Component):
             fx.send(
                 leader,
                 PendingJob(
-                    directive.job,
-                    self._boot_epoch,
-                    LAST_VERSION,
-                    0,
-                    directive.epoch,
-                    directive.directive_id,
-                    0,
-                    0.0,
-                    0.0,
-                    Resources(),
+                    job=directive.job,
+                    boot_epoch=self._boot_epoch,
+                    version=LAST_VERSION,
+                    wanted=0,
+                    epoch=directive.epoch,
+                    last_directive_id=directive.directive_id,
+                    priority=0,
+                    since_s=0.0,
+                    clock_s=0.0,
+                    request=Resources(),
                 ),
             )
             return 0

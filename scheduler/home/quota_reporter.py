@@ -189,8 +189,17 @@ class QuotaReporter(Component):
         """Return what a new spec adds to the quota usage of a job's running tasks."""
         if not job.slots:
             return ()
-        before = quota_usage(self._settings, job.record.owner, job.spec, job.slots, 0, self._total(job, job.spec))
-        after = quota_usage(self._settings, job.record.owner, spec, job.slots, 0, self._total(job, spec))
+        before = quota_usage(
+            self._settings,
+            job.record.owner,
+            job.spec,
+            running=job.slots,
+            unfinished=0,
+            total=self._total(job, job.spec),
+        )
+        after = quota_usage(
+            self._settings, job.record.owner, spec, running=job.slots, unfinished=0, total=self._total(job, spec)
+        )
         return tuple((name, amount) for name, amount in _growth(before, after) if amount != NOTHING)
 
     # --- Budgets
@@ -206,7 +215,9 @@ class QuotaReporter(Component):
 
     def spent_budgets(self, totals: Iterable[tuple[UsageKey, UsageTotals]]) -> Draws:
         """Return the part of each budget that daily totals have spent."""
-        return sum_draws(self._budget_draws(*row) for row in totals) if has_budgets(self._settings) else ()
+        if not has_budgets(self._settings):
+            return ()
+        return sum_draws(self._budget_draws(*row) for row in totals)
 
     def _spend(self, key: UsageKey, used: UsageTotals) -> None:
         if has_budgets(self._settings):

@@ -41,14 +41,20 @@ class Requeues(HomeComponent):
         """Stop a job's live tasks and queue them again on request, regardless of the job's `on_lost` policy."""
         indices = job.live_among(job.select_positions(event.tasks))
         if not indices:
-            state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
+            if job.finished:
+                state = "finished"
+            else:
+                state = "no running tasks" + " among those selected" * bool(event.tasks)
             hint = " To run it again, submit a new job." if job.finished else ""
             if job.finished and job.spec.array is not None:
                 hint = " To run tasks again, submit a new job with their indexes in --array."
             raise OperationNotAllowed(f"Cannot requeue job {job.id}: it has {state}.{hint}")
         notify_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
         self._handovers.finish_all(job)
-        reason = "requeued by its owner" if event.by in ("", job.record.owner) else "requeued by an operator"
+        if event.by in ("", job.record.owner):
+            reason = "requeued by its owner"
+        else:
+            reason = "requeued by an operator"
         for index in indices:
             record = job.tasks[index]
             if record.leaving:  # During the notice of a preemption, the script is not stopped and can exit with 0.

@@ -89,7 +89,9 @@ def classify_exit(record: TaskRecord, on_lost: OnLost, result: Result) -> Attemp
         return AttemptOutcome.LOST
     if result.exit_code is None and result.error is not None:
         return AttemptOutcome.NEVER_RAN
-    return AttemptOutcome.SUCCEEDED if result.success else AttemptOutcome.FAILED
+    if result.success:
+        return AttemptOutcome.SUCCEEDED
+    return AttemptOutcome.FAILED
 
 
 def workload_kind(spec: JobSpec, result: Result) -> WorkloadKind:
@@ -97,7 +99,9 @@ def workload_kind(spec: JobSpec, result: Result) -> WorkloadKind:
         return WorkloadKind.GANG
     if spec.kind is JobKind.BATCH:
         return WorkloadKind.BATCH
-    return WorkloadKind.SERVICE if spec.life.should_restart(result.success) else WorkloadKind.FINAL_SERVICE
+    if spec.life.should_restart(result.success):
+        return WorkloadKind.SERVICE
+    return WorkloadKind.FINAL_SERVICE
 
 
 def _quick_exits(record: TaskRecord, result: Result) -> int:

@@ -134,7 +134,14 @@ class TaskActions(Component):
         job_state = job.state
         job.uncancel(index)
         put_job(fx, job.record)
-        cancelled = TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result)
+        cancelled = TaskRecord(
+            state=State.CANCELLED,
+            attempt=FIRST_ATTEMPT,
+            node=node,
+            admitted=False,
+            reason=job.record.why_cancelled,
+            result=result,
+        )
         job.put(index, _with_own_outcome(cancelled))
         if job_state.final and job.state is not job_state:
             job.put(index, cancelled)
@@ -204,9 +211,15 @@ class TaskActions(Component):
         boot_epoch = self._view.boot_epoch(node)
         follows = job.spec.gang is not None and index > 0
         new = advance(
-            old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows,
+            old,
+            step,
+            node=node,
+            boot_epoch=boot_epoch,
+            reason=reason,
+            result=result,
+            follows_first_rank=follows,
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
-        )  # fmt: skip
+        )
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
             new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
         if step in COUNTED:
@@ -220,7 +233,7 @@ class TaskActions(Component):
             step is Transition.REFUSE and durable_refusal
         ):
             put_task(fx, job.id, index, new)
-        notify_step(fx, job, index, old, new, step, result)
+        notify_step(fx, job, index, old=old, new=new, step=step, result=result)
         if step is Transition.START:
             self._meters.on_started(fx.now, job, id_)
         if step is Transition.CANCEL and old.state is State.RUNNING:
@@ -293,7 +306,9 @@ class TaskActions(Component):
     def retry_pause_s(self, job: Job) -> float:
         """Return the backoff after a refusal. Repeated refusals indicate a wrong cluster view, so the backoff grows."""
         excess = job.refusals - REFUSALS_BEFORE_BACKOFF
-        return min(self._config.retry_s * 2 ** min(excess, 30) / 10, self._config.retry_max_s) if excess > 0 else 0.0
+        if excess > 0:
+            return min(self._config.retry_s * 2 ** min(excess, 30) / 10, self._config.retry_max_s)
+        return 0.0
 
 
 class HomeComponent(Component):

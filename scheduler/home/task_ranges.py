@@ -111,7 +111,10 @@ class HomeRanges(HomeComponent):
         Otherwise each task is requested individually. `all_slots` is the total number of slots, on this and other
         nodes, that may be about to receive tasks of the job.
         """
-        length = _range_length(job, slots, all_slots) if slots and self._should_use_range(job, node) else 0
+        if slots and self._should_use_range(job, node):
+            length = _range_length(job, slots, all_slots)
+        else:
+            length = 0
         if length and job.record.own_time_limits and job.task_time_limits:  # A range has only one time limit.
             length = 0
         if not length:
@@ -122,12 +125,23 @@ class HomeRanges(HomeComponent):
         id_ = RangeId(job.id, self._boot_epoch, next(self._numbers))
         unreported = {job.indices[position] for first, last in positions for position in range(first, last + 1)}
         bound = BoundRange(
-            id_, node, self._view.boot_epoch(node), slots, unreported, fx.now, length, reason, job.record
+            id=id_,
+            node=node,
+            boot_epoch=self._view.boot_epoch(node),
+            slots=slots,
+            left=unreported,
+            bound_s=fx.now,
+            keep=length,
+            reason=reason,
+            record=job.record,
         )
         if self._may_extend(job, fx.now):
             self._extended[id_] = bound
         request = self._attempts.make_admit_request(job, (), bound.boot_epoch, options)
-        failures_max = job.streaks.range_failures_max(job.succeeded_count) if job.streaks is not None else 1
+        if job.streaks is not None:
+            failures_max = job.streaks.range_failures_max(job.succeeded_count)
+        else:
+            failures_max = 1
         bound.request = BindRange(id_, request, positions, slots, id_ in self._extended, failures_max)
         end_s = fx.now + occupancy_s(job.spec, self._config)
         self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
@@ -373,7 +387,9 @@ def _range_length(job: Job, slots: int, all_slots: int) -> int:
     """
     share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.range_sizer.known else 0)
     length = min(share, slots * job.range_sizer.per_slot, job.open_count, RANGE_TASKS_MAX)
-    return length if length > slots or (length == slots and job.range_sizer.known) else 0
+    if length > slots or (length == slots and job.range_sizer.known):
+        return length
+    return 0
 
 
 def _mark_started(bound: BoundRange, index: int) -> bool:

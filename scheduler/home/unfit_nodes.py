@@ -101,4 +101,6 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         nodes = abbreviate_list(sorted(names), DESCRIBED_MAX)
         descriptions.append(f"{nodes} could not run the task: {reason.removesuffix('.')}{retry}")
         more -= len(names)
-    return [*descriptions, f"{more} more node{'s' * (more != 1)} could not run it either"] if more else descriptions
+    if not more:
+        return descriptions
+    return [*descriptions, f"{more} more node{'s' * (more != 1)} could not run it either"]

@@ -104,12 +104,23 @@ class JobUpdates(Component):
             )
         timed = event.sets_time_limit or event.spec.time_limit_s != job.spec.time_limit_s
         pending = self._pending_tasks(job, event) if timed and event.tasks else []
-        waiting = {} if queue_only and not timed else self._affected_attempts(job, event.tasks, required=not pending)
+        if queue_only and not timed:
+            waiting = {}
+        else:
+            waiting = self._affected_attempts(job, event.tasks, required=not pending)
         if timed:
             self._check_time_limit(job, event, waiting)
         self._revision += 1
         revision = self._revision
-        update = _PendingUpdate(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting, pending)
+        update = _PendingUpdate(
+            revision=revision,
+            spec=event.spec,
+            whole_job=not event.tasks,
+            timed=timed,
+            deadline_s=fx.now + TIMEOUT_S,
+            waiting=waiting,
+            pending_tasks=pending,
+        )
         self._in_progress[job.id] = update
         self._outcomes[job.id] = UpdateStatus(revision)
         self._send_pending(fx, job.id, update)
@@ -211,9 +222,10 @@ class JobUpdates(Component):
             if not response.cause:
                 update.applied[id_] = node
             elif self._jobs[response.job].is_current(id_, node):
-                amounts = (
-                    f": needs {response.need} more, free {response.free}" if response.need or response.free else ""
-                )
+                if response.need or response.free:
+                    amounts = f": needs {response.need} more, free {response.free}"
+                else:
+                    amounts = ""
                 note = " keeps the new limits" if update.rolling_back else ""
                 update.refusals.append(f"task {index} on {node}{note}: {response.cause}{amounts}")
                 update.refused_by = update.refused_by or node
@@ -241,7 +253,10 @@ class JobUpdates(Component):
         by_node: dict[tuple[str, float | None], list[tuple[int, int]]] = {}
         for id_, node in update.waiting.items():
             current_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
-            limit_s = update.spec.time_limit_s if update.timed and not update.rolling_back else current_s
+            if update.timed and not update.rolling_back:
+                limit_s = update.spec.time_limit_s
+            else:
+                limit_s = current_s
             by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
         for (node, limit_s), tasks in by_node.items():
             spec = without_home_only_fields(task_spec(update.spec, tasks[0][0]))
@@ -305,9 +320,10 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
         limits[id_] = limits.pop(id_, job.record.time_limit_of(*id_))
     limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
     job_limit_s = update.spec.time_limit_s if update.whole_job else job.spec.time_limit_s
-    later = (
-        {} if update.whole_job else job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
-    )
+    if update.whole_job:
+        later = {}
+    else:
+        later = job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
     for (index, attempt), limit_s in list(limits.items()):
         if not attempt and index not in later and job.task(index).attempt:  # The record of its last attempt stays true.
             limits.setdefault((index, job.task(index).attempt), limit_s)

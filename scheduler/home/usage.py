@@ -84,9 +84,18 @@ class UsageKey(NamedTuple):
         before, _, last = rest.rpartition("\t")
         marker, *parents = last.split(",")
         was_defined = rest.count("\t") >= 3 and marker == _DEFINED
-        rest = before if was_defined else rest
+        if was_defined:
+            rest = before
         user, qos, since = rest.rsplit("\t", 2) if rest.count("\t") >= 2 else (rest, "", "0")
-        return cls(int(day), account, user, qos, int(since), was_defined, tuple(parents) if was_defined else ())
+        return cls(
+            day=int(day),
+            account=account,
+            user=user,
+            qos=qos,
+            since_unix_s=int(since),
+            was_defined=was_defined,
+            parents=tuple(parents) if was_defined else (),
+        )
 
 
 class UsageRow(msgspec.Struct, frozen=True):
@@ -150,7 +159,8 @@ class UsageCounters:
 
     def leave_account(self, fx: Effects, job: Job) -> None:
         """Keep a job's usage so far under its present account. Call this before that account changes."""
-        if (used := self._jobs.get(job.id, {}).pop(None, None)) is not None:
+        used = self._jobs.get(job.id, {}).pop(None, None)
+        if used is not None:
             fx.delete(USAGE, _job_key(job.id, None))
             self._add_to_job(fx, job.id, job.spec.queueing.account, used)
 
@@ -199,7 +209,15 @@ class UsageCounters:
         is_defined = settings.get(Account, payer.account) is not None
         since_s = reset_s if reset_s // DAY_S == day else 0
         parents = tuple(account_path(settings, payer.account))[1:] if is_defined else ()
-        return UsageKey(day, payer.account, owner, payer.qos, since_s, is_defined, parents)
+        return UsageKey(
+            day=day,
+            account=payer.account,
+            user=owner,
+            qos=payer.qos,
+            since_unix_s=since_s,
+            was_defined=is_defined,
+            parents=parents,
+        )
 
     def add(self, fx: Effects, job: Job, payer: Payer, used: UsageTotals) -> None:
         key = self._key(fx.now, job, payer)
@@ -243,7 +261,10 @@ def charges_s(
             continue
         owner = charged_account(settings, key.user, account), key.user
         counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
-        charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s) if counts else 0.0
+        if counts:
+            charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s)
+        else:
+            charge_s = 0.0
         charges[owner] = charges.get(owner, 0.0) + charge_s * usage_factor(settings, key.qos)
     return charges
 

@@ -41,12 +41,13 @@ class VolumeMoves(Component):
             self._timers.set_if_unset(("volume_moves", None), fx.now + (0.0 if is_move else FOLLOW_AFTER_S))
 
     def _release(self, deleted: set[str]) -> None:
-        for job in self._jobs.values() if deleted else ():
-            if job.finished or deleted.isdisjoint(_volume_keys(job)):
-                continue
-            is_running = any(task.state is State.RUNNING for task in job.unpacked.values())
-            if not (is_running and self._is_host_alive(pinned_node(job.spec))):
-                self._released.add(job.id)
+        if deleted:
+            for job in self._jobs.values():
+                if job.finished or deleted.isdisjoint(_volume_keys(job)):
+                    continue
+                is_running = any(task.state is State.RUNNING for task in job.unpacked.values())
+                if not (is_running and self._is_host_alive(pinned_node(job.spec))):
+                    self._released.add(job.id)
 
     def _on_timer(self, fx: Effects) -> None:
         still_moving = set()

@@ -74,7 +74,10 @@ def _rerun_of(job: Job) -> int:
 def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, continues: bool) -> list[Step]:
     workflow = job.spec.workflow
     owner = job.record.owner
-    members = [member for member in jobs.values() if member.spec.workflow == workflow] if workflow else [job]
+    if workflow:
+        members = [member for member in jobs.values() if member.spec.workflow == workflow]
+    else:
+        members = [job]
     members = sorted((member for member in members if member.record.owner == owner), key=lambda member: member.id)
     names = {member.id: member.spec.name for member in members}
     ids_by_name: dict[str, list[int]] = {}
@@ -82,7 +85,10 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
         ids_by_name.setdefault(member.spec.name, []).append(member.id)
     current = {member.spec.name: member for member in members}
     # An earlier partial rerun has lost dependencies and array indices, so a full rerun repeats the original jobs.
-    templates = current if failed_only else {member.spec.name: member for member in reversed(members)}
+    if failed_only:
+        templates = current
+    else:
+        templates = {member.spec.name: member for member in reversed(members)}
     needs = {
         name: [names[dependency.job] for dependency in step.spec.queueing.after if dependency.job in names]
         for name, step in templates.items()
@@ -103,7 +109,8 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
         spec = _repetition(jobs, templates[name], spec, stale=stale, failed_only=failed_only)
         spec = with_origin(jobs, templates[name], spec, continues=continues)
         positions[name] = len(steps)
-        spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
+        if workflow and not failed_only:
+            spec = replace(spec, workflow=new_workflow)
         rerun_of = _rerun_of(step) if spec.workflow == workflow else 0
         steps.append(Step(spec, tuple(positions[dependency] for dependency in repeated), rerun_of))
     if not steps:
@@ -162,7 +169,8 @@ def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:
 
 def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:
     if job.spec.workflow:
-        if (newest := current[job.spec.name]).id != job.id:
+        newest = current[job.spec.name]
+        if newest.id != job.id:
             return (
                 f"Nothing to rerun: job {job.id} was already rerun as job {newest.id}, and no step of the workflow "
                 "has failed since then."

@@ -34,9 +34,15 @@ def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Reso
     cpu_milli = request.cpu_milli if kind == "memory" else max(request.cpu_milli, node.cpu_milli)
     memory_bytes = request.memory_bytes
     if kind != "cores-only":
-        scaled = memory_bytes * cpu_milli // max(1, request.cpu_milli) if kind == "cores" else node.memory_bytes
+        if kind == "cores":
+            scaled = memory_bytes * cpu_milli // max(1, request.cpu_milli)
+        else:
+            scaled = node.memory_bytes
         memory_bytes = max(memory_bytes, min(scaled, node.memory_bytes))
-    gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU} if has_all_gpus(spec) else {}
+    if has_all_gpus(spec):
+        gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU}
+    else:
+        gpus = {}
     return Resources(cpu_milli, memory_bytes, tuple(sorted((dict(request.extra) | gpus).items())))
 
 
@@ -64,14 +70,16 @@ def task_request(spec: JobSpec, index: int) -> Resources:
     """Return the request of the task with this index."""
     if spec.gang is not None:
         for nodes, request in component_requests(spec):
-            if (index := index - nodes) < 0:
+            index = index - nodes
+            if index < 0:
                 return request
     return spec.request
 
 
 def task_spec(spec: JobSpec, index: int) -> JobSpec:
     """Return the spec with the request of one task. Limits are raised to that request where necessary."""
-    if (request := task_request(spec, index)) is spec.request:
+    request = task_request(spec, index)
+    if request is spec.request:
         return spec
     cpu_milli = spec.limit.cpu_milli
     memory_bytes = spec.limit.memory_bytes

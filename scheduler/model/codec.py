@@ -53,7 +53,9 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
 def decode(message: bytes, size_max: int = ITEM_BYTES_MAX) -> tuple[Item, ...]:
     """Return the items of a message in the current form. Raises BadMessage if the message is too large or malformed."""
     items = _decode_as_sent(message, size_max)
-    return items if _ITEMS_WITH_SPECS.isdisjoint(map(type, items)) else upgrade(items)
+    if _ITEMS_WITH_SPECS.isdisjoint(map(type, items)):
+        return items
+    return upgrade(items)
 
 
 def _decode_as_sent(message: bytes, size_max: int) -> tuple[Item, ...]:

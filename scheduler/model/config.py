@@ -217,4 +217,6 @@ def expected_run_s(spec: JobSpec, config: SchedulerConfig) -> float:
     """Return a task's expected run time: its time limit, else the configured estimate. A service runs forever."""
     if spec.kind is JobKind.SERVICE:
         return inf
-    return spec.time_limit_s if spec.time_limit_s is not None else config.estimate_s
+    if spec.time_limit_s is not None:
+        return spec.time_limit_s
+    return config.estimate_s

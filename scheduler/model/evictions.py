@@ -27,7 +27,10 @@ class Eviction(NamedTuple):
     """Whether the command may have survived a kill of its children, and exited later for another reason."""
 
     def describe(self) -> str:
-        peak = f" at a peak of {format_amount('memory', self.memory_peak_bytes)}" if self.memory_peak_bytes else ""
+        if self.memory_peak_bytes:
+            peak = f" at a peak of {format_amount('memory', self.memory_peak_bytes)}"
+        else:
+            peak = ""
         event = "met a memory shortage on" if self.is_partial else "was evicted from"
         return f"attempt {self.attempt} {event} {self.node}{peak}: {self.reason}"
 

@@ -87,12 +87,16 @@ def to_member_event(name: str, state: str, up_event: MemberUp | None) -> Event |
 
     For a live node, this is the caller's `up_event`.
     """
-    return _EVENTS_BY_STATE[state](name) if state in _EVENTS_BY_STATE else up_event
+    if state not in _EVENTS_BY_STATE:
+        return up_event
+    return _EVENTS_BY_STATE[state](name)
 
 
 def to_gossip_event(name: str, key: str, value: bytes | None) -> GossipReceived | None:
     """Return the event for a value that a member published, or None if the scheduler does not need it."""
-    return GossipReceived(name, key, value) if key in SCHEDULER_KEYS and value is not None else None
+    if key in SCHEDULER_KEYS and value is not None:
+        return GossipReceived(name, key, value)
+    return None
 
 
 def encode_gossip(value: LeaderStatus | Load | Report | OverflowLabels) -> bytes:

@@ -113,7 +113,9 @@ class Constraint(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def alternatives(self) -> tuple[Constraint, ...]:
         """The single-label conditions of which at least one must be satisfied."""
-        return (msgspec.structs.replace(self, others=()), *self.others) if self.others else (self,)
+        if not self.others:
+            return (self,)
+        return (msgspec.structs.replace(self, others=()), *self.others)
 
 
 def format_constraint(constraint: Constraint) -> str:
@@ -124,9 +126,13 @@ def format_constraint(constraint: Constraint) -> str:
     values = ", ".join(constraint.values)
     match constraint.operator:
         case Operator.IN:
-            return f"{label}={values}" if len(constraint.values) == 1 else f"{label} in ({values})"
+            if len(constraint.values) == 1:
+                return f"{label}={values}"
+            return f"{label} in ({values})"
         case Operator.NOT_IN:
-            return f"{label}!={values}" if len(constraint.values) == 1 else f"{label} not in ({values})"
+            if len(constraint.values) == 1:
+                return f"{label}!={values}"
+            return f"{label} not in ({values})"
         case Operator.STORES:
             return f"{label}={constraint.values[0]}"
         case Operator.ABSENT:
@@ -151,13 +157,17 @@ class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Whether the home assigned a job ID to each element (see `job_id.py`). Earlier releases did not."""
 
     def __len__(self) -> int:
-        return len(self.indices()) if self.listed else (self.last - self.first) // self.step + 1
+        if self.listed:
+            return len(self.indices())
+        return (self.last - self.first) // self.step + 1
 
     def __contains__(self, index: object) -> bool:
         return isinstance(index, int) and index in self.indices()
 
     def indices(self) -> Sequence[int]:
-        return sequence_of(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
+        if self.listed:
+            return sequence_of(self.listed)
+        return range(self.first, self.last + 1, self.step)
 
 
 class Origin(msgspec.Struct, frozen=True, gc=False):

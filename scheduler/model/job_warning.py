@@ -69,6 +69,6 @@ def warning_subject(warning: str) -> str:
 
 def warning_fields(warnings: Sequence[str]) -> dict[str, Any]:
     """Return the fields of an API document that report warnings, or nothing if there are none."""
-    return (
-        {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))} if warnings else {}
-    )
+    if not warnings:
+        return {}
+    return {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))}

@@ -28,7 +28,9 @@ def in_label_form(value: T) -> T:
 def downgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
     """Return a spec in the label form, or unchanged if that form would lose information."""
     converted = _to_label_form(spec)
-    return converted if converted is spec or old.upgrade_spec(converted, is_service) == spec else spec
+    if converted is spec or old.upgrade_spec(converted, is_service) == spec:
+        return converted
+    return spec
 
 
 def _to_label_form(spec: JobSpec) -> JobSpec:
@@ -97,10 +99,12 @@ def _variables(spec: JobSpec) -> tuple[tuple[str, str], ...]:
 
 
 def _constraints(spec: JobSpec) -> tuple[Constraint, ...]:
-    implied = (
-        [old.SECRET_ACCESS_CONSTRAINT] if any(secret.group_id is not None for secret in spec.files.secrets) else []
-    )
-    implied += [old.ROOT_VOLUME_CONSTRAINT] if spec.files.root_volume else []
+    if any(secret.group_id is not None for secret in spec.files.secrets):
+        implied = [old.SECRET_ACCESS_CONSTRAINT]
+    else:
+        implied = []
+    if spec.files.root_volume:
+        implied.append(old.ROOT_VOLUME_CONSTRAINT)
     return (*map(downgrade_constraint, spec.constraints), *implied)
 
 

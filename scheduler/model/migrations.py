@@ -69,7 +69,9 @@ def _take_labels(spec: JobSpec, pattern: re.Pattern[str]) -> tuple[JobSpec, list
 
 def _1_project(spec: JobSpec) -> JobSpec:
     spec, matches = _take_labels(spec, _PROJECT)
-    return replace(spec, project=spec.project or matches[0][1]) if matches else spec
+    if not matches:
+        return spec
+    return replace(spec, project=spec.project or matches[0][1])
 
 
 def _2_external_volumes(spec: JobSpec) -> JobSpec:
@@ -101,8 +103,9 @@ def _3_secret_access(spec: JobSpec) -> JobSpec:
         for position in selected(match):
             secrets[position] = replace(secrets[position], world_readable=True)
     for match in groups:
-        for position in selected(match) if int(match[2]) <= USER_ID_MAX else ():
-            secrets[position] = replace(secrets[position], group_id=int(match[2]))
+        if int(match[2]) <= USER_ID_MAX:
+            for position in selected(match):
+                secrets[position] = replace(secrets[position], group_id=int(match[2]))
     return replace(spec, files=replace(spec.files, secrets=tuple(secrets)))
 
 
@@ -121,7 +124,9 @@ def _5_constraints(spec: JobSpec) -> JobSpec:
     if any(secret.world_readable or secret.group_id is not None for secret in spec.files.secrets):
         implied.append(SECRET_ACCESS_CONSTRAINT)
     constraints = tuple(upgrade_constraint(constraint) for constraint in spec.constraints if constraint not in implied)
-    return spec if constraints == spec.constraints else replace(spec, constraints=constraints)
+    if constraints == spec.constraints:
+        return spec
+    return replace(spec, constraints=constraints)
 
 
 def _6_service_labels(spec: JobSpec) -> JobSpec:

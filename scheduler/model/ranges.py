@@ -102,7 +102,8 @@ class RangeSequence(Sequence[int]):
     def __getitem__(self, position: int | slice) -> int | list[int]:
         if isinstance(position, slice):
             return [self[index] for index in range(*position.indices(len(self)))]
-        position = position + len(self) if position < 0 else position
+        if position < 0:
+            position = position + len(self)
         if not 0 <= position < len(self):
             raise IndexError(position)
         part = bisect_right(self._ends, position)
@@ -139,7 +140,9 @@ class _Identity:
 
 def sequence_of(ranges: Ranges) -> RangeSequence:
     """Return a sequence view. Those of long lists are cached, because each task of an array needs the same one."""
-    return _cached_sequence(_Identity(ranges)) if len(ranges) > UNCACHED_RANGES_MAX else RangeSequence(ranges)
+    if len(ranges) > UNCACHED_RANGES_MAX:
+        return _cached_sequence(_Identity(ranges))
+    return RangeSequence(ranges)
 
 
 @lru_cache(maxsize=8)

@@ -59,12 +59,16 @@ def hide_jobs(text: str, is_visible: Callable[[int], bool]) -> str:
 
 
 def backup_error_code(error: str) -> str:
-    return MOVE_FAILED_CODE if error.startswith("cannot move the repository") else ""
+    if not error.startswith("cannot move the repository"):
+        return ""
+    return MOVE_FAILED_CODE
 
 
 def canceller(reason: str) -> str:
     """Return the user who cancelled a job, or "" if that was its owner or the scheduler."""
-    return reason.removeprefix(_CANCELLED_BY) if reason.startswith(_CANCELLED_BY) else ""
+    if not reason.startswith(_CANCELLED_BY):
+        return ""
+    return reason.removeprefix(_CANCELLED_BY)
 
 
 def limit_in(message: str) -> Limit | None:

@@ -46,7 +46,9 @@ class Risk(NamedTuple):
 
     @property
     def warning(self) -> str:
-        return f"{self.danger} Add {self.option} to suppress this warning." if self.option else self.danger
+        if not self.option:
+            return self.danger
+        return f"{self.danger} Add {self.option} to suppress this warning."
 
 
 class Consent(NamedTuple):

@@ -43,7 +43,9 @@ class SpecConverter:
             return self._convert_constraint(value)
         if kind is tuple or kind is list:
             items = [self._convert(element) for element in value]
-            return value if all(new is old for new, old in zip(items, value, strict=True)) else kind(items)
+            if all(new is old for new, old in zip(items, value, strict=True)):
+                return value
+            return kind(items)
         for name in _fields_to_convert(kind):
             old = getattr(value, name)
             new = self._convert_spec(old, True) if kind is ServiceVersion else self._convert(old)

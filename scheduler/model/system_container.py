@@ -21,7 +21,9 @@ def snapshot_volume_name(container: str, snapshot: str) -> str:
 
 def container_of(volume: str) -> str:
     """Return the container whose files or snapshot a volume stores, or ""."""
-    return volume.removeprefix(_PREFIX).partition(".")[0] if volume.startswith(_PREFIX) else ""
+    if not volume.startswith(_PREFIX):
+        return ""
+    return volume.removeprefix(_PREFIX).partition(".")[0]
 
 
 def describe_volume(name: str) -> str:
@@ -29,4 +31,6 @@ def describe_volume(name: str) -> str:
     if not name.startswith(_PREFIX):
         return f"volume {name}"
     container, _, snapshot = name.removeprefix(_PREFIX).partition(".")
-    return f"snapshot {snapshot} of container {container}" if snapshot else f"container {container}"
+    if snapshot:
+        return f"snapshot {snapshot} of container {container}"
+    return f"container {container}"

@@ -150,12 +150,16 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     @property
     def run_s(self) -> float:
         """The attempt's run time, or 0 if it never ran."""
-        return max(0.0, self.ended_unix_s - self.started_unix_s) if self.started_unix_s else 0.0
+        if not self.started_unix_s:
+            return 0.0
+        return max(0.0, self.ended_unix_s - self.started_unix_s)
 
     @property
     def held_s(self) -> float:
         """The time for which the attempt is charged, which excludes suspension and freezes by its node."""
-        return max(0.0, self.run_s - self.stood.sum_s) if self.stood is not None else self.run_s
+        if self.stood is None:
+            return self.run_s
+        return max(0.0, self.run_s - self.stood.sum_s)
 
     def describe_cause(self) -> str:
         """Describe the result, with the launcher's message instead of its exit code if the command never started."""
@@ -167,7 +171,9 @@ class Result(msgspec.Struct, frozen=True, gc=False):
         if self.error is not None:
             return self.error
         if self.unhealthy:
-            return self.unhealthy if self.oom_killed else f"unhealthy: {self.unhealthy}"
+            if self.oom_killed:
+                return self.unhealthy
+            return f"unhealthy: {self.unhealthy}"
         if self.timed_out:
             return "time limit"
         if self.oom_killed:

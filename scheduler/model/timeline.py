@@ -174,7 +174,9 @@ def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.
             f"This host's clock is years {'behind' if first <= 0 else 'ahead'}. The ledger may be missing job IDs that "
             "were already issued, so new IDs must be derived from the time. Set the clock first."
         )
-    return first if first > last else last + 1 + int(jitter * rate.per_s * 86_400)
+    if first > last:
+        return first
+    return last + 1 + int(jitter * rate.per_s * 86_400)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,8 +221,6 @@ class StartEvidence:
             return ""
         if self.left_behind:
             return f"the ledger is empty, but {self.left_behind}"
-        return (
-            "the ledger is empty, and no other node could be queried about an earlier ledger"
-            if self.peers_unavailable
-            else ""
-        )
+        if not self.peers_unavailable:
+            return ""
+        return "the ledger is empty, and no other node could be queried about an earlier ledger"

@@ -29,7 +29,10 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     def __add__(self, other: UsageTotals) -> UsageTotals:
         mine = msgspec.structs.astuple(self)
         theirs = msgspec.structs.astuple(other)
-        extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra if other.extra_ms else mine[-1]
+        if other.extra_ms:
+            extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra
+        else:
+            extra = mine[-1]
         return UsageTotals(*map(add, mine[:-1], theirs[:-1]), extra_ms=extra)  # type: ignore[misc]
 
     def budget_amounts(self) -> dict[str, float]:

@@ -36,7 +36,8 @@ def used_options(spec: JobSpec) -> Iterator[Option]:
 
 def _used(value: msgspec.Struct, prefix: str) -> Iterator[Option]:
     for name, default in _defaults(type(value)):
-        if (inner := getattr(value, name)) != default:
+        inner = getattr(value, name)
+        if inner != default:
             row = _ROWS.get(prefix + name) or Option("", prefix + name, API_ONLY, "A field without a row of its own.")
             yield row
             if row.field in _SECTIONS and inner is not None:

@@ -74,7 +74,10 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
 
 def _check_command(spec: JobSpec) -> None:
     has_script = spec.script is not None and bool(spec.script.text)
-    has_command = spec.argv[0] if spec.argv else has_script or (spec.image if spec.image != user.HOST_IMAGE else "")
+    if spec.argv:
+        has_command = spec.argv[0]
+    else:
+        has_command = has_script or (spec.image if spec.image != user.HOST_IMAGE else "")
     _require(has_command, "argv", spec.argv, "Give a command to run, or an image that has a default command.")
     _require(
         not (has_script and spec.argv),

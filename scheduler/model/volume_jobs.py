@@ -14,7 +14,9 @@ def volume_pin(node: str, volumes: Iterable[str]) -> Constraint:
 
 def pinned_volumes(constraint: Constraint) -> tuple[str, ...]:
     """Return the volume names in a constraint that `volume_pin` created, or () for any other constraint."""
-    return constraint.values[1:] if constraint.operator is Operator.STORES else ()
+    if constraint.operator is not Operator.STORES:
+        return ()
+    return constraint.values[1:]
 
 
 def pinned_node(spec: JobSpec) -> str:

@@ -107,7 +107,10 @@ class MemoryEstimator:
         `used` lists (task, groups of similar tasks, peak bytes, requested bytes) for each live task. `overloaded` means
         that the total usage exceeded the node's memory, which widens the safety margin.
         """
-        self.margin = min(MARGIN_MAX, self.margin + MARGIN_STEP) if overloaded else 1 + (self.margin - 1) * MARGIN_DECAY
+        if overloaded:
+            self.margin = min(MARGIN_MAX, self.margin + MARGIN_STEP)
+        else:
+            self.margin = 1 + (self.margin - 1) * MARGIN_DECAY
         live = dict[Hashable, Growth]()
         peaks = dict[int, list[float]]()
         for task, relatives, amount, request in used:

@@ -59,4 +59,6 @@ def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool
     The score is never negative, because not every agent has the privilege to set that.
     """
     rest = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
-    return max(0, min(rest, TASK_SCORE_BIAS)) if within_request else max(0, min(rest + TASK_SCORE_BIAS, OOM_SCORE_MAX))
+    if within_request:
+        return max(0, min(rest, TASK_SCORE_BIAS))
+    return max(0, min(rest + TASK_SCORE_BIAS, OOM_SCORE_MAX))

@@ -39,7 +39,8 @@ class AddressUse:
             self._tasks[holder] += 1
 
     def drop(self, key: Hashable) -> None:
-        if (holder := self._holders.pop(key, None)) is not None:
+        holder = self._holders.pop(key, None)
+        if holder is not None:
             self._tasks[holder] -= 1
             if not self._tasks[holder]:
                 del self._tasks[holder]
@@ -47,7 +48,9 @@ class AddressUse:
     @property
     def scarcity(self) -> int:
         """The count of the tag, which is 0 while addresses are plentiful."""
-        return 0 if self.capacity is None else max(0, SCARCE - self.capacity + len(self._tasks))
+        if self.capacity is None:
+            return 0
+        return max(0, SCARCE - self.capacity + len(self._tasks))
 
     def admits(self, job: int, spec: JobSpec) -> bool:
         return self.scarcity < SCARCE or not needs_address(spec) or job in self._tasks

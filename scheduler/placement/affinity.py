@@ -116,11 +116,9 @@ def describe_affinity(rule: Constraint) -> str:
     if rule.operator is Operator.NEAR:
         return f"not running {selector}, which the job must be near"
     maximum = int(rule.values[2]) + 1
-    return (
-        f"at the limit of {maximum} of the job's tasks per node"
-        if counts_itself(rule)
-        else f"running {selector}, which the job must avoid"
-    )
+    if counts_itself(rule):
+        return f"at the limit of {maximum} of the job's tasks per node"
+    return f"running {selector}, which the job must avoid"
 
 
 class RunningTags:
@@ -154,7 +152,10 @@ class RunningTags:
 
         Jobs with `placement` options are preferred, and then the most recent jobs.
         """
-        scarcity = {tag(addresses.SELECTOR): self.addresses.scarcity} if self.addresses.scarcity else {}
+        if self.addresses.scarcity:
+            scarcity = {tag(addresses.SELECTOR): self.addresses.scarcity}
+        else:
+            scarcity = {}
         named = list(self._named)[len(scarcity) - TAGS_MAX :]
         remaining = TAGS_MAX - len(scarcity) - len(named)
         plain = list(self._plain)[-remaining:] if remaining else []
@@ -164,7 +165,9 @@ class RunningTags:
 
 
 def format_tags(counts: Mapping[str, int]) -> str:
-    return f",{','.join(f'{task_tag}:{count}' for task_tag, count in counts.items())}," if counts else ""
+    if not counts:
+        return ""
+    return f",{','.join(f'{task_tag}:{count}' for task_tag, count in counts.items())},"
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:

@@ -156,7 +156,10 @@ class BucketIndex:
             bit = filled & -filled
             filled ^= bit
             bucket = lowest + bit.bit_length() - 1
-            floor = -NO_RANK if floors is None else (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
+            if floors is None:
+                floor = -NO_RANK
+            else:
+                floor = (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
             yield self._buckets[bucket], floor
 
 

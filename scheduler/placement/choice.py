@@ -208,7 +208,9 @@ class NodeChoice:
         """Return the capacity that the job could use on a node when the search began."""
         if self.usable is not None:
             return self.usable.get(name, NOTHING)
-        return self._original[name][0] if name in self._original else self.nodes[name].free
+        if name in self._original:
+            return self._original[name][0]
+        return self.nodes[name].free
 
     def _slots(self, name: str, per_node: int) -> int:
         """Return the number of further tasks that a node can receive."""
@@ -236,7 +238,9 @@ class NodeChoice:
         """Return the stage of the best node that meets the rules, or None if no node does."""
         excluded = self._excluded(rules, per_node)
         names = self.engine.best(self.request, static, self.seed, self.images, count=1, avoid=excluded)
-        return self.engine.stage_of(self.request, self.nodes[names[0]]) if names else None
+        if not names:
+            return None
+        return self.engine.stage_of(self.request, self.nodes[names[0]])
 
     def _excluded(self, rules: Rules, per_node: int) -> _Excluded:
         def is_eligible(name: str) -> bool:

@@ -391,7 +391,17 @@ class ClusterView:
             placed = self._engine.place(request, constraints, count, seed, images, per_node, avoid)
             if count == 1 or not placed or self._engine.has_one_stage or sum(placed.values()) == count:
                 return placed
-        choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, avoid, usable, held)
+        choice = NodeChoice(
+            engine=self._engine,
+            nodes=self._nodes,
+            request=request,
+            constraints=constraints,
+            seed=seed,
+            images=images,
+            avoid=avoid,
+            usable=usable,
+            held=held,
+        )
         if gang_nodes:
             return dict.fromkeys(choice.gang(gang_nodes), 1)
         static = static_constraints(constraints)
@@ -411,7 +421,15 @@ class ClusterView:
 
         Nodes that violate a preference come last.
         """
-        return NodeChoice(self._engine, self._nodes, request, constraints, seed, images, avoid).best(count)
+        return NodeChoice(
+            engine=self._engine,
+            nodes=self._nodes,
+            request=request,
+            constraints=constraints,
+            seed=seed,
+            images=images,
+            avoid=avoid,
+        ).best(count)
 
     def runners_up(
         self,

@@ -288,13 +288,15 @@ class PlacementEngine:
         full: set[int] = set()
         scan = self._scan(request, avoid, full)
         names: list[str] = []
-        many = self._iter_fitting(self._index_for(key), request, seed, scan, avoid) if count > 1 else None
+        if count > 1:
+            many = self._iter_fitting(self._index_for(key), request, seed, scan, avoid)
+        else:
+            many = None
         while len(names) < count:
-            slot = (
-                next(many, -1)
-                if many is not None
-                else self._find(self._index_for(key), request, self._seed(seed), scan)
-            )
+            if many is not None:
+                slot = next(many, -1)
+            else:
+                slot = self._find(self._index_for(key), request, self._seed(seed), scan)
             if slot < 0:
                 break
             full.add(slot)
@@ -361,7 +363,10 @@ class PlacementEngine:
         begin = candidates.seen - self._log_offset
         index = candidates.index
         changes = {*self._changes[begin:]} if begin >= 0 else set()
-        reevaluate = [~change for change in changes if change < 0] if begin >= 0 else range(len(self._nodes))
+        if begin >= 0:
+            reevaluate = [~change for change in changes if change < 0]
+        else:
+            reevaluate = range(len(self._nodes))
         self._put(candidates, [slot for slot in reevaluate if self._update_membership(candidates, slot)])
         self._put(candidates, index.entries.keys() & changes)
 
@@ -378,12 +383,16 @@ class PlacementEngine:
     def _put(self, candidates: _CandidateIndex, slots: Collection[int]) -> None:
         index = candidates.index
         free = self._free
-        amounts = {slot: free[slot].get(candidates.main) for slot in slots} if candidates.extras else self._cpu
+        if candidates.extras:
+            amounts = {slot: free[slot].get(candidates.main) for slot in slots}
+        else:
+            amounts = self._cpu
         if isinstance(index, GridIndex):
             index.put(slots, amounts, self._totals, self._rings)
             return
         for slot in slots:
-            if (node := self._nodes[slot]) is not None:
+            node = self._nodes[slot]
+            if node is not None:
                 level = self._level(free[slot], node) - self._bonus(candidates.images, node)
                 amount = amounts[slot] if self._rank is None else _coarse(amounts[slot])
                 index.put(slot, amount, level, self._rings[slot])
@@ -408,7 +417,9 @@ class PlacementEngine:
         return -(sum(shares) // len(shares)) if shares else 0
 
     def _bonus(self, images: tuple[bytes, ...], node: Node) -> int:
-        return int(locality(images, node.images) * self._steps) if images and self._rank is None else 0
+        if images and self._rank is None:
+            return int(locality(images, node.images) * self._steps)
+        return 0
 
     # --- Searching
 
@@ -522,7 +533,9 @@ def _within(free: Resources, old: Resources) -> bool:
 
 
 def _extras(request: Resources) -> tuple[str, ...]:
-    return tuple([name for name, need in request.extra if need > 0]) if request.extra else ()
+    if not request.extra:
+        return ()
+    return tuple([name for name, need in request.extra if need > 0])
 
 
 def _is_plain(request: Resources) -> bool:

@@ -200,7 +200,8 @@ class GridIndex:
         best = known << POSITION_BITS
         recent = self._recent[seen - self._recent_offset :]
         for slot in [slot for slot in recent if cpus[slot] >= cpu and memories[slot] >= memory]:
-            if (entry := self.entries.get(slot)) is not None:
+            entry = self.entries.get(slot)
+            if entry is not None:
                 best = min(best, (entry // NEXT_LEVEL) << POSITION_BITS | (entry - origin) & POSITION_MASK)
         return best & SLOT_MASK if best < known << POSITION_BITS else -1
 

@@ -43,4 +43,6 @@ def locality(images: tuple[bytes, ...], held: frozenset[bytes]) -> float:
     """Return the score bonus for a node's images, from 0 to `WEIGHT`, in proportion to the task's images that it
     has.
     """
-    return WEIGHT * (sum(image in held for image in images) / len(images)) if images else 0.0
+    if not images:
+        return 0.0
+    return WEIGHT * (sum(image in held for image in images) / len(images))

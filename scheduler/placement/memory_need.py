@@ -19,7 +19,9 @@ def prefer_headroom(size_bytes: int) -> Constraint:
 
 def needed_bytes(rule: Constraint) -> int:
     """Return the memory headroom that a rule prefers, or 0 if it is another kind of rule."""
-    return int(rule.values[0]) if rule.label == LABEL and rule.operator is Operator.WITHIN else 0
+    if rule.label == LABEL and rule.operator is Operator.WITHIN:
+        return int(rule.values[0])
+    return 0
 
 
 def surplus_bytes(constraints: Iterable[Constraint], requested_bytes: int) -> int:

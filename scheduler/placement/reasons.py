@@ -17,7 +17,10 @@ RUNNERS_UP = 2
 
 def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint], *, has_stages: bool) -> str:
     """Describe why the policy chose a node, and name the runners-up."""
-    first = "preferences and spread rules first, then " if any(constraint.soft for constraint in constraints) else ""
+    if any(constraint.soft for constraint in constraints):
+        first = "preferences and spread rules first, then "
+    else:
+        first = ""
     if has_stages:
         first += "by measured headroom and GPUs, then "
     return f": {first}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"
@@ -29,4 +32,6 @@ def backfilled_past(first: int, others: Sequence[str]) -> str:
 
 
 def _describe_runners_up(others: Sequence[str]) -> str:
-    return f"preferred over {' and '.join(others[:RUNNERS_UP])}" if others else "no other eligible node had capacity"
+    if others:
+        return f"preferred over {' and '.join(others[:RUNNERS_UP])}"
+    return "no other eligible node had capacity"

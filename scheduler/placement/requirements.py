@@ -117,7 +117,9 @@ def is_capability_label(label: str) -> bool:
 
 def failover_host(report: Report | None) -> str:
     """Return the node that runs the failover agent which sent a report, or "" for a report from a node's own agent."""
-    return dict(report.labels).get(FAILOVER_LABEL, "") if report is not None else ""
+    if report is None:
+        return ""
+    return dict(report.labels).get(FAILOVER_LABEL, "")
 
 
 def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
@@ -133,7 +135,9 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     published = spec.service.publish if spec.service is not None else ()
     needs_features = shared or host_needs or published
     if not needs_features and (spec.limits, spec.files, spec.security, spec.networking, spec.life) == _PLAIN:
-        return (*spec.constraints, *affinity_rules) if affinity_rules else spec.constraints
+        if not affinity_rules:
+            return spec.constraints
+        return (*spec.constraints, *affinity_rules)
     requested = dict.fromkeys(need for field, default, need in _BY_OPTION if field(spec) != default)
     granted = (
         *files.needs(spec.files),

@@ -27,8 +27,9 @@ class Scale:
         """
         if old != new:
             for amounts, sign in ((old, -1), (new, 1)):
-                for dimension, amount in amounts.items() if amounts is not None else ():
-                    self._count(dimension, amount.bit_length() if amount > 0 else 0, sign)
+                if amounts is not None:
+                    for dimension, amount in amounts.items():
+                        self._count(dimension, amount.bit_length() if amount > 0 else 0, sign)
             self._measure()
 
     def _count(self, dimension: str, bits: int, sign: int) -> None:
@@ -69,7 +70,9 @@ class Scale:
         """Return how much one unit of a resource adds to the best-fit score that `level` computes."""
         if dimension == "cpu":
             return self.cpu
-        return self.memory if dimension == "memory" else self.extra.get(dimension, 0)
+        if dimension == "memory":
+            return self.memory
+        return self.extra.get(dimension, 0)
 
     def shares(self, amount: Resources) -> tuple[float, ...]:
         """Return an amount as fractions of the largest node: CPU, memory, and then the extra resources by name."""

@@ -200,7 +200,9 @@ class StagedSearch:
     # --- Stages
 
     def _unless_gpu_node(self, node: Node) -> Resources:
-        return _UNAVAILABLE if node.name in self._gpu_nodes else _within_headroom(node)
+        if node.name in self._gpu_nodes:
+            return _UNAVAILABLE
+        return _within_headroom(node)
 
     def _select_stages(self) -> None:
         """Omit the stages that cannot change a result in this cluster."""
@@ -215,7 +217,9 @@ class StagedSearch:
         self._cpu_job_stages = tuple(stages)
 
     def _stages(self, request: Resources) -> tuple[_Stage, ...]:
-        return self._gpu_job_stages if request.extra and count_gpus(request) else self._cpu_job_stages
+        if request.extra and count_gpus(request):
+            return self._gpu_job_stages
+        return self._cpu_job_stages
 
     def _engine(self, stage: _Stage) -> PlacementEngine:
         """Return a stage's engine, after bringing it up to date."""

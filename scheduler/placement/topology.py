@@ -48,7 +48,9 @@ class TopologyRule(NamedTuple):
     def capacity(self, counts: Counter[str | None]) -> int:
         """Return the size of the largest gang that this mandatory rule allows, given the node count of each domain."""
         if self.including:
-            return counts.total() if all(counts[domain] for domain in self.including) else 0
+            if not all(counts[domain] for domain in self.including):
+                return 0
+            return counts.total()
         return sum(heapq.nlargest(self.domains_max, (count for domain, count in counts.items() if domain is not None)))
 
     def describe(self) -> str:
@@ -71,7 +73,9 @@ def topology_constraints(gang: Gang | None) -> tuple[Constraint, ...]:
     if gang is None or not (label := gang.within or gang.prefer_within):
         return ()
     rule = Constraint(label, Operator.DOMAINS, (str(gang.domains_max if gang.within else 0),))
-    return (rule, Constraint(label)) if gang.within and "|" not in label else (rule,)
+    if gang.within and "|" not in label:
+        return (rule, Constraint(label))
+    return (rule,)
 
 
 def rule_in(constraints: Iterable[Constraint]) -> TopologyRule:
@@ -93,7 +97,9 @@ def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> 
         others = choose_nodes(
             [node for node in candidates if node.name not in names], count - len(names), _DEFAULT_RULE
         )
-        return required + others if len(required) == len(names) and len(required + others) == count else []
+        if len(required) == len(names) and len(required + others) == count:
+            return required + others
+        return []
     by_domain: dict[str | None, list[Node]] = {}
     for node in candidates:
         by_domain.setdefault(rule.domain_of(node.labels), []).append(node)

@@ -85,7 +85,8 @@ class BackfillPlan:
 
     def drop(self, key: int) -> None:
         """Drop a job's reservation and its holds, if it has any."""
-        if (reservation := self.reservations.pop(key, None)) is not None:
+        reservation = self.reservations.pop(key, None)
+        if reservation is not None:
             self._set_holds(reservation, {})
 
     def take_changed_holds(self) -> dict[str, list[NodeReservation]]:
@@ -175,9 +176,10 @@ class BackfillPlan:
             rule = rule_in(key[1])
             if members := eq_class.members:
                 able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
-            count = (
-                rule.capacity(Counter(rule.domain_of(node.labels) for node in able)) if rule.is_mandatory else len(able)
-            )
+            if rule.is_mandatory:
+                count = rule.capacity(Counter(rule.domain_of(node.labels) for node in able))
+            else:
+                count = len(able)
             self._feasible_counts[key] = count
         return count >= eq_class.nodes
 

@@ -179,7 +179,8 @@ class FairShare:
         used = self._total
         for name in reversed(self._path(account)):
             own = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
-            own = 1.0 if self._follows_parent(Account, name) else own
+            if self._follows_parent(Account, name):
+                own = 1.0
             ratio = own if parent is None else ratio * (1 + own) / 2
             parent = name
             used = self._subtrees.get(name, 0)
@@ -194,7 +195,9 @@ class FairShare:
 
     def _ratio(self, parent: str | None, parent_used: int, used: int, shares: int) -> float:
         """Return the fraction of its parent's usage that an account or user has, divided by its fraction of shares."""
-        return (used / parent_used) / (shares / self._shares[parent]) if used > 0 else 0.0
+        if used > 0:
+            return (used / parent_used) / (shares / self._shares[parent])
+        return 0.0
 
     def _path(self, account: str) -> list[str]:
         return [*account_path(self._settings, account)] or [account]

@@ -69,5 +69,8 @@ class HeadSearch:
         if not (scope.victims and self._preempts):
             return scope.nodes & self._usable & ~self.protected
         # The capacity of a job's victims is of no use to a head that may preempt only other QOS.
-        protected = self.protected if scope.victims == ANY_QOS else self._protected_by_victims.get(scope.victims, 0)
+        if scope.victims == ANY_QOS:
+            protected = self.protected
+        else:
+            protected = self._protected_by_victims.get(scope.victims, 0)
         return scope.by_preemption & self._usable & ~protected

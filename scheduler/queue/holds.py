@@ -124,7 +124,19 @@ class HoldSender(Component):
             home, attempt, reservation = message.sent
             in_s = max(0.0, reservation.shadow_s - fx.now)
             rank = reservation.rank.wire_form
-            fx.send(node, HoldCapacity(self.epoch, message.sequence, home, job, attempt, rank, in_s, message.amount))
+            fx.send(
+                node,
+                HoldCapacity(
+                    epoch=self.epoch,
+                    sequence=message.sequence,
+                    owner=home,
+                    job=job,
+                    attempt=attempt,
+                    rank=rank,
+                    shadow_in_s=in_s,
+                    amount=message.amount,
+                ),
+            )
 
 
 def _by_job(holds: list[NodeReservation]) -> dict[int, NodeReservation]:

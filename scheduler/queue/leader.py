@@ -82,15 +82,15 @@ class QueueLeader(Component):
         self._yields = YieldPlanner(shared, self.waitlist, self._plan, self.preemption, self.on_preemption_retry_timer)
         self.rooms = RoomHolds(shared, self.waitlist, self._plan, self.on_preemption_retry_timer)
         self._pass = SchedulingPass(
-            shared,
-            self.waitlist,
-            self._plan,
-            self.directives,
-            self._holds,
-            self.preemption,
-            self._yields,
-            self.rooms,
-            self._send_status,
+            shared=shared,
+            waitlist=self.waitlist,
+            plan=self._plan,
+            directives=self.directives,
+            holds=self._holds,
+            preemption=self.preemption,
+            yields=self._yields,
+            rooms=self.rooms,
+            send_status=self._send_status,
         )
         self._seen_leader = shared.view.leader
         self._unsynced: dict[str, None] = {}
@@ -228,7 +228,8 @@ class QueueLeader(Component):
 
     def _check_reports(self, fx: Effects) -> None:
         """Release the jobs with quotas once no home's usage is unknown."""
-        if (until_s := self._awaited.until_s(fx.now)) > fx.now:
+        until_s = self._awaited.until_s(fx.now)
+        if until_s > fx.now:
             self._timers.set(("awaited_homes", None), until_s)
         elif not self.waitlist.quotas.is_complete:
             self._timers.cancel(("awaited_homes", None))
@@ -298,16 +299,16 @@ class QueueLeader(Component):
             entry.uncontested_sent = self._is_uncontested(entry)
         quota, dimension = self.waitlist.limit_of(job)
         status = PendingJobStatus(
-            job,
-            pending.boot_epoch,
-            pending.version,
-            position,
-            self.waitlist.waiting,
-            quota,
-            self.preemption.preempting_node_count(job),
-            max(0.0, start_s - fx.now) if start_s < inf else -1.0,
-            dimension,
-            entry is not None and entry.uncontested_sent,
+            job=job,
+            boot_epoch=pending.boot_epoch,
+            version=pending.version,
+            position=position,
+            waiting=self.waitlist.waiting,
+            quota=quota,
+            preempting_nodes=self.preemption.preempting_node_count(job),
+            start_in_s=max(0.0, start_s - fx.now) if start_s < inf else -1.0,
+            quota_dimension=dimension,
+            is_uncontested=entry is not None and entry.uncontested_sent,
         )
         fx.send(home, status)
 
@@ -520,7 +521,8 @@ class QueueLeader(Component):
         due = self._positions_due = self._positions_due or list(self.waitlist.entries)
         keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self._plan.reservations, *due[-POSITIONS_SENT_MAX:])
         for job_id in dict.fromkeys(map(job_of, keys)):
-            if (entry := self.waitlist.entries.get(job_id)) is None:
+            entry = self.waitlist.entries.get(job_id)
+            if entry is None:
                 continue
             start_s = self._start_s(job_id)
             moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S

@@ -87,7 +87,8 @@ class OverQuota:
 
     def recheck(self, key: GroupKey) -> None:
         """Check a group again, because a job that it may have released has left the queue or changed."""
-        if (group := self._groups.get(key)) is not None:
+        group = self._groups.get(key)
+        if group is not None:
             self._due[group] = None
 
     def recheck_all(self) -> None:
@@ -104,14 +105,16 @@ class OverQuota:
             units, quota, dimension = self._quotas.headroom(draws, group.ranks[0], eq_class.estimate_s)
             if units < len(group.ranks):
                 self._set_limit(group, (quota, dimension))
-            for rank in group.ranks[:units] if units else ():
-                self.remove(rank.job)
-                yield rank.job
+            if units:
+                for rank in group.ranks[:units]:
+                    self.remove(rank.job)
+                    yield rank.job
 
     def _set_limit(self, group: _Group, limit: tuple[str, str]) -> None:
         if limit == group.limit:
             return
-        if (blocked := self._by_quota.get(group.limit[0])) is not None:
+        blocked = self._by_quota.get(group.limit[0])
+        if blocked is not None:
             del blocked[group]
             if not blocked:
                 del self._by_quota[group.limit[0]]

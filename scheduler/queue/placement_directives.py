@@ -88,7 +88,8 @@ class PlacementDirectives(Component):
 
     def record_response(self, now: float, number: int) -> None:
         """Measure the time until a node first responds to a directive."""
-        if (issued_s := self._unanswered.pop(number, None)) is not None:
+        issued_s = self._unanswered.pop(number, None)
+        if issued_s is not None:
             self._response_times.add(now, now - issued_s)
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:

@@ -104,7 +104,9 @@ class PreemptionPlanner(Component):
     def expected_start_s(self, job: int) -> float:
         """Return when a job's victims will have exited, or infinity if it has none."""
         preemption = self._preemptions.get(job)
-        return preemption.since_s + preemption.exit_s if preemption is not None else inf
+        if preemption is None:
+            return inf
+        return preemption.since_s + preemption.exit_s
 
     def awaiting_victims(self) -> dict[int, int]:
         """Return the number of nodes of each preemption that may take longer than `patience_s`, by queue key."""
@@ -128,7 +130,10 @@ class PreemptionPlanner(Component):
         if queued.job in self._preemptions or due_s == -inf or soon or queued.key in self._failed_searches:
             return False
         suitable = self._suitable_nodes(queued, fx.now)
-        nodes = self.choose_nodes(queued, count, partial(self._cost, queued, fx.now)) if suitable else {}
+        if suitable:
+            nodes = self.choose_nodes(queued, count, partial(self._cost, queued, fx.now))
+        else:
+            nodes = {}
         if not any(nodes.values()):
             self._failed_searches[queued.key] = _FailedSearch(queued, fx.now + PAUSE_S, suitable)
             return False

@@ -274,9 +274,10 @@ class PriorityQueue:
 
         `free_on` returns the free capacity of each node in a set.
         """
-        for lane in self.lanes.values() if nodes else ():
-            if common := nodes & lane.scope.nodes:
-                self._activate_lane(lane, free_on(common))
+        if nodes:
+            for lane in self.lanes.values():
+                if common := nodes & lane.scope.nodes:
+                    self._activate_lane(lane, free_on(common))
 
     def _activate_lane(self, lane: Lane, free: Iterable[Resources]) -> None:
         for largest in _pareto_front(free):

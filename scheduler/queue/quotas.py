@@ -112,8 +112,9 @@ class QuotaTracker:
             units = units - former_units
         for name, amount in former_draws:
             self._add(name, amount * -former_units)
-        for name, amount in draws if units else ():
-            self._add(name, amount * units)
+        if units:
+            for name, amount in draws:
+                self._add(name, amount * units)
 
     def units_left(self, draws: Draws, rank: Rank | None = None, run_s: float = inf) -> int:
         """Return how many more tasks or gangs the quotas allow, if each uses the (quota, amount) pairs in `draws`.
@@ -130,7 +131,9 @@ class QuotaTracker:
         limit = units_within(self._settings, used, draws)
         if not limit[0] and used is not self.totals and units_within(self._settings, self.totals, draws)[0]:
             return 0, limit[1], HELD
-        return limit if self.is_complete or not (draws and limit[0]) else (0, draws[0][0], UNKNOWN_USAGE)
+        if self.is_complete or not (draws and limit[0]):
+            return limit
+        return (0, draws[0][0], UNKNOWN_USAGE)
 
     # --- Licences
 
@@ -167,13 +170,16 @@ class QuotaTracker:
         hold = self.holds.get(name)
         if hold is None or rank < hold.rank or job_of(rank.job) == job_of(hold.rank.job):
             return NOTHING
-        return Resources(extra=((TASKS, hold.units),)) if self._planned_s + run_s > hold.shadow_s else NOTHING
+        if self._planned_s + run_s > hold.shadow_s:
+            return Resources(extra=((TASKS, hold.units),))
+        return NOTHING
 
     # --- Totals
 
     def _release(self, name: str, home: str) -> None:
         self._releases.get(name, {}).pop(home, None)
-        if (known := self._usage[name].pop(home, None)) is not None:
+        known = self._usage[name].pop(home, None)
+        if known is not None:
             self._add(name, known[1] * -1)
 
     def _add(self, name: str, change: Resources) -> None:

@@ -142,7 +142,9 @@ class BackfillReservation:
 
     def _latest_start_s(self, hold: NodeReservation) -> float:
         """Return the last time at which the job can start in the gap before a hold."""
-        return hold.shadow_s - self.queued.eq_class.estimate_s if self._uses_gaps or hold.is_deferred else -inf
+        if self._uses_gaps or hold.is_deferred:
+            return hold.shadow_s - self.queued.eq_class.estimate_s
+        return -inf
 
     def _note_gaps(self, name: str, ahead: list[NodeReservation], start_s: float) -> None:
         for hold in ahead:
@@ -171,7 +173,9 @@ class BackfillReservation:
     @property
     def due_s(self) -> float:
         """The time at which enough nodes are expected to have capacity for the job, or infinity if never."""
-        return self._slots[self.needed - 1][0] if len(self._slots) >= self.needed else inf
+        if len(self._slots) >= self.needed:
+            return self._slots[self.needed - 1][0]
+        return inf
 
     def shadow_window(self) -> Window:
         """Return the job's expected start time (the shadow time) and the nodes on which to hold capacity for it.

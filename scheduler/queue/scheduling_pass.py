@@ -114,7 +114,8 @@ class SchedulingPass(Component):
         if not self._view.changed:
             return
         changed, self._view.changed = self._view.changed, {}
-        if (is_affected := self._plan.refresh(changed)) is not None:
+        is_affected = self._plan.refresh(changed)
+        if is_affected is not None:
             self._waitlist.queue.update_scopes(is_affected)
         self._preemption.on_nodes_changed(fx.now, changed)
 
@@ -227,7 +228,8 @@ class SchedulingPass(Component):
                 if self._preemption.try_preempt(fx, queued, entry.remaining, self._plan.reservations[key].due_s):
                     self._send_status(fx, entry)
                     self._plan.reserve(fx.now, jobs)
-        if (overtaking := self._preemptive_backfill.try_preempt(fx, preemptors)) is not None:
+        overtaking = self._preemptive_backfill.try_preempt(fx, preemptors)
+        if overtaking is not None:
             self._send_status(fx, overtaking)
             self._plan.reserve(fx.now, self._to_reserve(preemptors))
 
@@ -317,18 +319,34 @@ class SchedulingPass(Component):
         )
         self._record_directive(entry, number, count, (node,))
         message = PlaceTasks(
-            self._directives.epoch, number, job, node, count, rank.wire_form, reason, entry.pending.partition
+            epoch=self._directives.epoch,
+            directive_id=number,
+            job=job,
+            node=node,
+            count=count,
+            rank=rank.wire_form,
+            reason=reason,
+            partition=entry.pending.partition,
         )
         self._directives.send(number, entry.home, message)
 
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
         tasks = dict.fromkeys(placements, entry.pending.per_node)
-        requests = eq_class.amounts_on(tasks) if eq_class.members else dict.fromkeys(tasks, entry.pending.request)
+        if eq_class.members:
+            requests = eq_class.amounts_on(tasks)
+        else:
+            requests = dict.fromkeys(tasks, entry.pending.request)
         number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s, entry.pending.tags)
         self._record_directive(entry, number, 1, tuple(placements))
         message = PlaceGang(
-            self._directives.epoch, number, job, tuple(placements), rank.wire_form, reason, entry.pending.partition
+            epoch=self._directives.epoch,
+            directive_id=number,
+            job=job,
+            nodes=tuple(placements),
+            rank=rank.wire_form,
+            reason=reason,
+            partition=entry.pending.partition,
         )
         self._directives.send(number, entry.home, message)
 

@@ -181,11 +181,10 @@ class Waitlist(Component):
             self._recheck_group(entry)
             entry.pending = pending
             entry.queued = queued
-        acknowledged = (
-            [number for number in entry.directives if number <= pending.last_directive_id]
-            if pending.epoch == epoch
-            else []
-        )
+        if pending.epoch == epoch:
+            acknowledged = [number for number in entry.directives if number <= pending.last_directive_id]
+        else:
+            acknowledged = []
         for number in acknowledged:
             del entry.directives[number]
         self.shares.enter(pending.account, pending.owner, pending.job)
@@ -369,7 +368,8 @@ class Waitlist(Component):
 
     def retry_over_quota(self) -> None:
         """Requeue the jobs that their quotas now allow."""
-        for key in self.over_quota.release() if self.over_quota.has_work else ():
-            queued = self.entry(key).queued
-            self.queue.add(key, queued.rank, queued.eq_class)
-            self._set_aside.discard(queued.job)
+        if self.over_quota.has_work:
+            for key in self.over_quota.release():
+                queued = self.entry(key).queued
+                self.queue.add(key, queued.rank, queued.eq_class)
+                self._set_aside.discard(queued.job)

@@ -151,7 +151,9 @@ class YieldPlanner(Component):
     def _ranked_factor(self, entry: WaitlistEntry) -> float:
         """Return the fair-share factor in a job's rank, which does not follow small changes of its owner's factor."""
         weight_s = self._settings.ranking.share_s
-        return self._waitlist.share_s(entry) / weight_s - self._waitlist.shares.shift if weight_s else 0.0
+        if not weight_s:
+            return 0.0
+        return self._waitlist.share_s(entry) / weight_s - self._waitlist.shares.shift
 
     def _delay(self, now: float, worker: PoolWorker) -> int:
         """Return 0 if a worker is probably exiting, 1 if it has received no request, and 2 if it is in a long call."""
@@ -171,7 +173,9 @@ class YieldPlanner(Component):
             if chosen is None:
                 return None
             victims[node.name, amount] = chosen
-            return (max(self._delay(now, worker) for worker in chosen), len(chosen)) if chosen else NO_COST
+            if not chosen:
+                return NO_COST
+            return (max(self._delay(now, worker) for worker in chosen), len(chosen))
 
         count = self._waitlist.units_left(entry)
         nodes = self._preemption.choose_nodes(queued, max(1, count), cost)

@@ -44,7 +44,10 @@ def plan_balance(
     stuck = [task for host in overloaded for task in helpful_tasks(_relief(host))]
     stuck += [task for tasks in layout.instances.values() for task in tasks if _better_hosts(layout, task)]
     warnings = [f"{host.name} stays overloaded, because no moves can free enough there" for host in overloaded]
-    summary = f"{_count(len(moves), 'move')} can improve the placement." if moves else "Nothing to move."
+    if moves:
+        summary = f"{_count(len(moves), 'move')} can improve the placement."
+    else:
+        summary = "Nothing to move."
     return RebalancePlan(summary, tuple(moves), _unmoved(layout, stuck), warnings=(*warnings, *_warnings(layout)))
 
 
@@ -141,7 +144,10 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
     remaining = [task for host in layout.hosts for task in occupants(host) if task.resident.service]
     stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
     unmoved = _unmoved(layout, stuck) + _one_reason_per_host(layout, remaining, {task.host for task in stuck})
-    summary = f"Empty after {_count(len(moves), 'move')}" if moves else "Nothing to move. Empty hosts"
+    if moves:
+        summary = f"Empty after {_count(len(moves), 'move')}"
+    else:
+        summary = "Nothing to move. Empty hosts"
     summary += f": {', '.join(empty) or 'none'}."
     if busy := [host.name for host in layout.hosts if len(host.tasks) > host.service_count]:
         summary += f" Batch tasks keep {abbreviate_list(busy, NAMES_MAX)} in use."
@@ -158,7 +164,10 @@ def _one_reason_per_host(layout: Layout, tasks: Iterable[Task], explained: set[H
         others = [host for host in layout.eligible(task) if host in occupied and host is not task.host]
         if others and not any(layout.accepts(task, host) for host in others):
             has_capacity = any(fits(task.resident.request, host.free) for host in others)
-            cause = "placement rules, measured load or waiting jobs exclude" if has_capacity else "it does not fit on"
+            if has_capacity:
+                cause = "placement rules, measured load or waiting jobs exclude"
+            else:
+                cause = "it does not fit on"
             reason = f"{cause} the other nodes in use"
             by_host[task.host] = Unmoved(task.resident.service, task.resident.job, task.host.name, reason)
     return tuple(by_host.values())
@@ -201,7 +210,15 @@ def _room_plan(layout: Layout, solution: Solution, *, may_wait: bool) -> Rebalan
 def _move(step: Step, cause: MoveCause, reason: str, effect: str = "") -> Move:
     resident = step.task.resident
     effect = effect or f"frees {_amounts(resident.request)} on {step.source.name}"
-    return Move(resident.service, resident.job, step.source.name, step.target.name, cause, reason, effect)
+    return Move(
+        service=resident.service,
+        instance=resident.job,
+        source=step.source.name,
+        target=step.target.name,
+        cause=cause,
+        reason=reason,
+        effect=effect,
+    )
 
 
 def _unmoved(layout: Layout, tasks: Iterable[Task]) -> tuple[Unmoved, ...]:
@@ -214,7 +231,8 @@ def _unmoved(layout: Layout, tasks: Iterable[Task]) -> tuple[Unmoved, ...]:
 def _obstacle(layout: Layout, task: Task) -> str:
     if task.resident.obstacle:
         return task.resident.obstacle
-    if (dependent := dependent_of(task)) is not None:
+    dependent = dependent_of(task)
+    if dependent is not None:
         return f"job {dependent.resident.job} must be near it"
     if not layout.has_alternative(task):
         return "no other available node meets its requirements"

@@ -49,11 +49,14 @@ class RoomSearch:
 
         nodes = [node for node in self._nodes() if can_run(self._demand.amount, node)]
         chosen = choose_gang_nodes(nodes, self._demand.nodes, self._demand.constraints, can_run)
-        return Solution(self._demand, [self._hosts[node.name] for node in chosen], []) if chosen else None
+        if not chosen:
+            return None
+        return Solution(self._demand, [self._hosts[node.name] for node in chosen], [])
 
     def solve(self, steps_max: int) -> Solution | None:
         """Try the most promising node set, and then the sets that omit some of its nodes."""
-        if (best := self.fits_already()) is not None:
+        best = self.fits_already()
+        if best is not None:
             return best
         nodes = [node for node in self._nodes() if self._can_free(self._demand.amount, node)]
         nodes.sort(key=lambda node: self._estimates[self._demand.amount, node.name] or 0)

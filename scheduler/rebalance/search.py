@@ -199,7 +199,10 @@ class Search:
         accepting = [host for host in targets if layout.accepts(task, host)]
         for host in sorted(accepting, key=rank):
             yield from self._try_move(task, host)
-        full = [host for host in targets if host not in accepting] if detours and not self.is_exhausted() else []
+        if detours and not self.is_exhausted():
+            full = [host for host in targets if host not in accepting]
+        else:
+            full = []
         for host in sorted(full, key=lambda host: (_lack_for(task, host), rank(host))):
             if self.is_exhausted():
                 break

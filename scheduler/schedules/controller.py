@@ -371,7 +371,9 @@ class ScheduleController(Component):
     def _with_final_state(self, run: Run) -> Run:
         """Return a run with its final state filled in, if it is a finished job whose home is this node."""
         job = self._jobs.get(run.job) if run.job and not run.state else None
-        return replace(run, state=job.state.value) if job is not None and job.finished else run
+        if job is not None and job.finished:
+            return replace(run, state=job.state.value)
+        return run
 
     def _check_due(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:
         """Request the other nodes' approval to start a schedule's due run, or set a timer if no run is due.
@@ -380,7 +382,8 @@ class ScheduleController(Component):
         """
         key = schedule.key
         times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
-        if (rewound := rewind(schedule, unix_s)) is not None:
+        rewound = rewind(schedule, unix_s)
+        if rewound is not None:
             text = f"continues after a clock correction; it had already reached {format_time(schedule.done)}"
             self.emit_event(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text)
             self.definitions.write(fx, key, rewound, status_only=True)
@@ -465,7 +468,10 @@ class ScheduleController(Component):
         lost = (*self._unreachable_run(schedule.key), *(run.job for run in schedule.runs if run.state == State.LOST))
         for job in (job_id for job_id in lost if job_id in running):
             reasons.append(f"job {job} was lost on an unreachable host, and may still be running there")
-        run = Run(ballot.unix_s, why=reasons[-1]) if reasons else self.start(fx, schedule, ballot.unix_s, running)
+        if reasons:
+            run = Run(ballot.unix_s, why=reasons[-1])
+        else:
+            run = self.start(fx, schedule, ballot.unix_s, running)
         self._record_outcome(fx, schedule, run)
 
     def _record_outcome(self, fx: Effects, schedule: Schedule, run: Run) -> None:

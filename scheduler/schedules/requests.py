@@ -132,7 +132,10 @@ class ScheduleRequests(Component):
             )
             return ScheduleView(schedule, times.next(schedule.done), activity)
         due = times.last(unix_s - LATE_S, schedule.done)
-        activity = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable" if due else ""
+        if due:
+            activity = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable"
+        else:
+            activity = ""
         return ScheduleView(schedule, times.next(unix_s), activity)
 
     def views(self, owner: str, unix_s: float) -> Iterator[ScheduleView]:

@@ -153,7 +153,10 @@ class ServiceController(Component):
         """Return the image digests of a service's desired version, if this node runs an instance with other images."""
         service = self.definitions.get(key)
         allocations = self._executor.individual_allocations()
-        spec = service.spec_of(service.version) if service is not None and service.replicas else None
+        if service is not None and service.replicas:
+            spec = service.spec_of(service.version)
+        else:
+            spec = None
         local = (
             allocations[id_].allocation.spec for id_ in self._executor.instances.of_service(key) if id_ in allocations
         )
@@ -337,7 +340,8 @@ class ServiceController(Component):
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
         occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}
-        if (replicas := min(max(1, len(eligible)), REPLICAS_MAX)) == service.replicas:
+        replicas = min(max(1, len(eligible)), REPLICAS_MAX)
+        if replicas == service.replicas:
             return False
         if eligible and replicas < service.replicas:
             misplaced = [
@@ -577,8 +581,13 @@ class ServiceController(Component):
         """
         spec = instance_spec(service, service.version, constraints)
         required = with_memory_need(spec, [TaskRecord()], requirements(spec))
-        nodes = [vacated_nodes.pop(0)] if vacated_nodes else [*self._view.place(spec.request, required, 1, 0)]
-        return [Constraint("node", Operator.IN, tuple(nodes), soft=True)] if nodes else []
+        if vacated_nodes:
+            nodes = [vacated_nodes.pop(0)]
+        else:
+            nodes = [*self._view.place(spec.request, required, 1, 0)]
+        if not nodes:
+            return []
+        return [Constraint("node", Operator.IN, tuple(nodes), soft=True)]
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:
         progress = self.progress(service.key)
@@ -590,9 +599,10 @@ class ServiceController(Component):
                 self._jobs.cancel_unfinished(fx, instance.job)
         reason = reason or f"its service now runs version {service.version}"
         # A job has two containers while it migrates, and keeps both if its home node fails meanwhile.
-        for node, instance in self.table.of_service(service.key) if remote else ():
-            if instance.id.job in remote:
-                fx.send(node, StopInstance(service.key, instance.id, reason))
+        if remote:
+            for node, instance in self.table.of_service(service.key):
+                if instance.id.job in remote:
+                    fx.send(node, StopInstance(service.key, instance.id, reason))
 
     def _on_job_finished(self, service: Service | None, progress: ServiceProgress, job: Job) -> None:
         """Record that an instance's job has finished.
@@ -629,9 +639,12 @@ def _replicas_now(service: Service, *, in_place: bool) -> int:
 
     A user volume is on one node. Further instances can start there only after the old one has released the volume.
     """
-    if (spec := service.spec_of(service.version)) is None:
+    spec = service.spec_of(service.version)
+    if spec is None:
         return 0
-    return min(service.replicas, 1) if in_place and spec.files.personal_volumes else service.replicas
+    if in_place and spec.files.personal_volumes:
+        return min(service.replicas, 1)
+    return service.replicas
 
 
 def _has_powered_off(job: Job) -> bool:

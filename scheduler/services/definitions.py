@@ -140,7 +140,10 @@ class Definitions(ObjectTable[Any], Generic[V]):
             self.schedule_failover(fx, value)
             return ""
         self.write(fx, key, replace(value, keeper=self._me))  # type: ignore[type-var]
-        reason = f"cannot control {self._kind.name}" if self._view.alive(value.keeper) else "is unreachable"
+        if self._view.alive(value.keeper):
+            reason = f"cannot control {self._kind.name}"
+        else:
+            reason = "is unreachable"
         return f"{self._me} took over as controller because {value.keeper} {reason}"
 
     def _choose_controller(self, key: str) -> str:

@@ -99,7 +99,9 @@ def instance_spec(
 
 def _port_check(spec: JobSpec, port: int) -> Health:
     check = Health(tcp=port, interval_s=PORT_CHECK_INTERVAL_S)
-    return replace(check, start_period_s=PROJECT_START_S, unhealthy=OnUnhealthy.REPORT) if spec.project else check
+    if not spec.project:
+        return check
+    return replace(check, start_period_s=PROJECT_START_S, unhealthy=OnUnhealthy.REPORT)
 
 
 def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
@@ -180,4 +182,6 @@ def _spread_evenly(
     counts = Counter(node.labels.get(label, "") for node in occupied)
     fewest = min(counts[value] for value in eligible)
     fullest = tuple(value for value in eligible if counts[value] > fewest)
-    return [Constraint(label, Operator.NOT_IN, fullest, soft=soft)] if fullest else []
+    if not fullest:
+        return []
+    return [Constraint(label, Operator.NOT_IN, fullest, soft=soft)]

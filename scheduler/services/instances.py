@@ -108,15 +108,15 @@ class InstanceTable(Component):
             self.changed[announcement.service] = None
             if old is not None:
                 self._record_exits(fx, old, announcement)
-            known = (
-                {instance.id for instance in old.instances if instance.state is InstanceState.READY}
-                if old is not None
-                else ()
-            )
-            for instance in announcement.instances if self.settled else ():
-                if instance.state is InstanceState.READY and not instance.checked and instance.id not in known:
-                    self._warming_up[instance.id] = announcement.service
-                    self._timers.set(("instance_steady", instance.id), fx.now + WARM_UP_S)
+            if old is not None:
+                known = {instance.id for instance in old.instances if instance.state is InstanceState.READY}
+            else:
+                known = ()
+            if self.settled:
+                for instance in announcement.instances:
+                    if instance.state is InstanceState.READY and not instance.checked and instance.id not in known:
+                        self._warming_up[instance.id] = announcement.service
+                        self._timers.set(("instance_steady", instance.id), fx.now + WARM_UP_S)
 
     def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
         former = {instance.id for instance in old.instances}

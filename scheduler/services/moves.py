@@ -152,7 +152,9 @@ class InstanceMoves(Component):
         if (service.version, service.replicas) != (move.version, move.replicas):
             return "its service was changed"
         target = self._view.get(move.request.target)
-        return "" if target is not None and target.usable else f"{move.request.target} is unavailable"
+        if target is not None and target.usable:
+            return ""
+        return f"{move.request.target} is unavailable"
 
     def _reason_to_wait(self, service: Service, move: _Move, active: list[RolloutInstance]) -> str:
         spec = service.spec_of(service.version)

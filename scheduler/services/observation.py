@@ -81,14 +81,14 @@ class ServiceObserver(Component):
         for node, instance in self._remote_instances(announced, jobs, service):
             views.append(
                 InstanceView(
-                    instance.id.job,
-                    instance.id.index,
-                    node,
-                    State.RUNNING,
-                    instance.version,
-                    instance.is_healthy,
-                    instance.addresses,
-                    instance.why,
+                    job=instance.id.job,
+                    index=instance.id.index,
+                    node=node,
+                    state=State.RUNNING,
+                    version=instance.version,
+                    ready=instance.is_healthy,
+                    addresses=instance.addresses,
+                    why=instance.why,
                 )
             )
         unhealthy_jobs = _unhealthy(announced)
@@ -197,13 +197,24 @@ class ServiceObserver(Component):
         endpoint = job.endpoints.get(0)
         addresses = endpoint.addresses if endpoint is not None else ()
         times = f"{task.tries} time{'s' * (task.tries != 1)}"
-        restart_text = f"restarted {times}, most recently after: {self._describe_status(job)}" if task.tries else ""
+        if task.tries:
+            restart_text = f"restarted {times}, most recently after: {self._describe_status(job)}"
+        else:
+            restart_text = ""
         reason = self._describe_absence(job, now) or seen.why or restart_text
         if job.id in self._no_capacity_since_s:
             reason = f"{reason}; {self._describe_unplaced(job)} (run `fofoca job explain {job.id}`)"
         paused = job.conditions.get(0, NO_CONDITION).frozen
         return InstanceView(
-            job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, reason, paused=paused
+            job=job.id,
+            index=0,
+            node=task.node,
+            state=task.state,
+            version=seen.version,
+            ready=seen.ready,
+            addresses=addresses,
+            why=reason,
+            paused=paused,
         )
 
     def _describe_unplaced(self, job: Job) -> str:
@@ -229,8 +240,13 @@ class ServiceObserver(Component):
         if condition.frozen:
             return "paused"
         if failure is not None:
-            last_line = failure.result.last_lines.strip().rpartition("\n")[2] if failure.result is not None else ""
-            return f"{failure.reason}: {last_line}"[:REASON_CHARS_MAX] if last_line else failure.reason
+            if failure.result is not None:
+                last_line = failure.result.last_lines.strip().rpartition("\n")[2]
+            else:
+                last_line = ""
+            if not last_line:
+                return failure.reason
+            return f"{failure.reason}: {last_line}"[:REASON_CHARS_MAX]
         return condition.why or condition.activity or "starting"
 
 

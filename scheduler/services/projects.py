@@ -39,7 +39,9 @@ def qualified_name(project: str, name: str) -> str:
 def truncate_with_hash(text: str, length_max: int) -> str:
     """Truncate `text` to `length_max` characters, adding a hash so that different texts stay distinct."""
     digest = blake2b(text.encode(), digest_size=3).hexdigest()
-    return text if len(text) <= length_max else f"{text[: length_max - 7].rstrip('-')}-{digest}"
+    if len(text) <= length_max:
+        return text
+    return f"{text[: length_max - 7].rstrip('-')}-{digest}"
 
 
 def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
@@ -52,7 +54,9 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
     if not project or get(qualified := qualified_name(project, name)) is not None:
         return qualified if project else name
     plain = get(name)
-    return qualified if plain is None or belongs_to_other_project(plain, spec) else name
+    if plain is None or belongs_to_other_project(plain, spec):
+        return qualified
+    return name
 
 
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:

@@ -91,7 +91,10 @@ class ServiceRequests(Component):
         if old is not None:
             event = replace(event, spec=inherit_project(old, event.spec))
         replicas = replicas_after_deployment(old, event.spec, event.replicas)
-        at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
+        if event.at_once is not None:
+            at_once = event.at_once
+        else:
+            at_once = old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
         if old is not None and belongs_to_other_project(old, event.spec):
             project = event.spec.project
@@ -230,7 +233,8 @@ class ServiceRequests(Component):
 
     def _check_instances(self, old: Service | None, new: Service, unix_s: float) -> None:
         """Apply the current settings to the instances that a change would start, even those of a stored version."""
-        if (spec := new.spec_of(new.version)) is not None:
+        spec = new.spec_of(new.version)
+        if spec is not None:
             self._check(SubmitJob(new.owner, instance_spec(new, new.version), unix_s))
             self._quotas.check_unfinished(self._quotas.service_growth(old, new.owner, spec, new.replicas))
 
@@ -240,9 +244,14 @@ class ServiceRequests(Component):
         )
 
     def _propose(
-        self, fx: Effects, old: Service | None, new: Service, by: str, warnings: tuple[str, ...] = (),
+        self,
+        fx: Effects,
+        old: Service | None,
+        new: Service,
+        by: str,
+        warnings: tuple[str, ...] = (),
         request_key: str = "",
-    ) -> Proposal:  # fmt: skip
+    ) -> Proposal:
         def answer(now: float) -> ServiceView:
             exists = self._definitions.get(new.key) is not None  # A later request may have removed it already.
             view = self.view(new.key, now) if exists else ServiceView(new, ServiceState.UPDATING, ())
@@ -284,7 +293,14 @@ class ServiceRequests(Component):
             created_ms = self._definitions.creation_time(fx, service_key(event.owner, event.name))
             first = ServiceVersion(1, event.spec)
             return Service(
-                event.owner, event.name, created_ms, self._me, (first,), 1, replicas=replicas, at_once=at_once
+                owner=event.owner,
+                name=event.name,
+                born=created_ms,
+                keeper=self._me,
+                versions=(first,),
+                version=1,
+                replicas=replicas,
+                at_once=at_once,
             )
         present = old.spec_of(old.version)
         if differs_only_in_marks(present, event.spec):
@@ -308,14 +324,15 @@ class ServiceRequests(Component):
     def _check_ports(self, key: str, event: DeployService) -> None:
         wanted = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
         for other in self._definitions.all():
-            for version in other.versions if other.key != key else ():
-                for port in version.spec.networking.publish if version.number == other.version else ():
-                    if (port.protocol, port.host_port) in wanted:
-                        raise OperationNotAllowed(
-                            f"Port {port.host_port}/{port.protocol.value} is already published by "
-                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
-                            "or under `ports` in a Compose file."
-                        )
+            if other.key != key:
+                for version in other.versions:
+                    for port in version.spec.networking.publish if version.number == other.version else ():
+                        if (port.protocol, port.host_port) in wanted:
+                            raise OperationNotAllowed(
+                                f"Port {port.host_port}/{port.protocol.value} is already published by "
+                                f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
+                                "or under `ports` in a Compose file."
+                            )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:
         """Return warnings about a changed image, ineffective aliases, and files shared with another project.
@@ -384,7 +401,9 @@ def _as_visible_to(event: DeployService, other: Service) -> str:
     """Describe a service without revealing another user's names to a regular user."""
     if other.owner == event.owner:
         return f"service {other.name}"
-    return f"service {other.name} of user {other.owner}" if event.operator else "another user's service"
+    if event.operator:
+        return f"service {other.name} of user {other.owner}"
+    return "another user's service"
 
 
 def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceState:
@@ -401,5 +420,8 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Emit an event for a change of the desired version or number of instances."""
     wanted = f"set to version {new.version} with {new.replicas} instance{'s' * (new.replicas != 1)}"
-    before = f" (previously version {old.version} with {old.replicas})" if old is not None else ""
+    if old is not None:
+        before = f" (previously version {old.version} with {old.replicas})"
+    else:
+        before = ""
     emit_service_event(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)

@@ -39,8 +39,9 @@ def check_writers(old: Service | None, new: Service, *, allowed: bool) -> None:
             f"Cannot run {new.replicas} instances of {new.name}: only one can have the volume "
             f"{spec.files.root_volume} as its root file system."
         )
-    for risk in () if allowed else _own_writers(old, new):
-        raise SharedVolume(risk)
+    if not allowed:
+        for risk in _own_writers(old, new):
+            raise SharedVolume(risk)
 
 
 def check_other_writers(old: Service | None, new: Service, services: Iterable[Service]) -> None:
@@ -69,7 +70,9 @@ def rolled_back(service: Service) -> Service:
     if service.fallback_replicas is not None:
         back = replace(back, replicas=min(service.replicas, service.fallback_replicas))
     ran_alone = any(version.ran_alone for version in service.versions if version.number == service.proven)
-    return replace(back, replicas=1) if ran_alone and _shared(back) - _shared(service) else back
+    if ran_alone and _shared(back) - _shared(service):
+        return replace(back, replicas=1)
+    return back
 
 
 def _own_writers(old: Service | None, new: Service) -> Iterator[Risk]:
@@ -84,16 +87,19 @@ def _own_writers(old: Service | None, new: Service) -> Iterator[Risk]:
 def _other_writers(old: Service | None, new: Service, services: Iterable[Service]) -> Iterator[Risk]:
     added = _written(new) - _written(old)
     project = _project(new)
-    for other in services if added else ():
-        if other.name == new.name or (project and project == _project(other)):
-            continue
-        for path in sorted(added):
-            if any(overlap(path, other_path) for other_path in _written(other)):
-                danger = (
-                    f"The services {new.name} and {other.name} both write to the volume {path.partition('/')[0]}, "
-                    "which corrupts the files of most databases."
-                )
-                yield Risk(RiskCode.SHARED_VOLUME, danger, f"Stop {other.name}, or mount the volume with :ro.", OPTION)
+    if added:
+        for other in services:
+            if other.name == new.name or (project and project == _project(other)):
+                continue
+            for path in sorted(added):
+                if any(overlap(path, other_path) for other_path in _written(other)):
+                    danger = (
+                        f"The services {new.name} and {other.name} both write to the volume {path.partition('/')[0]}, "
+                        "which corrupts the files of most databases."
+                    )
+                    yield Risk(
+                        RiskCode.SHARED_VOLUME, danger, f"Stop {other.name}, or mount the volume with :ro.", OPTION
+                    )
 
 
 def _project(service: Service) -> str:
@@ -103,11 +109,16 @@ def _project(service: Service) -> str:
 
 def _written(service: Service | None) -> set[str]:
     """Return the directories in user volumes to which a service writes, unless it is stopped."""
-    spec = service.spec_of(service.version or service.failed) if service and service.replicas else None
+    if service and service.replicas:
+        spec = service.spec_of(service.version or service.failed)
+    else:
+        spec = None
     mounts = spec.files.volumes if spec is not None else ()
     return {volume.folder for volume in mounts if volume.name == PERSONAL_VOLUMES_ROOT and not volume.read_only}
 
 
 def _shared(service: Service | None) -> set[str]:
     """Return the user volumes to which several instances of a service write."""
-    return {path.partition("/")[0] for path in _written(service)} if service and service.replicas > 1 else set()
+    if service and service.replicas > 1:
+        return {path.partition("/")[0] for path in _written(service)}
+    return set()

@@ -71,7 +71,9 @@ class ExclusiveJobs:
 
     def _size_of(self, name: str) -> Resources:
         node = self._view.get(name)
-        return node.report.allocatable if node is not None and node.report is not None else NOTHING
+        if node is not None and node.report is not None:
+            return node.report.allocatable
+        return NOTHING
 
     def _nodes_by_size(self, spec: JobSpec) -> dict[Resources, list[str]]:
         """Return the names of the nodes that could run the job, grouped by size with the smallest first."""

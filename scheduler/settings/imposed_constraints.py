@@ -14,6 +14,7 @@ def imposed_constraints(settings: ClusterSettings, spec: JobSpec) -> tuple[int, 
     if not spec.constraints:
         return ()
     imposed = inherited_from(settings, spec, spec.queueing.partition).constraints
-    if (reservation := settings.get(Reservation, spec.queueing.reservation)) is not None:
+    reservation = settings.get(Reservation, spec.queueing.reservation)
+    if reservation is not None:
         imposed += (format_constraint(Constraint(NODE, Operator.IN, reservation.nodes)),)
     return tuple(sorted(positions_of(imposed, spec)))

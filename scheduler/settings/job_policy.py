@@ -130,7 +130,9 @@ class JobPolicy:
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
         for violation in self._denied(owner, spec):
             raise LimitExceeded(f"Cannot accept the job: {violation}", limit=violation.limit)
-        return spec if priority == spec.priority else msgspec.structs.replace(spec, priority=priority)
+        if priority == spec.priority:
+            return spec
+        return msgspec.structs.replace(spec, priority=priority)
 
     def with_default_account(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return a stored spec with the account and QOS that its jobs get."""
@@ -171,7 +173,8 @@ class JobPolicy:
         if spec.queueing.exclusive:
             constraints = (*spec.constraints, *partition.constraints)
             total = self.exclusive_demand(owner, msgspec.structs.replace(spec, constraints=constraints)).total
-        if (limit_s := default_time_limit_s(self.settings, owner, spec, total)) is None:
+        limit_s = default_time_limit_s(self.settings, owner, spec, total)
+        if limit_s is None:
             return spec
         limit_s = min(limit_s, partition.time_limit_default_s or partition.time_limit_max_s or inf)
         spec = msgspec.structs.replace(spec, time_limit_s=float(limit_s))
@@ -216,7 +219,8 @@ class JobPolicy:
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return the spec constrained to the nodes that currently store its personal volumes."""
-        if not (names := spec.files.personal_volumes):
+        names = spec.files.personal_volumes
+        if not names:
             return spec
         nodes = {name: node for name in names if (node := self.volumes.get(f"{owner}/{name}"))}
         pins = (
@@ -275,9 +279,10 @@ class JobPolicy:
             defaults += [name for name, partition in partitions.items() if partition.default]
             return (defaults[0], partitions[defaults[0]]) if defaults else ("", None)
         known = ", ".join(sorted(partitions))
-        expected = (
-            f"Use one of these partitions: {known}." if known else "This cluster has no partitions. Omit this option."
-        )
+        if known:
+            expected = f"Use one of these partitions: {known}."
+        else:
+            expected = "This cluster has no partitions. Omit this option."
         require(requested in partitions, "queueing.partition", requested, expected)
         return requested, partitions[requested]
 
@@ -345,7 +350,8 @@ class JobPolicy:
     def check_resized(self, owner: str, spec: JobSpec) -> None:
         """Raise InvalidSpec or LimitExceeded if a job's new size is outside the bounds of its partition."""
         name = spec.queueing.partition
-        if (partition := self.settings.get(Partition, name)) is not None:
+        partition = self.settings.get(Partition, name)
+        if partition is not None:
             check_partition_size(self.settings, owner, spec)
             expected = f"Partition {name} needs more cores for this amount of memory."
             require(
@@ -414,7 +420,10 @@ class JobPolicy:
 
     def check_time_limit(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job's time limit exceeds its partition's maximum."""
-        partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
+        if spec.queueing.partition:
+            partition = self.settings.get(Partition, spec.queueing.partition)
+        else:
+            partition = None
         if partition is not None:
             _check_time_limit(spec.time_limit_s, spec.queueing.partition, partition)
 
@@ -442,7 +451,10 @@ class JobPolicy:
 
     def tier(self, spec: JobSpec) -> int:
         """Return the job's preemption tier, which is the sum of those of its partition and its QOS."""
-        partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
+        if spec.queueing.partition:
+            partition = self.settings.get(Partition, spec.queueing.partition)
+        else:
+            partition = None
         return (partition.tier if partition is not None else 0) + qos_tier(self.settings, spec.queueing.qos)
 
     def victims(self, spec: JobSpec) -> tuple[str, ...] | None:
@@ -513,7 +525,8 @@ class JobPolicy:
         reserved: dict[str, str] = {}
         for name, value in sorted(self._reserved(spec, now), key=lambda pair: pair[1].start_unix_s):
             text = f"in reservation {describe_window(name, value)}"
-            if (left_s := value.start_unix_s - self.wall.unix_s(now)) > 0:
+            left_s = value.start_unix_s - self.wall.unix_s(now)
+            if left_s > 0:
                 text += f"; {self._describe_overlap(spec, left_s)}"
             reserved |= {node: text for node in value.nodes if node not in reserved}
         return reserved
@@ -524,15 +537,15 @@ class JobPolicy:
         if spec.time_limit_s is None:
             reason = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
         limit_s = (left_s // 60 - 1) * 60  # Allow a minute for the user to resubmit.
-        return (
-            f"{reason}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
-            if limit_s > 0
-            else reason
-        )
+        if limit_s > 0:
+            return f"{reason}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
+        return reason
 
     def conflicting_reservations(self, spec: JobSpec, now: float) -> tuple[str, ...]:
         """Return the names of the reservations that a job would overlap if it started now, except its own."""
-        return () if self.settings.empty else tuple(name for name, _ in self._reserved(spec, now))
+        if self.settings.empty:
+            return ()
+        return tuple(name for name, _ in self._reserved(spec, now))
 
     def reservations(self, now: float) -> tuple[dict[str, Reservation], float]:
         """Return the active reservations, and the next time at which a reservation starts or ends."""
@@ -584,10 +597,14 @@ def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> Job
     """Return the spec with enough cores for its memory, as in Slurm. Raises InvalidSpec if it has too much per node."""
     request = spec.request
     per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
-    if (maximum := partition.memory_per_node_bytes_max) and request.memory_bytes * per_node > maximum:
+    maximum = partition.memory_per_node_bytes_max
+    if maximum and request.memory_bytes * per_node > maximum:
         expected = f"Partition {name} allows at most {format_size(maximum)} per node."
         raise InvalidSpec("memory_bytes", request.memory_bytes, expected)
-    cores = -(-request.memory_bytes // partition.memory_per_cpu_bytes_max) if partition.memory_per_cpu_bytes_max else 0
+    if partition.memory_per_cpu_bytes_max:
+        cores = -(-request.memory_bytes // partition.memory_per_cpu_bytes_max)
+    else:
+        cores = 0
     if spec.queueing.exclusive and whole_node(spec) in ("memory", "all"):
         per_cpu = partition.memory_per_cpu_bytes_max * (whole_node(spec) == "memory")
         allowed = filter(None, (maximum // per_node, per_cpu * max(cores, -(-request.cpu_milli // 1000))))

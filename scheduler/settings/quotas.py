@@ -128,7 +128,10 @@ def quota_setting(settings: ClusterSettings, name: str) -> Limited | None:
     """Return the setting that defines a quota's limits on the total of all its jobs."""
     kind, _, short_name = name.partition("/")
     entry = settings.entry(name)
-    value = user_setting(settings, short_name) if kind == "user" else entry.value if entry is not None else None
+    if kind == "user":
+        value = user_setting(settings, short_name)
+    else:
+        value = entry.value if entry is not None else None
     return value if isinstance(value, Limited) else None
 
 
@@ -148,9 +151,13 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
-        path = [*association_path(settings, owner, group).values()] if kind == "association" else [qos] if qos else []
+        if kind == "association":
+            path = [*association_path(settings, owner, group).values()]
+        else:
+            path = [qos] if qos else []
         limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
-    if (value := quota_setting(settings, name)) is not None:
+    value = quota_setting(settings, name)
+    if value is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
         limits |= {
             dimension + MINUTES: _budget_amount(dimension, minutes) for dimension, minutes in value.minutes_max.items()
@@ -186,7 +193,9 @@ def _budget_amount(resource: str, minutes: float) -> int:
 def budget_scale(resource: str) -> float:
     """Return the amount of a budget's dimension that one core, byte or unit uses per second."""
     resource = resource.removesuffix(RUN)
-    return 1000 if resource in _THOUSANDTHS else 1 / (1 << 20) if resource == "memory" else 1
+    if resource in _THOUSANDTHS:
+        return 1000
+    return 1 / (1 << 20) if resource == "memory" else 1
 
 
 @derived
@@ -199,11 +208,13 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
         names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
     quotas = {name: quota_limits(settings, name) for name in names}
     of_partition = partition_qos(settings, partition)
-    for name in _qos_quotas(of_partition, owner, account) if of_partition else ():
-        # Usage is not recorded by partition, so a budget cannot apply.
-        quotas.setdefault(
-            name, {dimension: n for dimension, n in quota_limits(settings, name).items() if not _is_budget(dimension)}
-        )
+    if of_partition:
+        for name in _qos_quotas(of_partition, owner, account):
+            # Usage is not recorded by partition, so a budget cannot apply.
+            quotas.setdefault(
+                name,
+                {dimension: n for dimension, n in quota_limits(settings, name).items() if not _is_budget(dimension)},
+            )
     return {name: limits for name, limits in quotas.items() if limits}
 
 
@@ -359,7 +370,8 @@ def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws
     for name, amount in draws:
         taken = used.get(name, NOTHING)
         for dimension, maximum in quota_limits(settings, name).items():
-            if (need := amount.get(dimension)) and (units := (maximum - taken.get(dimension)) // need) < tightest[0]:
+            need = amount.get(dimension)
+            if need and (units := (maximum - taken.get(dimension)) // need) < tightest[0]:
                 if units <= 0:
                     return 0, name, dimension
                 tightest = units, name, dimension
@@ -373,7 +385,9 @@ def job_limit_violations(
     settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
 ) -> tuple[Violation, ...]:
     """Return the per-job limits on time and size that a job exceeds."""
-    return _job_limit_violations(settings, job_shape(owner, spec, total)) if _limits_jobs(settings) else ()
+    if not _limits_jobs(settings):
+        return ()
+    return _job_limit_violations(settings, job_shape(owner, spec, total))
 
 
 @derived
@@ -495,7 +509,8 @@ def exceeded_quotas(
     yield from job_limit_violations(settings, owner, spec, total)
     for name, amount in quota_demands(settings, owner, spec, total):
         for dimension, maximum in quota_limits(settings, name).items():
-            if (need := amount.get(dimension)) > maximum:
+            need = amount.get(dimension)
+            if need > maximum:
                 yield Violation(name, dimension, _describe_excess(name, dimension, need, maximum))
 
 
@@ -542,7 +557,9 @@ def _format_number(dimension: str, amount: float) -> str:
     if dimension in ("cpu", "memory"):
         return format_amount(dimension, int(amount))
     value = natural_amount(dimension, amount)
-    return format_amount("memory", int(value)) if dimension == "memory" + MINUTES else f"{round(value, 3):.15g}"
+    if dimension == "memory" + MINUTES:
+        return format_amount("memory", int(value))
+    return f"{round(value, 3):.15g}"
 
 
 def _format_quota_amount(dimension: str, amount: float) -> str:
@@ -552,4 +569,6 @@ def _format_quota_amount(dimension: str, amount: float) -> str:
         return f"{number} {noun}{'s' * (amount != 1)}"
     if dimension.endswith(MINUTES):
         return f"{number} {dimension}"
-    return number if dimension in ("cpu", "time") else f"{number} of {dimension}"
+    if dimension in ("cpu", "time"):
+        return number
+    return f"{number} of {dimension}"

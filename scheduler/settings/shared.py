@@ -65,12 +65,12 @@ class Component:
         follows_load: bool = False,
     ) -> Retransmitter[K]:
         return Retransmitter(
-            kind,
-            self._config,
-            self._timers,
-            self._view.alive,
-            send_items,
-            wait_s,
-            wait_max_s,
+            kind=kind,
+            config=self._config,
+            timers=self._timers,
+            reachable=self._view.alive,
+            send_items=send_items,
+            wait_s=wait_s,
+            wait_max_s=wait_max_s,
             follows_load=follows_load,
         )

@@ -59,7 +59,9 @@ class ClusterSettings(VersionedMap[SettingEntry]):
 
     def get(self, kind: type[S], name: str) -> S | None:
         entry = self._entries.get(f"{kind.__struct_config__.tag}/{name}")
-        return entry.value if entry is not None and isinstance(entry.value, kind) else None
+        if entry is not None and isinstance(entry.value, kind):
+            return entry.value
+        return None
 
     def of_kind(self, kind: type[S]) -> Iterator[tuple[str, S]]:
         return iter(cast("list[tuple[str, S]]", _of_kind(self, kind)))
@@ -131,4 +133,6 @@ def _of_kind(settings: ClusterSettings, kind: type) -> list[tuple[str, object]]:
 
 
 def _forget_unix_s(value: AnySetting) -> float:
-    return value.end_unix_s + TOMBSTONE_TTL_S if isinstance(value, Reservation) else 0.0
+    if not isinstance(value, Reservation):
+        return 0.0
+    return value.end_unix_s + TOMBSTONE_TTL_S

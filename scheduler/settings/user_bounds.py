@@ -79,7 +79,10 @@ def exceeds(policy: Policy, spec: JobSpec) -> bool:
 
 def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
     """Return the spec with an allowed stop grace period, and a warning if the user chose a longer one."""
-    grace_max_s = policy.service_stop_grace_max_s if spec.kind is JobKind.SERVICE else policy.stop_grace_max_s
+    if spec.kind is JobKind.SERVICE:
+        grace_max_s = policy.service_stop_grace_max_s
+    else:
+        grace_max_s = policy.stop_grace_max_s
     if grace_max_s is None or spec.stop_grace_s <= grace_max_s:
         return spec, []
     warnings = []

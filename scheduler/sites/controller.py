@@ -115,7 +115,8 @@ class SiteController(Component):
                 record.next_runs or state.desired_version,
                 fx.now,
             )
-            if (job := self._jobs.get(record.job)) is not None and runs_definition(job, record.site):
+            job = self._jobs.get(record.job)
+            if job is not None and runs_definition(job, record.site):
                 state.running_version = state.desired_version
             self._restore_jobs(fx, state, record)
             self._cron.arm(fx, state.site)
@@ -270,7 +271,8 @@ class SiteController(Component):
     def replace_equivalent_specs(self, fx: Effects, convert: Callable[[JobSpec], JobSpec]) -> None:
         """Replace the sites' specifications with equivalent ones. Their containers still count as up to date."""
         for state in self._sites.values():
-            if (spec := convert(state.site.spec)) is state.site.spec:
+            spec = convert(state.site.spec)
+            if spec is state.site.spec:
                 continue
             former = state.desired_version
             state.site = replace(state.site, spec=spec)
@@ -516,7 +518,10 @@ class SiteController(Component):
             self._steps.step(fx, state, SiteStep.LOSE)
             state.attempt = job.task(0).attempt
             self._steps.write(fx, state)
-        failed = job.task(0).tries - state.ignored_failures if state.phase is SitePhase.STARTING else 0
+        if state.phase is SitePhase.STARTING:
+            failed = job.task(0).tries - state.ignored_failures
+        else:
+            failed = 0
         if failed >= START_FAILURES_MAX:
             self._steps.open_breaker(fx, state, job.task(0).reason or "its container keeps exiting")
         elif failed >= FAILURES_REPORTED:

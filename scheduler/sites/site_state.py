@@ -91,10 +91,17 @@ class SiteState:
     def record(self) -> SiteRecord:
         frozen = self.phase in (SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
         return SiteRecord(
-            self.site, self.job, frozen, self.next_job, self.retired, self.woken_unix_s, self.running_version,
-                self.next_version,
-            self.needs, self.cron_job,
-        )  # fmt: skip
+            site=self.site,
+            job=self.job,
+            frozen=frozen,
+            next_job=self.next_job,
+            retired=self.retired,
+            woken_unix_s=self.woken_unix_s,
+            runs=self.running_version,
+            next_runs=self.next_version,
+            needs=self.needs,
+            cron_job=self.cron_job,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -361,9 +361,18 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
         None if at_s is None else max(at_s * faster, submit_s)
         for at_s, submit_s in zip(run.starts_s, workload.submit_s, strict=True)
     ]
-    ran = (
-        []
-        if setting.cluster
-        else [RunInterval(interval.start_s * faster, interval.end_s * faster, interval.node) for interval in run.ran]
+    if setting.cluster:
+        ran = []
+    else:
+        ran = [RunInterval(interval.start_s * faster, interval.end_s * faster, interval.node) for interval in run.ran]
+    return Schedule(
+        workload=workload,
+        processors=processors,
+        policy=name,
+        clairvoyant=False,
+        starts_s=exact,
+        until_s=until_s,
+        complete=complete,
+        events=run.figures["events"],
+        ran=ran,
     )
-    return Schedule(workload, processors, name, False, exact, until_s, complete, run.figures["events"], ran)

@@ -264,7 +264,10 @@ class Checkers:
             )
         if real is None and id_.job in self._rolled_back:
             return
-        outcomes = [] if real is None else [State.SUCCEEDED if real.success else State.FAILED]
+        if real is None:
+            outcomes = []
+        else:
+            outcomes = [State.SUCCEEDED if real.success else State.FAILED]
         for error in result_errors(record.state, outcomes):
             self.report_violation("only the latest attempt is recorded", f"{id_} {error}: {real}")
 
@@ -381,7 +384,8 @@ class Checkers:
                 "tasks run on the node of their volume", f"{id_} starts on {node}, which does not have its volume"
             )
         queueing = allocation.spec.queueing
-        if (raw := self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))) is not None:
+        raw = self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))
+        if raw is not None:
             queueing = _job.decode(raw).spec.queueing  # Only the home's record has the dependencies.
         met = [self._is_satisfied(dependency, id_.index) for dependency in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):

@@ -34,7 +34,15 @@ def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) ->
     former = world.hosts[name]
     if former.agent is None or world.plan.gossip:
         return
-    new = Host(world, name, former.number, former.capacity, former.labels, former.skew_s, former.slow)
+    new = Host(
+        world=world,
+        name=name,
+        number=former.number,
+        capacity=former.capacity,
+        labels=former.labels,
+        skew_s=former.skew_s,
+        slow=former.slow,
+    )
     new.boot_epoch = former.boot_epoch + 10  # Real boot epochs are timestamps.
     in_ranges = (
         task_range.work.allocation(index).id

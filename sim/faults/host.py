@@ -208,7 +208,8 @@ class Host:
             self.post(RunClaimsEnabled(enabled=True))
         if self.world.volumes:
             self.post(VolumesMoved(self.world.volumes))
-        if (timeline := self.ledger.next_timeline()) is not None:
+        timeline = self.ledger.next_timeline()
+        if timeline is not None:
             self.post(timeline)
         self.world.network.attach(self.name, on_datagram=self._on_datagram)
         self._measure()

@@ -120,5 +120,6 @@ class Members:
         for key, (version, value) in other.published.items():
             if view.versions.get(key) != version:
                 view.versions[key] = version
-                if (event := to_gossip_event(other.name, key, value)) is not None:
+                event = to_gossip_event(other.name, key, value)
+                if event is not None:
                     host.post(event)

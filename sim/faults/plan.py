@@ -269,7 +269,10 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
         step = rng.choice((1, 1, 3))
         throttle = rng.choice((0, 3)) if plan.features.throttles else 0
         array = ArrayRange(0, step * rng.choice((ARRAY_TASKS_MIN, 120)), step, throttle)
-        at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random()) if plan.faults else requests[at].at_s
+        if plan.faults:
+            at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random())
+        else:
+            at_s = requests[at].at_s
         short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
         later_s = at_s - requests[at].at_s
         requests[at] = replace(requests[at], spec=short, at_s=at_s)
@@ -283,11 +286,15 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
 
 def _freeze_labels(rng: random.Random, features: FaultKinds) -> tuple[tuple[str, str], ...]:
     """Return the label that advertises support for freezing. If freezing is enabled, most nodes have it."""
-    return ((LIMITS, FREEZE),) if features.freezing and rng.random() < 0.8 else ()
+    if features.freezing and rng.random() < 0.8:
+        return ((LIMITS, FREEZE),)
+    return ()
 
 
 def _volume_labels(features: FaultKinds) -> tuple[tuple[str, str], ...]:
-    return (("volumes", PERSONAL_VOLUMES_ROOT), ("volumes-writable", PERSONAL_VOLUMES_ROOT)) if features.volumes else ()
+    if not features.volumes:
+        return ()
+    return (("volumes", PERSONAL_VOLUMES_ROOT), ("volumes-writable", PERSONAL_VOLUMES_ROOT))
 
 
 def _config(rng: random.Random, features: FaultKinds) -> SchedulerConfig:
@@ -394,7 +401,10 @@ def _duplicate_name_faults(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
     """Generate faults in which a host is isolated and a new host takes its name."""
-    chosen = rng.sample(names, rng.randint(1, min(2, len(names) - 1))) if features.namesakes and len(names) > 1 else []
+    if features.namesakes and len(names) > 1:
+        chosen = rng.sample(names, rng.randint(1, min(2, len(names) - 1)))
+    else:
+        chosen = []
     return tuple(
         Fault(
             rng.uniform(2.0, fault_phase_s), "namesake", (name,), rng.choice((0.2, 4.0, 15.0)), steps=rng.choice((0, 1))
@@ -445,7 +455,10 @@ def _client_requests(
         at_s = rng.uniform(0.1, fault_phase_s * rng.choice((0.2, 0.9)))
         spec = _spec(rng, features, number)
         earlier = [at for at, request in enumerate(requests) if request.spec is not None]
-        after = _after(rng, earlier) if features.dependencies and earlier and rng.random() < 0.6 else ()
+        if features.dependencies and earlier and rng.random() < 0.6:
+            after = _after(rng, earlier)
+        else:
+            after = ()
         requests.append(ClientRequest(at_s, rng.choice(homes), spec, after=after))
         if features.holds and rng.random() < 0.4:
             requests.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=len(requests) - 1, act="hold"))
@@ -453,7 +466,10 @@ def _client_requests(
             of = max(at for at, request in enumerate(requests) if request.spec is not None)
             requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=of, act="requeue"))
         if spec.kind is JobKind.SERVICE or (features.cancels and rng.random() < 0.3):
-            later_s = fault_phase_s + 1 if spec.kind is JobKind.SERVICE else at_s + rng.choice((0.05, 1.0, 10.0))
+            if spec.kind is JobKind.SERVICE:
+                later_s = fault_phase_s + 1
+            else:
+                later_s = at_s + rng.choice((0.05, 1.0, 10.0))
             of = max(at for at, request in enumerate(requests) if request.spec is not None)
             requests.append(ClientRequest(later_s, "", of=of))
     return tuple(requests)

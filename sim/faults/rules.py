@@ -37,7 +37,10 @@ class RuleCheckers(Checkers):
         is_reliable = not (
             features.loss or features.delays or features.duplicates or world.plan.slow or world.plan.gossip
         )
-        self._until_s = min((fault.at_s for fault in world.plan.faults), default=float("inf")) if is_reliable else 0.0
+        if is_reliable:
+            self._until_s = min((fault.at_s for fault in world.plan.faults), default=float("inf"))
+        else:
+            self._until_s = 0.0
 
     def committing(self, node: str, change: Change, disk: Disk) -> None:
         super().committing(node, change, disk)
@@ -72,7 +75,10 @@ class RuleCheckers(Checkers):
         """Return whether an attempt still counts. A cancelled one releases its quota before its container exits."""
         id_ = allocation.id
         home = self._world.hosts.get(allocation.home)
-        job = home.agent._parts.home.jobs.get(id_.job) if home is not None and home.agent is not None else None
+        if home is not None and home.agent is not None:
+            job = home.agent._parts.home.jobs.get(id_.job)
+        else:
+            job = None
         if job is None or job.finished:
             return False
         is_live = id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt

@@ -41,7 +41,8 @@ class SimulatedStore:
         self._is_stopped = True
 
     def share(self, action: ShareObjects) -> None:
-        if (newer := self.merge(Record(*stored) for stored in action.objects)) and action.announce:
+        newer = self.merge(Record(*stored) for stored in action.objects)
+        if newer and action.announce:
             self.announce(newer)
 
     def announce(self, records: Iterable[Record]) -> None:
@@ -55,7 +56,8 @@ class SimulatedStore:
             tables[record.kind].append(record.value)
         for table, values in tables.items():
             self._post(ObjectsStored(table, tuple(values)))
-        if (reply := reply_to(self.replica, message)) is not None:
+        reply = reply_to(self.replica, message)
+        if reply is not None:
             self._send(sender, reply)
 
     def merge(self, records: Iterable[Record]) -> list[Record]:

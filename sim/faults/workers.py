@@ -161,5 +161,13 @@ class Workers:
             tuple(index for index, outcome in entries if outcome == kind) for kind in (LASTING, UNTOUCHED, UNKNOWN)
         )
         lasting, untouched, unknown = others
-        progress = RangeProgress(range_.work.id, range_.slots, ended, lasting, untouched, unknown, range_.cause)
+        progress = RangeProgress(
+            id=range_.work.id,
+            slots=range_.slots,
+            ended=ended,
+            long_running=lasting,
+            untouched=untouched,
+            unknown=unknown,
+            cause=range_.cause,
+        )
         return RangeProgressed(range_.work.home, progress)

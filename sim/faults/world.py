@@ -103,7 +103,10 @@ class World:
         self._released: dict[int, None] = {}
         self._scheduled: list[str] = []
         self.hosts = {name: self._host(position) for position, name in enumerate(plan.nodes)}
-        self.volumes = {"user/data": plan.nodes[plan.seed % len(plan.nodes)]} if plan.features.volumes else {}
+        if plan.features.volumes:
+            self.volumes = {"user/data": plan.nodes[plan.seed % len(plan.nodes)]}
+        else:
+            self.volumes = {}
         """The node that stores each volume."""
         self.isolated_hosts: list[Host] = []
         """Isolated hosts whose names have been taken by new hosts."""
@@ -117,9 +120,18 @@ class World:
     def _host(self, position: int) -> Host:
         plan = self.plan
         name = plan.nodes[position]
-        skew_s = self.kernel.random("skew", name).uniform(0, 1e6) if plan.features.clock_skew else 0.0
+        if plan.features.clock_skew:
+            skew_s = self.kernel.random("skew", name).uniform(0, 1e6)
+        else:
+            skew_s = 0.0
         return Host(
-            self, name, position + 1, plan.capacities[position], plan.labels[position], skew_s, name in plan.slow
+            world=self,
+            name=name,
+            number=position + 1,
+            capacity=plan.capacities[position],
+            labels=plan.labels[position],
+            skew_s=skew_s,
+            slow=name in plan.slow,
         )
 
     # --- Services for hosts and checkers
@@ -290,7 +302,7 @@ class World:
         if not self._scheduled and self.kernel.now < self.plan.fault_phase_s:
             host = self.hosts[self.plan.homes[number % len(self.plan.homes)]]
             spec = JobSpec("tick", ("true",), Resources(100, 1 << 20), files=VOLUME if self.volumes else Files())
-            schedule = Schedule("user", "tick", 0, "", spec, "5s", "UTC")
+            schedule = Schedule(owner="user", name="tick", born=0, keeper="", spec=spec, every="5s", timezone="UTC")
             host.request(SetSchedule(schedule, host.unix()), lambda _: self._scheduled.append(host.name))
             self.kernel.after(CLIENT_RETRY_S, self._set_schedule, number + 1)
 
@@ -337,7 +349,9 @@ class World:
             for kind, of in request.after
             if of in self._jobs
         )
-        return replace_fields(spec, queueing=replace_fields(spec.queueing, after=after)) if after else spec
+        if not after:
+            return spec
+        return replace_fields(spec, queueing=replace_fields(spec.queueing, after=after))
 
     def _hold(self, job: int, host: Host) -> None:
         """Hold a job during the fault phase, and later release it, retrying until the release is acknowledged."""
@@ -368,9 +382,10 @@ class World:
     def _cancel_unacknowledged(self) -> None:
         """Cancel jobs whose submission was never acknowledged. Such services would otherwise run forever."""
         for host in self.hosts.values():
-            for job in host.agent.jobs() if host.agent is not None else ():
-                if job.id not in self.checks.acknowledged:
-                    host.request(CancelJob(job.id, host.unix()), lambda _: None)
+            if host.agent is not None:
+                for job in host.agent.jobs():
+                    if job.id not in self.checks.acknowledged:
+                        host.request(CancelJob(job.id, host.unix()), lambda _: None)
 
     def _cancelled(self, job: int) -> None:
         self.note("world", f"the cancellation of job {job} is acknowledged")

@@ -79,7 +79,9 @@ class GossipReport:
 
 
 def _percentile(values: list[float], share: float) -> float:
-    return sorted(values)[min(len(values) - 1, round(share * (len(values) - 1)))] if values else 0.0
+    if not values:
+        return 0.0
+    return sorted(values)[min(len(values) - 1, round(share * (len(values) - 1)))]
 
 
 class _Watch:
@@ -242,7 +244,16 @@ def run_gossip(
     network = Network(kernel, Link(delay_min_s=min(0.0002, delay_max_s), delay_max_s=delay_max_s, loss=loss))
     chosen = config or (GossipConfig() if rules == "fofoca" else GossipConfig.memberlist_like())
     world = GossipWorld(kernel, network, chosen)
-    report = GossipReport(nodes, seed, rules, duration_s, loss, delay_max_s, starved, partition_s)
+    report = GossipReport(
+        nodes=nodes,
+        seed=seed,
+        rules=rules,
+        duration_s=duration_s,
+        loss=loss,
+        delay_max_s=delay_max_s,
+        starved=starved,
+        partition_s=partition_s,
+    )
     run = _Run(report, world, starve_on_s, starve_off_s)
     # With a million table rows, every full garbage collection is a long pause, and this code creates no cyclic garbage.
     collecting = gc.isenabled()
@@ -347,7 +358,10 @@ def format_report(report: GossipReport) -> str:
         f"{report.suspicions} suspicions, {report.refutations} refutations"
     )
     if report.partition_s:
-        healed = f"converged after {report.healed_s:.2f} s" if report.healed_s >= 0 else "did not converge within 300 s"
+        if report.healed_s >= 0:
+            healed = f"converged after {report.healed_s:.2f} s"
+        else:
+            healed = "did not converge within 300 s"
         lines.append(f"partition     split in half for {report.partition_s:g} s: {healed}")
     lines.append(f"tables        {'all equal' if report.agreed else 'differ'} at the end; {report.events_run} events")
     return "\n".join(lines)

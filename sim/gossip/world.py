@@ -227,5 +227,8 @@ def event_of(node: SimNode, effect: object, number_of: Callable[[str], int]) -> 
     change = effect
     member = effect.member
     number = number_of(effect.member.name)
-    member_up = MemberUp(member.name, number, member.boot_epoch) if change.new is Status.ALIVE else None
+    if change.new is Status.ALIVE:
+        member_up = MemberUp(member.name, number, member.boot_epoch)
+    else:
+        member_up = None
     return to_member_event(member.name, change.new.name if change.new is not None else "FORGOTTEN", member_up)

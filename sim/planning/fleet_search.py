@@ -58,9 +58,13 @@ class FleetSearch:
     """
 
     def __init__(
-        self, costs: Sequence[float], evaluate: Callable[[Sequence[Fleet]], Sequence[Score]], replays_max: int,
-        surcharges: Sequence[float] = (), tolerance: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        costs: Sequence[float],
+        evaluate: Callable[[Sequence[Fleet]], Sequence[Score]],
+        replays_max: int,
+        surcharges: Sequence[float] = (),
+        tolerance: float = 0.0,
+    ) -> None:
         self.scores: dict[Fleet, Score] = {}
         self.exhaustive = False
         self._costs = costs

@@ -64,7 +64,9 @@ class Scenario(Record):
 
     @property
     def processors(self) -> int:
-        return self.source.processors if self.cluster is None else self.cluster.processors
+        if self.cluster is None:
+            return self.source.processors
+        return self.cluster.processors
 
     @property
     def hosts(self) -> list[Host]:
@@ -76,7 +78,9 @@ class Scenario(Record):
     @property
     def effective_settings(self) -> Settings:
         """The settings, with unnamed nodes added to the partitions of their type."""
-        return self.settings if self.cluster is None else with_added_nodes(self.settings, self.cluster)
+        if self.cluster is None:
+            return self.settings
+        return with_added_nodes(self.settings, self.cluster)
 
     def with_workload(self, workload: Workload) -> Scenario:
         return self._replace(source=self.source._replace(workload=workload))
@@ -130,7 +134,14 @@ class Scenario(Record):
         if any(node_type.speed != 1 for node_type in types):
             speeds = {spec.name: node_type.speed for node_type in types for spec in node_type.specs()}
             work, on_start = _with_speeds(work, speeds, on_start)
-        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, self._replay_queue(on_start))
+        return replay_jobs(
+            workload=work,
+            processors=self.processors,
+            policy=AGENTS,
+            clairvoyant=self.clairvoyant,
+            watch=watch,
+            planner=self._replay_queue(on_start),
+        )
 
 
 def _with_speeds(work: Workload, speeds: dict[str, float], then: OnStart | None) -> tuple[Workload, OnStart]:
@@ -164,12 +175,12 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
     models = tuple(sorted({node_type.model.lower() for node_type in cluster.types if node_type.model}))
     return [
         Host(
-            spec.name,
-            spec.cpu_milli // 1000,
-            tuple(sorted(kind.labels.items())),
-            max(1, spec.memory_mib) if knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
-            spec.gpus,
-            (kind.model.lower(),) if kind.model else models,
+            name=spec.name,
+            processors=spec.cpu_milli // 1000,
+            labels=tuple(sorted(kind.labels.items())),
+            memory_mib=max(1, spec.memory_mib) if knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
+            gpus=spec.gpus,
+            gpu_models=(kind.model.lower(),) if kind.model else models,
         )
         for kind in cluster.types
         for spec in kind.specs()

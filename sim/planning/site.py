@@ -133,9 +133,13 @@ def answers_of(changes: Sequence[Alternative], columns: Mapping[str, Groups]) ->
 
 
 def site_report(
-    name: str, source: BatchTrace, changes: Sequence[Alternative], schedules: Sequence[Schedule],
-    columns: Mapping[str, Groups], notes: Sequence[str],
-) -> str:  # fmt: skip
+    name: str,
+    source: BatchTrace,
+    changes: Sequence[Alternative],
+    schedules: Sequence[Schedule],
+    columns: Mapping[str, Groups],
+    notes: Sequence[str],
+) -> str:
     """Return an HTML report that compares each scenario with the baseline cluster, including wait times."""
     waits = [waits_table(columns, columns[BASELINE])]
     trust = ("How far can these answers be trusted?", validate(schedules[0]).describe())

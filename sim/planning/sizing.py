@@ -61,9 +61,14 @@ class Sizing(NamedTuple):
 
 
 def size(
-    judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float, start: int,
-    tell: Callable[[Trial], object] = lambda trial: None, unfit: Collection[int] = (),
-) -> Sizing:  # fmt: skip
+    judge: Judge,
+    types: Sequence[NodeType],
+    targets: Sequence[Target],
+    confidence: float,
+    start: int,
+    tell: Callable[[Trial], object] = lambda trial: None,
+    unfit: Collection[int] = (),
+) -> Sizing:
     """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes.
 
     `tell` is called with each completed trial. `unfit` has the indexes of the types that cannot run the workload
@@ -114,14 +119,20 @@ def _larger(best: Fleet) -> list[Fleet]:
 
 
 def _share_met(runs: Sequence[Figures], targets: Sequence[Target]) -> float:
-    return sum(all(target.met(figures) for target in targets) for figures in runs) / len(runs) if runs else 0.0
+    if not runs:
+        return 0.0
+    return sum(all(target.met(figures) for target in targets) for figures in runs) / len(runs)
 
 
 class _Search:
     def __init__(
-        self, judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float,
+        self,
+        judge: Judge,
+        types: Sequence[NodeType],
+        targets: Sequence[Target],
+        confidence: float,
         on_trial: Callable[[Trial], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._judge = judge
         self._on_trial = on_trial
         self._types = types
@@ -211,11 +222,12 @@ class _Search:
         fleets = []
         main = max(range(len(best)), key=best.__getitem__)
         for other in range(len(best)):
-            for share in SHARES_TRIED if other != main else ():
-                partial_fleet = list((0,) * len(best))
-                partial_fleet[main] = round(max(best) * share)
-                mixed = self.find_smallest(other, 1, tuple(partial_fleet), self.price(best))
-                if mixed is not None:
-                    fleets.append(mixed)
-                    best = min(best, mixed, key=self.cost)
+            if other != main:
+                for share in SHARES_TRIED:
+                    partial_fleet = list((0,) * len(best))
+                    partial_fleet[main] = round(max(best) * share)
+                    mixed = self.find_smallest(other, 1, tuple(partial_fleet), self.price(best))
+                    if mixed is not None:
+                        fleets.append(mixed)
+                        best = min(best, mixed, key=self.cost)
         return fleets

@@ -156,8 +156,9 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     then = _Forecast(live, changes, horizon_s)
     complete = [copy.run(watch) for copy in (now, then)]
     until_s = max(now.kernel.now, then.kernel.now)
-    for copy in (now, then) if all(complete) else ():
-        copy.kernel.run_until(until_s)
+    if all(complete):
+        for copy in (now, then):
+            copy.kernel.run_until(until_s)
     return Comparison(now.future(complete[0]), then.future(complete[1]))
 
 
@@ -167,15 +168,17 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
     batch = [spec for spec in specs if spec.kind is not JobKind.SERVICE]
     unlimited = sum(spec.time_limit_s is None for spec in batch)
     if batch:
-        without = (
-            f"; {unlimited} of {len(batch)} jobs have no limit and run for the nodes' default estimate"
-            if unlimited
-            else ""
-        )
+        if unlimited:
+            without = f"; {unlimited} of {len(batch)} jobs have no limit and run for the nodes' default estimate"
+        else:
+            without = ""
         yield f"batch tasks run until their time limits{without}"
     owners = {job.record.owner for _, job in live.jobs()} | {user for node in live.nodes for _, user, _ in node.charges}
     if changes.jobs:
-        known = "" if changes.owner in owners else ", a new user who ranks ahead of users with past usage"
+        if changes.owner in owners:
+            known = ""
+        else:
+            known = ", a new user who ranks ahead of users with past usage"
         yield f"the new jobs belong to {changes.owner!r}{known}"
     for _, kind in changes.add:
         if kind.speed != 1 or kind.model:
@@ -316,7 +319,9 @@ class _Forecast(Machines):
                 config = self.hosts[task.node].config
                 left_s = ends.get(str(id_))
                 remaining[id_] = expected_run_s(record.spec, config) if left_s is None else max(1.0, left_s)
-                self._add_allocation(home, record.owner, id_, record.spec, task.node, remaining[id_], nodes)
+                self._add_allocation(
+                    home, record.owner, id_, spec=record.spec, node=task.node, left_s=remaining[id_], nodes=nodes
+                )
         return remaining
 
     def _is_running(self, task: TaskRecord) -> bool:
@@ -412,7 +417,9 @@ class _Forecast(Machines):
 
     def _placed_spec(self, id_: AllocationId) -> JobSpec:
         known = self._jobs.get(id_.job)
-        return known[1].record.spec if known is not None else dict(self._new)[id_.job]
+        if known is not None:
+            return known[1].record.spec
+        return dict(self._new)[id_.job]
 
     # --- Containers
 
@@ -442,7 +449,15 @@ class _Forecast(Machines):
         new = [self._wait(job, self._changes.owner, spec) for job, spec in self._new]
         now_s = self.kernel.now
         loads = [self._loads[name].summary(now_s) for name in self.hosts if name not in self._changes.remove]
-        return Future(waits, new, self._refused, self._moved(), loads, now_s, complete)
+        return Future(
+            waits=waits,
+            new_jobs=new,
+            refused=self._refused,
+            moved=self._moved(),
+            loads=loads,
+            until_s=now_s,
+            complete=complete,
+        )
 
     def _wait(self, job: int, owner: str, spec: JobSpec) -> Wait:
         copy = self._jobs[job][1] if job in self._jobs else None
@@ -451,7 +466,16 @@ class _Forecast(Machines):
         last_s = starts[-1][0] if starts and len(starts) == len(waiting) else None
         nodes = tuple(dict.fromkeys(name for _, name in starts))
         first_s = starts[0][0] if starts else None
-        return Wait(job, spec.name, owner, len(waiting), len(starts), first_s, last_s, nodes)
+        return Wait(
+            job=job,
+            name=spec.name,
+            owner=owner,
+            waiting=len(waiting),
+            started=len(starts),
+            first_s=first_s,
+            last_s=last_s,
+            nodes=nodes,
+        )
 
     def _was_pending(self, job: JobCopy, index: int) -> bool:
         cancelled = job.record.cancelled_tasks
@@ -472,7 +496,17 @@ class _Forecast(Machines):
             record = self._jobs[job][1].record
             in_s, now = starts[0] if starts else (None, "")
             lost = not starts and record.spec.on_lost == "fail"
-            moves.append(Moved(f"{job}.{index}", record.spec.name, record.owner, was, now, in_s, lost))
+            moves.append(
+                Moved(
+                    task=f"{job}.{index}",
+                    name=record.spec.name,
+                    owner=record.owner,
+                    was=was,
+                    now=now,
+                    in_s=in_s,
+                    lost=lost,
+                )
+            )
         return moves
 
 

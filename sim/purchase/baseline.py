@@ -52,9 +52,14 @@ def _remaining_share(
 
 
 def _adjust_s(
-    remaining_share: float, future_s: float, future_floor_s: float, recorded_s: float, replayed_s: float,
-    floor_s: float, complete_s: float,
-) -> float:  # fmt: skip
+    remaining_share: float,
+    future_s: float,
+    future_floor_s: float,
+    recorded_s: float,
+    replayed_s: float,
+    floor_s: float,
+    complete_s: float,
+) -> float:
     """Return one forecast wait. It rises with `future_s`, and does not depend on any target."""
     # A backlog of weeks needs a load near 100%, so new nodes remove it sooner than the other queueing.
     backlog_s = max(0.0, min(complete_s, recorded_s) - replayed_s)

@@ -157,7 +157,10 @@ def _fit_capacity(model: WaitModel, scenario: Scenario) -> float:
             break
         low, high = (factor, high) if result.ratio > 1 else (low, factor)
         bisections += 0 < low < high < inf
-        factor = sqrt(low * high) if bisections else low * FACTOR_STEP if low else high / FACTOR_STEP
+        if bisections:
+            factor = sqrt(low * high)
+        else:
+            factor = low * FACTOR_STEP if low else high / FACTOR_STEP
     return min(errors, key=errors.__getitem__)
 
 
@@ -175,8 +178,9 @@ def recorded_delays(scenario: Scenario) -> list[float]:
             resources.append(([details.memory_mib for details in work.details], sum(host.memory_mib for host in hosts)))
             resources.append(([details.gpus for details in work.details], sum(host.gpus for host in hosts)))
         for amounts, capacity in resources:
-            for job, full_s in _last_shortages(work, starts, amounts, capacity) if capacity else ():
-                free_since[job] = max(free_since[job], full_s)
+            if capacity:
+                for job, full_s in _last_shortages(work, starts, amounts, capacity):
+                    free_since[job] = max(free_since[job], full_s)
         for job, start_s in starts.items():
             delays_s[job] = start_s - free_since[job] if start_s - free_since[job] > DELAY_MIN_S else 0.0
     return delays_s

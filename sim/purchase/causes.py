@@ -58,7 +58,8 @@ def without_limits(scenario: Scenario) -> Scenario:
 def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     """Yield the changes that need no new hardware and apply to this cluster, each with its description."""
     assert scenario.cluster is not None
-    if (unlimited := without_limits(scenario)).settings != list(scenario.settings):
+    unlimited = without_limits(scenario)
+    if unlimited.settings != list(scenario.settings):
         yield "Remove the limits on users, accounts and licences", unlimited
     partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
     if len({partition.constraints for partition in partitions}) > 1:
@@ -149,10 +150,12 @@ class Attribution:
         work = self._scenario.source.workload
         jobs = range(len(work)) if work.recorded_waits_s else ()
         waits = {job: wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None}
-        if (mean_wait_s := mean(list(waits.values()))) < NEGLIGIBLE_S:
+        mean_wait_s = mean(list(waits.values()))
+        if mean_wait_s < NEGLIGIBLE_S:
             return None
         replayed = self.replayed(allowed_s)
-        if (explained := replayed.mean_wait_s / mean_wait_s) >= 1:
+        explained = replayed.mean_wait_s / mean_wait_s
+        if explained >= 1:
             return Causes(replayed.shares, mean_wait_s)
         shares = {name: share * explained for name, share in replayed.shares.items()}
         shortages = _recorded_shortages(self._scenario, _samples(work.submit_s, waits))
@@ -258,7 +261,10 @@ class _Sweep:
 
     def _cause(self, job: int) -> str:
         request, nodes = self._request(job)
-        hosts = self._queue.shapes.hosts_in(self._work.details_of(job).partition) if self._queue else [self._pool]
+        if self._queue:
+            hosts = self._queue.shapes.hosts_in(self._work.details_of(job).partition)
+        else:
+            hosts = [self._pool]
         # A job that waits for a large-memory node beside idle nodes lacks memory, and not cores.
         suitable = (host for host in hosts if fits(replace(request, memory_bytes=0), self._capacities[host.name]))
         free = [self._free[host.name] for host in suitable]
@@ -269,4 +275,6 @@ class _Sweep:
         apart_from_memory = [node_free for node_free in free if node_free[0] >= cpu and node_free[2] >= gpus]
         if len(apart_from_memory) < nodes:
             return FRAGMENTATION
-        return MEMORY if sum(node_free[1] >= memory for node_free in apart_from_memory) < nodes else RESERVATIONS
+        if sum(node_free[1] >= memory for node_free in apart_from_memory) < nodes:
+            return MEMORY
+        return RESERVATIONS

@@ -47,12 +47,14 @@ def compare_history(
     validation = compare_waits(work, starts)
     models = {PLAIN: (_waits(work, starts), _waits(work, then.replay().starts_s))}
     calibration = None if validation.verdict == GOOD else calibrate(today, starts, progress)
-    for model in calibration.models if calibration else ():
-        if model.name not in models:
-            progress(f"replaying the history in the {model.name} model")
-            models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(then))
+    if calibration:
+        for model in calibration.models:
+            if model.name not in models:
+                progress(f"replaying the history in the {model.name} model")
+                models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(then))
     warnings = calibration.warnings() if calibration else []
-    if (lost := models[PLAIN][1].not_started - models[PLAIN][0].not_started) > 0:
+    lost = models[PLAIN][1].not_started - models[PLAIN][0].not_started
+    if lost > 0:
         warnings.append(f"After the change, {lost} more of the {len(work)} jobs cannot run. The waits omit them.")
     return HistoryComparison(validation, models, warnings)
 

@@ -159,7 +159,8 @@ def with_unserved(source: BatchTrace) -> Workload:
     unserved = [job for job in source.unserved or () if job.need]
     if not unserved or not len(ran):
         return ran
-    if (count := sum(job.count_of_jobs for job in unserved)) > UNSERVED_MAX:
+    count = sum(job.count_of_jobs for job in unserved)
+    if count > UNSERVED_MAX:
         remedy = f"A plan can add at most {UNSERVED_MAX:,}. Remove the largest pending arrays from the history."
         raise BadValue("trace", f"a history with {count:,} jobs that never started", remedy)
     used_share = sum(ran.run_s) / sum(ran.estimate_s)

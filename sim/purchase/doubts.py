@@ -79,7 +79,8 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
         reason = f"{unknown:,} of {unknown + len(work):,} jobs never started, and the history lacks their requests."
         yield Doubt(reason, ["job_requests"])
     pairs = zip(work.recorded_waits_s, starts_s, strict=False)
-    if (impossible := sum(wait_s is not None and at_s is None for wait_s, at_s in pairs)) > IMPOSSIBLE_MAX * len(work):
+    impossible = sum(wait_s is not None and at_s is None for wait_s, at_s in pairs)
+    if impossible > IMPOSSIBLE_MAX * len(work):
         yield Doubt(
             f"{impossible:,} of the {len(work):,} jobs that ran cannot run on the described cluster.", ["cluster"]
         )

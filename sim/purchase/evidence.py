@@ -61,9 +61,14 @@ class Evidence(NamedTuple):
 
 
 def weigh_evidence(
-    today: Scenario, metrics: Sequence[WaitTarget], periods: Periods, model: str, progress: Progress, *,
+    today: Scenario,
+    metrics: Sequence[WaitTarget],
+    periods: Periods,
+    model: str,
+    progress: Progress,
+    *,
     compares_models: bool,
-) -> Evidence:  # fmt: skip
+) -> Evidence:
     """Replay the history. The fitted models are computed if `model` names one, or for comparison."""
     work = today.source.workload
     if not len(work):
@@ -89,13 +94,25 @@ def weigh_evidence(
             method = _from_record(today, starts_s, recorded, metrics, periods)
     doubts = list(input_doubts(today, starts_s))
     causes = attribution.recorded(apply_limits(work, work.submit_s, method.rules.limits))
-    return Evidence(validation, backtests, method, calibration, recorded, causes, doubts, starts_s.count(None))
+    return Evidence(
+        validation=validation,
+        backtests=backtests,
+        default=method,
+        calibration=calibration,
+        recorded=recorded,
+        causes=causes,
+        doubts=doubts,
+        not_started=starts_s.count(None),
+    )
 
 
 def _from_record(
-    today: Scenario, starts_s: Sequence[float | None], recorded: Measured, metrics: Sequence[WaitTarget],
+    today: Scenario,
+    starts_s: Sequence[float | None],
+    recorded: Measured,
+    metrics: Sequence[WaitTarget],
     periods: Periods,
-) -> Method:  # fmt: skip
+) -> Method:
     work = today.source.workload
     rules = infer_rules(today, starts_s)
     draw = Draw(work, rules, metrics, periods)

@@ -53,9 +53,16 @@ class Forecaster:
     """Replays trials with purchases. `ample` is a cluster with enough nodes of every offered type for any one job."""
 
     def __init__(
-        self, request: PurchaseRequest, metrics: Sequence[WaitTarget], expansion: Expansion, recorded: Scenario,
-        ample: Scenario, periods: Periods, failures: tuple[float, float] | None, progress: Progress,
-    ) -> None:  # fmt: skip
+        self,
+        request: PurchaseRequest,
+        metrics: Sequence[WaitTarget],
+        expansion: Expansion,
+        recorded: Scenario,
+        ample: Scenario,
+        periods: Periods,
+        failures: tuple[float, float] | None,
+        progress: Progress,
+    ) -> None:
         self.demand = Demand(ample, periods.edges_s[-1])
         self._request = request
         self._metrics = metrics
@@ -120,7 +127,9 @@ class Forecaster:
                 load = load._replace(share=load.share * (1 + self._failures[1] / self._failures[0]))
             if load.share >= 1 and wanted & {"", load.partition} and not self._was_served(trial, load):
                 overloads.append(EXCLUDED * load.share)
-        return Score(0, max(overloads), max(overloads), False) if overloads else None
+        if not overloads:
+            return None
+        return Score(0, max(overloads), max(overloads), False)
 
     def _was_served(self, trial: Trial, load: Load) -> bool:
         """Return whether the record shows that the cluster kept up with such a load, as it can during a peak."""

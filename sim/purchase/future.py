@@ -46,7 +46,10 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     ]
     moving = []
     for replica in today.services:
-        wanted = _scaled(replica.request, factor) if counts[replica.service] == 1 else replica.request
+        if counts[replica.service] == 1:
+            wanted = _scaled(replica.request, factor)
+        else:
+            wanted = replica.request
         if wanted != replica.request or not replica.node or replica.node in retired:
             moving.append(replica)
             requests.append(wanted)

@@ -33,12 +33,15 @@ def pattern_share(work: Workload) -> float:
     totals = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S)
     squares = 0.0
     for job, (submit_s, need, run_s) in enumerate(zip(work.submit_s, work.needs, work.run_s, strict=True)):
-        if (day := int((submit_s - first_s) // DAY_S)) < len(totals) and not work.details_of(job).carried:
+        day = int((submit_s - first_s) // DAY_S)
+        if day < len(totals) and not work.details_of(job).carried:
             totals[day] += need * run_s
             squares += (need * run_s) ** 2
     spread = variance(totals) if len(totals) >= PATTERN_DAYS_MIN else 0.0
     ratio = spread * len(totals) / squares if spread else 0.0
-    return 1 - 1 / ratio if ratio and ratio > 1 + SIGNIFICANT_SIGMAS * sqrt(2 / (len(totals) - 1)) else 0.0
+    if ratio and ratio > 1 + SIGNIFICANT_SIGMAS * sqrt(2 / (len(totals) - 1)):
+        return 1 - 1 / ratio
+    return 0.0
 
 
 def grow(
@@ -62,7 +65,8 @@ def grow(
     jobs: list[tuple[float, int]] = []
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
         account = work.details[job].account if work.details else EVERY_ACCOUNT
-        account = account if account in growth else EVERY_ACCOUNT
+        if account not in growth:
+            account = EVERY_ACCOUNT
         factor = growth_factor(growth, account, share)
         copies = int(factor + (phase + ranks[account] * GOLDEN_RATIO) % 1)
         ranks[account] += 1

@@ -75,7 +75,9 @@ class WeeklyDemand(NamedTuple):
         # Few weeks make the error itself uncertain. This is the first-order correction for Student's t distribution.
         error *= 1 + (TREND_ERRORS**2 + 1) / (4 * (len(times) - 2))
         assumed = self.growth / self.months_from_middle(months)
-        return slope if abs(slope - assumed) > max(TREND_MIN, TREND_ERRORS * error) else None
+        if abs(slope - assumed) > max(TREND_MIN, TREND_ERRORS * error):
+            return slope
+        return None
 
 
 def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float], resource: str = CPU) -> WeeklyDemand:

@@ -89,7 +89,14 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
         if task.kind == "batch" and not (task.started_unix_s or (task.gang and task.index)) and waited_s >= GAVE_UP_S:
             request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
             details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
-            gave_up = _unserved(task.submitted_unix_s - begin_unix_s, task.time_limit_s, request, task.gang, details, 1)
+            gave_up = _unserved(
+                submit_s=task.submitted_unix_s - begin_unix_s,
+                limit_s=task.time_limit_s,
+                request=request,
+                ranks=task.gang,
+                details=details,
+                count=1,
+            )
             yield gave_up._replace(waited_s=waited_s)
     for _, job in live.jobs():
         record = job.record
@@ -150,8 +157,14 @@ def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confid
 
 
 def _overcommitted(report: Report, changes: Changes) -> Report:
-    cpu = report.cpu_ratio_permille if changes.cpu_ratio is None else round(changes.cpu_ratio * 1000)
-    memory = report.memory_ratio_permille if changes.memory_ratio is None else round(changes.memory_ratio * 1000)
+    if changes.cpu_ratio is None:
+        cpu = report.cpu_ratio_permille
+    else:
+        cpu = round(changes.cpu_ratio * 1000)
+    if changes.memory_ratio is None:
+        memory = report.memory_ratio_permille
+    else:
+        memory = round(changes.memory_ratio * 1000)
     size = report.allocatable
     size = replace(size, cpu_milli=size.cpu_milli * cpu // 1000, memory_bytes=size.memory_bytes * memory // 1000)
     return replace(report, allocatable=size, cpu_ratio_permille=cpu, memory_ratio_permille=memory)

@@ -44,7 +44,9 @@ class MarginTable(msgspec.Struct, frozen=True):
     def chance(self, weeks: float, ratio: float) -> float:
         """Return the chance that a capacity ratio suffices. Outside the measured ratios, it is a lower bound."""
         ratios = self._ratios(weeks)
-        return 0.0 if ratio < ratios[0] else _interpolate(ratio, ratios, self.chances)
+        if ratio < ratios[0]:
+            return 0.0
+        return _interpolate(ratio, ratios, self.chances)
 
     def lull(self, weeks: float) -> float:
         return self._for_weeks(weeks, [row.lull for row in self.rows])

@@ -42,7 +42,10 @@ def parse_offer(text: str) -> Offer:
     try:
         node = parse_node_type(f"{name}:{','.join(''.join(pair) for pair in pairs if pair[0] not in own)}")
     except ValueError as error:
-        extra = " A plan also accepts running and partitions." if isinstance(error, UnknownKey) else ""
+        if isinstance(error, UnknownKey):
+            extra = " A plan also accepts running and partitions."
+        else:
+            extra = ""
         raise BadValue("node-type", repr(text), f"{error}{extra}") from None
     if any(key == "count" for key, _, _ in pairs):
         raise BadValue("node-type", repr(text), "Remove count, because the plan determines the number of nodes.")

@@ -98,7 +98,9 @@ def _is_reachable(floors: Sequence[Measured], metrics: Sequence[WaitTarget], con
 
 
 def _avoidable_s(metric: WaitTarget, wait_s: float, floor_s: float) -> float:
-    return 0.0 if wait_s <= NEAR_FLOOR * floor_s and not metric.is_met(wait_s) else wait_s
+    if wait_s <= NEAR_FLOOR * floor_s and not metric.is_met(wait_s):
+        return 0.0
+    return wait_s
 
 
 def _deciding_score(whole: Forecast, samples: Sequence[Forecast], confidence: float) -> Score:

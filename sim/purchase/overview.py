@@ -51,7 +51,10 @@ def _loads(plan: PurchasePlan) -> Table | None:
         columns.append("with the purchase")
     rows = []
     for (kind, partition, resource), shares in plan.load_table.items():
-        name = "services" if kind == SERVICES else f"partition {partition}" if partition else "all jobs"
+        if kind == SERVICES:
+            name = "services"
+        else:
+            name = f"partition {partition}" if partition else "all jobs"
         cells = ["no capacity" if share is None else f"{share:.0%}" for share in shares[: len(columns)]]
         rows.append([f"{name}, {RESOURCE_LABELS[resource]}", *cells])
     text = "The load is the demand divided by the capacity."
@@ -131,7 +134,9 @@ def _day(plan: PurchasePlan, time_s: float, first_s: float) -> str:
 def _wait(forecast: Forecast, metric: int) -> str:
     if forecast.score.unrunnable:
         return f"{forecast.score.unrunnable:,} cannot run"
-    return "unbounded" if forecast.unstable else format_wait(forecast.waits_s[metric])
+    if forecast.unstable:
+        return "unbounded"
+    return format_wait(forecast.waits_s[metric])
 
 
 def _rows(plan: PurchasePlan) -> dict[str, Option]:

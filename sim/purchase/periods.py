@@ -78,9 +78,10 @@ def with_sample(periods: Periods, work: Workload, metrics: Sequence[WaitTarget],
         return periods
     parts = split(work, periods.edges_s)
     signals = [[sum(work.needs[job] * work.run_s[job] for job in jobs) for jobs in parts]]
-    for metric in metrics if work.recorded_waits_s else ():
-        waits_s = ({job: work.recorded_waits_s[job] or 0.0 for job in jobs} for jobs in parts)
-        signals.append([metric.measure(work, part_s) for part_s in waits_s])
+    if work.recorded_waits_s:
+        for metric in metrics:
+            waits_s = ({job: work.recorded_waits_s[job] or 0.0 for job in jobs} for jobs in parts)
+            signals.append([metric.measure(work, part_s) for part_s in waits_s])
     ranked = sorted(range(len(parts)), key=lambda part: -sum(sorted(row).index(row[part]) for row in signals))
     representatives: dict[int, int] = {}
     for group in range(1, count + 1):
@@ -98,7 +99,9 @@ def _quiet_start(work: Workload) -> int:
     count = bisect_left(demands, QUIET_DEMAND * demands[-1])
     quiet_s = work.submit_s[count] - work.submit_s[0]
     span_s = work.submit_s[-1] - work.submit_s[0]
-    return count if quiet_s > max(2 * WEEK_DAYS * DAY_S, QUIET_SPAN * span_s) else 0
+    if quiet_s > max(2 * WEEK_DAYS * DAY_S, QUIET_SPAN * span_s):
+        return count
+    return 0
 
 
 def split(work: Workload, edges_s: Sequence[float]) -> list[range]:

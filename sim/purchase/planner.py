@@ -50,9 +50,13 @@ CURVE_POINTS_MAX = 500
 
 
 def plan_purchase(
-    scenario: Scenario, request: PurchaseRequest, failures: tuple[float, float] | None = None,
-    progress: Progress = lambda _text: None, *, on_share: Callable[[float], None] | None = None,
-) -> PurchasePlan:  # fmt: skip
+    scenario: Scenario,
+    request: PurchaseRequest,
+    failures: tuple[float, float] | None = None,
+    progress: Progress = lambda _text: None,
+    *,
+    on_share: Callable[[float], None] | None = None,
+) -> PurchasePlan:
     """Plan which nodes to add to the scenario's cluster.
 
     `failures` is each node's mean time between failures and mean repair time, in seconds. It applies to forecasts, but
@@ -346,7 +350,10 @@ class _Planner(Study):
         """Return the shortage that prevents the targets within the budget, or even with many nodes of each type."""
         if not self.request.targets or self.forecaster.get(history, chosen).is_confident:
             return None
-        fleets = [chosen] if self.choice.needed else [self.search.first_guess, *self.forecaster.tried(history)]
+        if self.choice.needed:
+            fleets = [chosen]
+        else:
+            fleets = [self.search.first_guess, *self.forecaster.tried(history)]
         largest = tuple(max(counts) for counts in zip(*fleets, strict=True))
         scenario = self.forecaster.bought(self.future, largest)[0].with_workload(history.draws[0].work)
         if not can_replay(scenario):
@@ -399,19 +406,32 @@ class _Planner(Study):
         hosts = self.today.hosts
         services = self.today.services
         bought = self.forecaster.bought(self.future, fleet)[0].with_workload(work)
-        left_out = bought.resolver().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
+        if bought.policy == AGENTS and can_replay(bought):
+            left_out = bought.resolver().refusals(work).total()
+        else:
+            left_out = 0
         assert self.today.cluster is not None
         nodes = {spec.name for spec in self.today.cluster.specs} | {
             replica.node for replica in services if replica.node
         }
         return Basis(
-            len(self.recorded.source.workload), work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
-            len(nodes), self.today.processors, sum(host.gpus for host in hosts), left_out, self.failures,
-            len(work) - len(self.recorded.source.workload), unknown_jobs(self.recorded.source), len(services),
-            len(retired_nodes(self.today, self.request.retire)), self.today.source.knows_memory,
-            describe_oversized(bought.source, bought.cluster.types) if left_out and bought.cluster else "",
-            self.recorded.source.bad.count,
-        )  # fmt: skip
+            jobs=len(self.recorded.source.workload),
+            span_s=work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
+            nodes=len(nodes),
+            cores=self.today.processors,
+            gpus=sum(host.gpus for host in hosts),
+            jobs_left_out=left_out,
+            failures=self.failures,
+            jobs_unserved=len(work) - len(self.recorded.source.workload),
+            jobs_unknown=unknown_jobs(self.recorded.source),
+            replicas=len(services),
+            nodes_retired=len(retired_nodes(self.today, self.request.retire)),
+            knows_memory=self.today.source.knows_memory,
+            left_out_example=describe_oversized(bought.source, bought.cluster.types)
+            if left_out and bought.cluster
+            else "",
+            bad_lines=self.recorded.source.bad.count,
+        )
 
     def _all_warnings(self) -> list[str]:
         warnings = list(self.warnings)
@@ -431,7 +451,9 @@ class _Planner(Study):
         if self.today.services:
             grows = "A service with one replica grows in size. The others get more replicas."
             notes.append(grows if request.service_growth else "Services do not grow. --service-growth changes this.")
-        return [*notes, *self._batch_assumptions()] if len(self.today.source.workload) else notes
+        if not len(self.today.source.workload):
+            return notes
+        return [*notes, *self._batch_assumptions()]
 
     def _batch_assumptions(self) -> list[str]:
         request = self.request

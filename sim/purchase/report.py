@@ -49,11 +49,18 @@ def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequenc
 def _order(plan: PurchasePlan) -> list[Part]:
     best = plan.recommendation
     rows: list[list[Any]] = [
-        [node.name, count, node.cpu_milli // 1000, f"{node.memory_bytes / 2**30:,.0f} GiB", node.gpus,
-         money(node.price), money(node.price * count)]
+        [
+            node.name,
+            count,
+            node.cpu_milli // 1000,
+            f"{node.memory_bytes / 2**30:,.0f} GiB",
+            node.gpus,
+            money(node.price),
+            money(node.price * count),
+        ]
         for node in (offer.node for offer in plan.request.offers)
         if (count := plan.recommendation.add.get(node.name))
-    ]  # fmt: skip
+    ]
     columns = ["nodes", "cores each", "memory each", "GPUs each", "price each", "price"]
     total = ["total", sum(best.add.values()), "", "", "", "", money(best.price)]
     if best.cost > best.price:
@@ -63,7 +70,9 @@ def _order(plan: PurchasePlan) -> list[Part]:
         for row, (offer, number) in zip(rows, bought, strict=True):
             row += [money(offer.running * number), money(offer.cost(years) * number)]
         total += [money(sum(offer.running * number for offer, number in bought)), money(best.cost)]
-    return [_table("Nodes to order", "", columns, [*rows, total])] if rows else []
+    if not rows:
+        return []
+    return [_table("Nodes to order", "", columns, [*rows, total])]
 
 
 def _chart(title: str, text: str, label: str, unit: str, series: Sequence[dict[str, Any]]) -> Part:

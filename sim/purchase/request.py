@@ -33,7 +33,9 @@ class WaitTarget(NamedTuple):
 
     @property
     def text(self) -> str:
-        return f"{self.partition}:{self.target.text}" if self.partition else self.target.text
+        if not self.partition:
+            return self.target.text
+        return f"{self.partition}:{self.target.text}"
 
     @property
     def label(self) -> str:
@@ -54,7 +56,9 @@ class WaitTarget(NamedTuple):
 
     def statistic(self, waits_s: Sequence[float]) -> float:
         name = self.target.figure.partition("_")[0]
-        return mean(waits_s) if name == "mean" else percentile(sorted(waits_s), 100 if name == "max" else int(name[1:]))
+        if name == "mean":
+            return mean(waits_s)
+        return percentile(sorted(waits_s), 100 if name == "max" else int(name[1:]))
 
     @property
     def key(self) -> str:

@@ -254,7 +254,9 @@ class PurchasePlan(Record):
         if not self.meets_targets and not proportional.forecast.score.met:
             return "That misses the targets."
         if proportional.add == self.recommendation.add:
-            return "The plan agrees." if self.meets_targets else "That does not reach the confidence either."
+            if self.meets_targets:
+                return "The plan agrees."
+            return "That does not reach the confidence either."
         if self.needed is not None or not self.has_goal:
             return "The plan follows the budget instead."
         if not self.is_feasible:
@@ -285,7 +287,8 @@ class PurchasePlan(Record):
         shares[max((CPU, MEMORY, GPUS), key=shares.__getitem__)] += (
             self.causes[RESERVATIONS] + self.causes[FRAGMENTATION]
         )
-        if (cause := max(shares, key=shares.__getitem__)) != CPU:
+        cause = max(shares, key=shares.__getitem__)
+        if cause != CPU:
             return cause
         loads = self.loads[0 if self.causes_are_recorded else 1]
         is_high = any(load.share >= HIGH_LOAD for load in loads if (load.kind, load.resource) == (BATCH, CPU))

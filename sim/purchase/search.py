@@ -49,9 +49,15 @@ class PurchaseSearch:
     """
 
     def __init__(
-        self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int, tolerance: float,
-        *, strands_jobs: bool,
-    ) -> None:  # fmt: skip
+        self,
+        forecaster: Forecaster,
+        request: PurchaseRequest,
+        cores: int,
+        replays_max: int,
+        tolerance: float,
+        *,
+        strands_jobs: bool,
+    ) -> None:
         self._strands_jobs = strands_jobs
         self._forecaster = forecaster
         self._request = request
@@ -65,22 +71,23 @@ class PurchaseSearch:
         """Return the best purchase. If none suffices, the confidence is dropped."""
         budget = self._request.budget
         fleet = closest = None
-        for criterion in (with_confidence, on_whole_history) if has_goal else ():
-            search = self._search_for(trial, criterion)
-            fleet = self._lowest(search)
-            if fleet is None:
-                continue
-            if not self._forecaster.get(trial, fleet).forecast.score.met:
-                closest = fleet
-                fleet = None
+        if has_goal:
+            for criterion in (with_confidence, on_whole_history):
+                search = self._search_for(trial, criterion)
+                fleet = self._lowest(search)
+                if fleet is None:
+                    continue
+                if not self._forecaster.get(trial, fleet).forecast.score.met:
+                    closest = fleet
+                    fleet = None
+                    break
+                if budget is None or search.cost(fleet) <= budget:
+                    return Choice(fleet, search.exhaustive)
+                search = self._search(trial, criterion)
+                best = search.best_within(budget)
+                if self._forecaster.get(trial, best).forecast.score.met:
+                    return Choice(best, search.exhaustive, fleet)
                 break
-            if budget is None or search.cost(fleet) <= budget:
-                return Choice(fleet, search.exhaustive)
-            search = self._search(trial, criterion)
-            best = search.best_within(budget)
-            if self._forecaster.get(trial, best).forecast.score.met:
-                return Choice(best, search.exhaustive, fleet)
-            break
         if budget is None:
             return Choice(None, closest=closest)
         search = self._search(trial, on_whole_history)

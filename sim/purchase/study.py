@@ -54,9 +54,14 @@ class Study:
     """
 
     def __init__(
-        self, scenario: Scenario, request: PurchaseRequest, failures: tuple[float, float] | None, meter: Meter,
-        *, compares_models: bool,
-    ) -> None:  # fmt: skip
+        self,
+        scenario: Scenario,
+        request: PurchaseRequest,
+        failures: tuple[float, float] | None,
+        meter: Meter,
+        *,
+        compares_models: bool,
+    ) -> None:
         self.recorded = _prepare(scenario, request)
         self.failures = failures
         work = with_unserved(self.recorded.source)
@@ -95,7 +100,14 @@ class Study:
 
         meter.begin_stage(0.5, steps=5 * len(self.nothing))
         self.forecaster = Forecaster(
-            self.request, self.metrics, self.expansion, self.recorded, ample, self.periods, failures, meter.step
+            request=self.request,
+            metrics=self.metrics,
+            expansion=self.expansion,
+            recorded=self.recorded,
+            ample=ample,
+            periods=self.periods,
+            failures=failures,
+            progress=meter.step,
         )
         replays = request.replays or max(REPLAYS_MIN, min(REPLAYS_MAX, JOB_REPLAYS // self.effort // self._draws))
         tolerance = 0.0 if self.is_thorough else LONG_TOLERANCE

@@ -63,7 +63,10 @@ def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
 def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
     unrunnable = forecast.score.unrunnable
     if not plan.basis.jobs:
-        text = f"no node has room for {plural(unrunnable, 'service replica')}" if unrunnable else "all services fit"
+        if unrunnable:
+            text = f"no node has room for {plural(unrunnable, 'service replica')}"
+        else:
+            text = "all services fit"
         return text + " while nodes are down" * (plan.basis.failures is not None)
     text = describe_waits(plan.metrics, forecast.waits_s)
     stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"
@@ -82,8 +85,13 @@ def describe_load(plan: PurchasePlan) -> str:
         if growth
     ]
     parts += [f"{request.service_growth:.0%} more resources for services"] * bool(request.service_growth)
-    text = f"{' and '.join(parts)} in {plural(request.months, 'month')}" if parts else "today's load"
-    return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
+    if parts:
+        text = f"{' and '.join(parts)} in {plural(request.months, 'month')}"
+    else:
+        text = "today's load"
+    if not request.retire:
+        return text
+    return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}"
 
 
 def _finding(plan: PurchasePlan) -> str:
@@ -344,7 +352,10 @@ def _cautions(plan: PurchasePlan) -> list[str]:
 def _basis(plan: PurchasePlan) -> list[str]:
     basis = plan.basis
     gpus = f" and {plural(basis.gpus, 'GPU')}" if basis.gpus else ""
-    where = f"that its {plural(basis.replicas, 'service replica')} do not use" if basis.replicas else "in total"
+    if basis.replicas:
+        where = f"that its {plural(basis.replicas, 'service replica')} do not use"
+    else:
+        where = "in total"
     cores = plural(basis.cores, "whole core" if basis.replicas else "core")
     lines = [f"Today's cluster has {plural(basis.nodes, 'node')} with {cores}{gpus} {where}."]
     if basis.jobs:
@@ -369,7 +380,10 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
     ):
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
     elif plan.model == PLAIN:
-        jobs = "past jobs of all partitions together" if plan.validation.partitions else "past jobs"
+        if plan.validation.partitions:
+            jobs = "past jobs of all partitions together"
+        else:
+            jobs = "past jobs"
         lines.append(f"The accuracy on {jobs} is {plan.validation.verdict}. {plan.validation.describe()}")
     else:
         method = "use a model that was fitted to the first half of the history"
@@ -411,7 +425,10 @@ def _spread(plan: PurchasePlan) -> list[str]:
 
 def _month(plan: PurchasePlan, month: int) -> str:
     """Return a time relative to the history, which may have ended long ago."""
-    end = f", whose last job is from {datetime.fromtimestamp(plan.end_unix_s, UTC):%B %Y}" if plan.end_unix_s else ""
+    if plan.end_unix_s:
+        end = f", whose last job is from {datetime.fromtimestamp(plan.end_unix_s, UTC):%B %Y}"
+    else:
+        end = ""
     return f"{plural(month, 'month')} after the end of the history{end}"
 
 
@@ -420,7 +437,10 @@ def _without_purchase(plan: PurchasePlan) -> list[str]:
     first = plan.first_miss_month
     last = max(plan.by_month)
     if first is not None:
-        when = f"first misses the targets {_month(plan, first)}" if first else "already misses the targets"
+        if first:
+            when = f"first misses the targets {_month(plan, first)}"
+        else:
+            when = "already misses the targets"
         lines.append(f"Over all periods together, today's cluster {when}.")
     elif plan.has_goal:
         until = f" until at least {_month(plan, last)}" if last else ""
@@ -429,14 +449,19 @@ def _without_purchase(plan: PurchasePlan) -> list[str]:
     if missed and first != 0 and plan.has_goal:
         lines.append(f"Today's cluster already misses the targets in {missed} of {len(plan.today.periods)} periods.")
     lines.append(f"With today's load, {_waits(plan, plan.today)}.")
-    return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
+    if not last:
+        return lines
+    return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."]
 
 
 def _causes(plan: PurchasePlan) -> list[str]:
     ranked = sorted(plan.causes.items(), key=lambda pair: -pair[1])
     shares = [f"{share:.0%}: {CAUSE_LABELS[name]}" for name, share in ranked if share >= NOTABLE_SHARE]
     is_for_cores = bool(plan.loads[0]) and plan.causes[CPU] >= plan.causes[FRAGMENTATION]
-    main = [MAIN_CAUSES[plan.main_cause]] if is_for_cores and plan.main_cause in MAIN_CAUSES else []
+    if is_for_cores and plan.main_cause in MAIN_CAUSES:
+        main = [MAIN_CAUSES[plan.main_cause]]
+    else:
+        main = []
     if plan.verdict == CANNOT_TELL and not _finding(plan):
         main = ["These shares are unreliable too. For example, the backlog after an outage counts as a shortage."]
     if plan.recorded and plan.recorded.rules.limits and plan.causes[UNEXPLAINED] >= NOTABLE_SHARE:
@@ -444,12 +469,16 @@ def _causes(plan: PurchasePlan) -> list[str]:
     waiting = f"the simulated waiting without a purchase, with {describe_load(plan)}"
     if plan.causes_are_recorded:
         waiting = f"all recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job"
-    return [f"These are shares of {waiting}.", *shares, *main] if shares else []
+    if not shares:
+        return []
+    return [f"These are shares of {waiting}.", *shares, *main]
 
 
 def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
     """Return a clause with the mean wait, if the plan has no targets and therefore also minimises that."""
-    return "" if plan.request.targets else f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
+    if plan.request.targets:
+        return ""
+    return f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
 
 
 def _free_changes(plan: PurchasePlan) -> list[str]:
@@ -457,7 +486,10 @@ def _free_changes(plan: PurchasePlan) -> list[str]:
     lines = []
     for change, forecast in plan.alternatives.items():
         if forecast.score.met if plan.request.targets else forecast.score <= plan.recommendation.forecast.score:
-            limit = ", but with less margin" if plan.margin and change not in plan.robust_alternatives else ""
+            if plan.margin and change not in plan.robust_alternatives:
+                limit = ", but with less margin"
+            else:
+                limit = ""
             lines.append(
                 f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{limit}."
             )

@@ -46,7 +46,9 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
     if len(place_services(Scenario(source, alone), requests := future.requests)[1]) < len(requests):
         return ""
     if not len(source.workload):
-        return f"Node type {offer.node.name} can hold no service replica and was not tried." if requests else ""
+        if not requests:
+            return ""
+        return f"Node type {offer.node.name} can hold no service replica and was not tried."
     work = source.workload
     shapes = Scenario(source, alone).queue().shapes
     partitions = {"", *offer.partitions}

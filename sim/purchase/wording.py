@@ -33,7 +33,9 @@ def describe_waits(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> s
 
 def describe_period(plan: PurchasePlan) -> str:
     days = plan.confidence.period_days
-    return "week" if days == 7 else f"period of {days} days" if days else "period like the history"
+    if days == 7:
+        return "week"
+    return f"period of {days} days" if days else "period like the history"
 
 
 def describe_chance(chances: Chances, chance: float) -> str:
@@ -41,4 +43,6 @@ def describe_chance(chances: Chances, chance: float) -> str:
     lowest, *_, highest = chances.table.chances
     if chance < lowest:
         return f"under {lowest:.0%}"
-    return f"{highest:.0%} or more" if chance >= highest else f"{int(round(100 * chance, 6))}%"
+    if chance >= highest:
+        return f"{highest:.0%} or more"
+    return f"{int(round(100 * chance, 6))}%"

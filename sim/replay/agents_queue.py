@@ -88,7 +88,18 @@ class AgentsQueue(JobResolver):
         self._changes = _changes_of(rules.outages)
         self._down: Counter[int] = Counter()
         self._reservation_change_s = self._next_reservation_change_s(0.0)
-        self._build(Shared(self.config, self._view, Timers(), 1, 1, self.policy, ActiveVersion()), pool=pool)
+        self._build(
+            Shared(
+                config=self.config,
+                view=self._view,
+                timers=Timers(),
+                number=1,
+                boot_epoch=1,
+                job_policy=self.policy,
+                version=ActiveVersion(),
+            ),
+            pool=pool,
+        )
 
     def _build(self, shared: Shared, *, pool: bool) -> None:
         """Assemble the components of a queue leader."""
@@ -107,13 +118,24 @@ class AgentsQueue(JobResolver):
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
         rooms = RoomHolds(shared, self._waitlist, plan, lambda _fx: None)
         self._pass = InstantPass(
-            shared, self._waitlist, plan, self._orders, holds, self._preemption, yields, rooms, lambda _fx, _entry: None
+            shared=shared,
+            waitlist=self._waitlist,
+            plan=plan,
+            directives=self._orders,
+            holds=holds,
+            preemption=self._preemption,
+            yields=yields,
+            rooms=rooms,
+            send_status=lambda _fx, _entry: None,
         )
 
     @property
     def name(self) -> str:
         """The label for the resulting schedule: the policy name and the number of failures and preemptions."""
-        notes = [f"{self.failures} failure{'s'[: self.failures != 1]}"] if self._rules.outages else []
+        if self._rules.outages:
+            notes = [f"{self.failures} failure{'s'[: self.failures != 1]}"]
+        else:
+            notes = []
         if times := self.preempted.total():
             notes.append(f"{times} preempted")
         return ", ".join(["fofoca", *notes])
@@ -199,7 +221,10 @@ class AgentsQueue(JobResolver):
     def _deferred_until_unix_s(self, now_s: float, resolved: ResolvedJob) -> float:
         if not self._has_reservations or self.config.queue_policy == "fcfs":
             return 0.0
-        spec = replace(resolved.spec, gang=Gang(nodes=resolved.nodes)) if resolved.nodes > 1 else resolved.spec
+        if resolved.nodes > 1:
+            spec = replace(resolved.spec, gang=Gang(nodes=resolved.nodes))
+        else:
+            spec = resolved.spec
         return deferred_until_unix_s(spec, self.policy, self._view, now_s)
 
     def _place_now(self, now_s: float, job: int, resolved: ResolvedJob) -> bool:
@@ -258,7 +283,15 @@ class AgentsQueue(JobResolver):
         spec = resolved.spec
         is_preemptible = self.policy.is_preemptible(spec)
         qos = spec.queueing.qos or DEFAULT_QOS
-        self._running[job] = RunningJob(number, now_s, nodes, spec.request, resolved.tier, qos, is_preemptible)
+        self._running[job] = RunningJob(
+            order=number,
+            since_s=now_s,
+            nodes=nodes,
+            share=spec.request,
+            tier=resolved.tier,
+            qos=qos,
+            is_preemptible=is_preemptible,
+        )
         self._licences.add(job, resolved.held, now_s + (spec.time_limit_s or 0.0))
         self._draw(resolved.held, 1)
         self._preemption.started(now_s)
@@ -377,5 +410,15 @@ def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:
     for number, host in enumerate(hosts, 1):
         view.set_membership(host.name, Membership.ALIVE, number)
         capacity = host.capacity + WHOLE
-        view.update_report(Report(host.name, number, 1, 1, capacity, capacity, labels=host.labels))
+        view.update_report(
+            Report(
+                node=host.name,
+                number=number,
+                boot_epoch=1,
+                sequence=1,
+                capacity=capacity,
+                allocatable=capacity,
+                labels=host.labels,
+            )
+        )
     return view

@@ -62,7 +62,17 @@ def replay_failing(
     complete = run.play(watch or (lambda _done, _now: True))
     name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
     starts = StartTimes(run.starts, run.first_starts)
-    return Schedule(workload, processors, name, clairvoyant, starts, run.now_s, complete, run.events, run.ran)
+    return Schedule(
+        workload=workload,
+        processors=processors,
+        policy=name,
+        clairvoyant=clairvoyant,
+        starts_s=starts,
+        until_s=run.now_s,
+        complete=complete,
+        events=run.events,
+        ran=run.ran,
+    )
 
 
 class _Run:

@@ -199,7 +199,8 @@ class FastQueue(JobResolver):
 
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
         cache_key = (need, estimate_s, details), self.shapes.share(need, details)
-        if (job := self._known.get(cache_key)) is None:
+        job = self._known.get(cache_key)
+        if job is None:
             job = self._known[cache_key] = super()._resolve(now_s, need, estimate_s, details)
         return job
 

@@ -136,7 +136,9 @@ class FreeIndex:
                 if free_memory >= memory and free_cpu >= cpu:
                     best = entry
                     break
-        return NodeFit(best[1], best[0] - needed, group.cpu * whole_memory) if best is not NOTHING else None
+        if best is NOTHING:
+            return None
+        return NodeFit(best[1], best[0] - needed, group.cpu * whole_memory)
 
     def _emptiest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         needed = cpu * group.memory + memory * group.cpu
@@ -150,7 +152,9 @@ class FreeIndex:
                 free_cpu, free_memory = free[node]
                 if free_cpu >= cpu and free_memory >= memory and (best is None or (-key, node) < (-best[0], best[1])):
                     best = (key, node)
-        return NodeFit(best[1], best[0] - needed, group.cpu * group.memory) if best else None
+        if not best:
+            return None
+        return NodeFit(best[1], best[0] - needed, group.cpu * group.memory)
 
 
 def _compare_remaining(first: NodeFit, second: NodeFit) -> int:

@@ -72,11 +72,12 @@ class InstantOrders(PlacementDirectives):
 
     def expire(self, number: int) -> Directive | None:
         order = self._directives.pop(number, None)
-        for node in order.placements if order is not None else ():
-            self._view.release(claim_key(0, number, node))
-            self._running[node] -= 1
-            if not self._running[node]:
-                self._view.release(node)
+        if order is not None:
+            for node in order.placements:
+                self._view.release(claim_key(0, number, node))
+                self._running[node] -= 1
+                if not self._running[node]:
+                    self._view.release(node)
         return order
 
 

@@ -119,7 +119,15 @@ class JobResolver:
             return reason.text
         billing = nodes * billing_milli(settings, spec.queueing.partition, spec.request) / 1000
         return ResolvedJob(
-            spec, owner, account, draws, held, billing, nodes, self.policy.tier(spec), requirements(spec)
+            spec=spec,
+            owner=owner,
+            account=account,
+            draws=draws,
+            held=held,
+            billing=billing,
+            nodes=nodes,
+            tier=self.policy.tier(spec),
+            constraints=requirements(spec),
         )
 
 

@@ -47,7 +47,9 @@ class Host(NamedTuple):
 
 
 def _gpu_resources(count: int, models: Sequence[str]) -> tuple[tuple[str, int], ...]:
-    return ((GPU, count), *((f"{GPU}:{model}", count) for model in models)) if count else ()
+    if not count:
+        return ()
+    return ((GPU, count), *((f"{GPU}:{model}", count) for model in models))
 
 
 class JobShapes:
@@ -71,7 +73,10 @@ class JobShapes:
         if not nodes:
             return None
         account = details.account if self._settings.get(Account, details.account) else ""
-        qos = details.qos.lower() if details.qos and not self._settings.get(Qos, details.qos) else details.qos
+        if details.qos and not self._settings.get(Qos, details.qos):
+            qos = details.qos.lower()
+        else:
+            qos = details.qos
         qos = qos if qos == DEFAULT_QOS or self._settings.get(Qos, qos) else ""
         licences = {name: ceil(count / nodes) for name, count in details.licences if self._settings.get(Licence, name)}
         return JobSpec(
@@ -88,14 +93,20 @@ class JobShapes:
 
         A slight overrun of the partition's maximum is treated as a request for that maximum.
         """
-        max_s = self._partitions[partition].time_limit_max_s if partition in self._partitions else None
-        return max_s if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S else estimate_s
+        if partition in self._partitions:
+            max_s = self._partitions[partition].time_limit_max_s
+        else:
+            max_s = None
+        if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S:
+            return max_s
+        return estimate_s
 
     def share(self, need: int, details: Details) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         partition = (details.partition or self._default) if self._partitions else ""
         key = partition, need, details.nodes, details.memory_mib, details.gpus, details.gpu_model, details.cpu_milli
-        if (known := self._shares.get(key)) is None:
+        known = self._shares.get(key)
+        if known is None:
             known = self._shares[key] = self._split(need, details, self._partition_capacities(partition))
         return known
 

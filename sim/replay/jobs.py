@@ -91,7 +91,16 @@ def replay_jobs(
         for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
         policy = planner.name
-    return Schedule(workload, processors, policy, clairvoyant, StartTimes(starts, first), now_s, complete, events)
+    return Schedule(
+        workload=workload,
+        processors=processors,
+        policy=policy,
+        clairvoyant=clairvoyant,
+        starts_s=StartTimes(starts, first),
+        until_s=now_s,
+        complete=complete,
+        events=events,
+    )
 
 
 def agents_queue(workload: Workload, processors: int) -> AgentsQueue:
@@ -154,7 +163,8 @@ def _play(
             started = planner.woken(now_s)
         if started:
             for job in started:
-                if (earlier_s := starts[job]) is not None:
+                earlier_s = starts[job]
+                if earlier_s is not None:
                     first.setdefault(job, earlier_s)
                 starts[job] = now_s
                 heappush(ends, (now_s + run_s[job], started_count, job))

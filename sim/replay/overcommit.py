@@ -144,9 +144,16 @@ def overcommit(
 
 
 def fill(
-    specs: Sequence[NodeSpec], source: Recordings, until_s: float, policy: str, ratios: Ratios = NO_OVERCOMMIT,
-    usage: Usage | None = None, seed: int = 0, watch: Watch | None = None, landed: bool = False,
-) -> OvercommitResult:  # fmt: skip
+    specs: Sequence[NodeSpec],
+    source: Recordings,
+    until_s: float,
+    policy: str,
+    ratios: Ratios = NO_OVERCOMMIT,
+    usage: Usage | None = None,
+    seed: int = 0,
+    watch: Watch | None = None,
+    landed: bool = False,
+) -> OvercommitResult:
     """Keep the nodes as full as they permit from time 0 until `until_s`.
 
     Raises BadValue if the policy is unknown or a ratio is out of range.
@@ -601,4 +608,12 @@ class _Run:
         shares = [
             area / span_s / whole if span_s and whole else 0.0 for area, whole in zip(meter.areas, wholes, strict=True)
         ]
-        return NodeUse(spec.name, shares[0], shares[1], shares[2], shares[3], meter.kills, shares[4])
+        return NodeUse(
+            name=spec.name,
+            cpu_committed=shares[0],
+            cpu_used=shares[1],
+            memory_committed=shares[2],
+            memory_used=shares[3],
+            oom_kills=meter.kills,
+            cpu_over=shares[4],
+        )

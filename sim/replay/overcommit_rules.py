@@ -200,8 +200,9 @@ class NodeLimits:
     def learn(self, step: int, used: Mapping[int, tuple[float, float]]) -> None:
         """Record each task's usage during a step, as (millicores, MiB)."""
         if self._learns:
-            self.agent.learn(step, {task: Use(cpu / 1000, mib * MIB) for task, (cpu, mib) in used.items()},
-                              self._allocatable)  # fmt: skip
+            self.agent.learn(
+                step, {task: Use(cpu / 1000, mib * MIB) for task, (cpu, mib) in used.items()}, self._allocatable
+            )
         for index, tally in enumerate((self._cpu, self._memory)):
             if tally is not None:
                 tally.learn({task: both[index] for task, both in used.items()})
@@ -242,8 +243,12 @@ class UsageGossip:
 
 
 def _permille(amount: Amount) -> int | None:
-    return None if amount == AUTO else round(amount * 1000) if isinstance(amount, float) else 1000
+    if amount == AUTO:
+        return None
+    return round(amount * 1000) if isinstance(amount, float) else 1000
 
 
 def _tally(amount: Amount) -> Tally | None:
-    return Tally(make_rules(amount)) if isinstance(amount, str) and amount != AUTO else None
+    if isinstance(amount, str) and amount != AUTO:
+        return Tally(make_rules(amount))
+    return None

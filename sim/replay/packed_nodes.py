@@ -129,7 +129,8 @@ class PackedNodes:
         times = {}
         for index in self.members[partition]:
             known = self._known_times[index]
-            if (time_s := known.get(amount)) is None:
+            time_s = known.get(amount)
+            if time_s is None:
                 time_s = known[amount] = self.earliest_s(index, amount, mask)
             times[index] = time_s
         return times

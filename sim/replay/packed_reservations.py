@@ -31,7 +31,8 @@ class PackedReservation:
 
     def update_times(self, changed: Iterable[int]) -> None:
         for index in changed:
-            if (old_s := self._times.get(index)) is not None:
+            old_s = self._times.get(index)
+            if old_s is not None:
                 new_s = self._times[index] = self._nodes.earliest_s(index, self.amount, self._mask)
                 if (new_s <= self.shadow_s or old_s <= self.shadow_s) and (new_s != old_s or self._ahead):
                     self.is_stale = True

@@ -103,7 +103,8 @@ class InstantPreemption(PreemptionPlanner):
         """
         selected: dict[int, None] = {}
         for job, ready in self._begun:
-            if (preemption := self._preemptions.get(job)) is None:
+            preemption = self._preemptions.get(job)
+            if preemption is None:
                 continue
             for name in [name for name, must_preempt in preemption.nodes.items() if must_preempt]:
                 victims = self._victims(name, preemption.amounts[name], ready.get(name, []), selected)

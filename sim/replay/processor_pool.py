@@ -87,7 +87,8 @@ class PoolPlan(BackfillPlan):
                 if reservation.rank < queued.rank and reservation.job != queued.job:
                     held += reservation.amount.cpu_milli
                     shadow_s, surplus = self._pool.after(node, held)
-                    available = min(available, surplus) if end_s > shadow_s else available
+                    if end_s > shadow_s:
+                        available = min(available, surplus)
             if amount.cpu_milli <= available and fits(amount, node.free):
                 return {node.name: amount}
         return {}

@@ -154,9 +154,13 @@ def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, s
 
 
 def place(
-    specs: Sequence[NodeSpec], arrivals: Sequence[Demand], policy: str, seed: int = 0, watch: Watch | None = None,
+    specs: Sequence[NodeSpec],
+    arrivals: Sequence[Demand],
+    policy: str,
+    seed: int = 0,
+    watch: Watch | None = None,
     landed: bool = False,
-) -> PlacementOutcome:  # fmt: skip
+) -> PlacementOutcome:
     """Place the tasks in order. The tasks never leave.
 
     `watch(arrived, time)` is called periodically, and the replay stops if it returns False. With `landed`, the outcome
@@ -168,9 +172,13 @@ def place(
 
 
 def visit(
-    specs: Sequence[NodeSpec], visits: Sequence[Visit], policy: str, seed: int = 0, watch: Watch | None = None,
+    specs: Sequence[NodeSpec],
+    visits: Sequence[Visit],
+    policy: str,
+    seed: int = 0,
+    watch: Watch | None = None,
     landed: bool = False,
-) -> PlacementOutcome:  # fmt: skip
+) -> PlacementOutcome:
     """Replay tasks that arrive and leave.
 
     `visits` must be sorted by arrival. The other parameters are as for `place`.
@@ -329,7 +337,9 @@ def _used_gpu(node: Node) -> int:
 def _fill(node: Node, has_gpus: bool) -> float:
     if has_gpus and node.spec.gpus:
         return _used_gpu(node) / (node.spec.gpus * WHOLE_MILLI)
-    return 1 - node.cpu_milli / node.spec.cpu_milli if node.spec.cpu_milli else 0.0
+    if not node.spec.cpu_milli:
+        return 0.0
+    return 1 - node.cpu_milli / node.spec.cpu_milli
 
 
 def _allocated(nodes: list[Node]) -> Allocated:

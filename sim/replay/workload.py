@@ -111,7 +111,9 @@ class Workload:
 
     def details_of(self, job: int) -> Details:
         """Return the details of the job at an index. Without details, users are named after their numbers."""
-        return self.details[job] if self.details else Details(f"u{self.users[job]}")
+        if self.details:
+            return self.details[job]
+        return Details(f"u{self.users[job]}")
 
     def recorded_runs(self) -> list[tuple[float, float, int]]:
         """Return (start, end, processors) for each job that has a recorded start."""
@@ -181,7 +183,10 @@ def _size(rng: random.Random, processors: int) -> int:
     high = math.log2(processors)
     low = min(SIZE_LOW, high)
     middle = max(low, high - SIZE_MIDDLE_BELOW_HIGH)
-    log_size = rng.uniform(low, middle) if rng.random() < SIZE_LOW_SHARE else rng.uniform(middle, high)
+    if rng.random() < SIZE_LOW_SHARE:
+        log_size = rng.uniform(low, middle)
+    else:
+        log_size = rng.uniform(middle, high)
     if rng.random() < POWER_OF_TWO_SHARE:
         log_size = int(log_size + 0.5)
     return max(1, min(processors, int(2**log_size + 0.5)))
@@ -233,7 +238,9 @@ def day_weights() -> list[float]:
 def _estimate_s(rng: random.Random, run_s: int) -> int:
     wanted = run_s * rng.uniform(1, 5)
     index = bisect_left(ROUND_ESTIMATES_S, wanted)
-    return ROUND_ESTIMATES_S[index] if index < len(ROUND_ESTIMATES_S) else math.ceil(wanted)
+    if index < len(ROUND_ESTIMATES_S):
+        return ROUND_ESTIMATES_S[index]
+    return math.ceil(wanted)
 
 
 # --- Services

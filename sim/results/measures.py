@@ -143,7 +143,9 @@ def mean(values: Sequence[float]) -> float:
 
 def percentile(ascending: Sequence[float], percent: float) -> float:
     """Return the nearest-rank percentile of sorted values, or 0 for an empty sequence."""
-    return ascending[max(0, ceil(len(ascending) * percent / 100) - 1)] if ascending else 0
+    if not ascending:
+        return 0
+    return ascending[max(0, ceil(len(ascending) * percent / 100) - 1)]
 
 
 def format_wait(seconds: float) -> str:
@@ -164,7 +166,9 @@ def _fairness(owners: Sequence[int], slowdowns: list[float]) -> tuple[int, float
 
 def jain(values: Sequence[float]) -> float:
     """Return Jain's fairness index of positive values, or 1 for an empty sequence."""
-    return fsum(values) ** 2 / (len(values) * fsum([value * value for value in values])) if values else 1.0
+    if not values:
+        return 1.0
+    return fsum(values) ** 2 / (len(values) * fsum([value * value for value in values]))
 
 
 def write_csv(out: IO[str], schedule: Schedule) -> None:

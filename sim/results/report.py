@@ -48,9 +48,7 @@ ROWS: Rows = {
 }
 
 
-def page(
-    title: str, about: str, parts: Iterable[Part], notes: Sequence[str] = (), begin_unix_s: float = 0.0
-) -> str:  # fmt: skip
+def page(title: str, about: str, parts: Iterable[Part], notes: Sequence[str] = (), begin_unix_s: float = 0.0) -> str:
     """Render a report page.
 
     `notes` lists assumptions about the input and the data that was skipped. `begin_unix_s` is the time at which the run
@@ -65,9 +63,13 @@ def page(
 
 
 def batch_report(
-    schedules: Sequence[Schedule], title: str, notes: Sequence[str] = (), waits: Sequence[Part] = (),
-    begin_unix_s: float = 0.0, answers: Sequence[tuple[str, str]] = (),
-) -> str:  # fmt: skip
+    schedules: Sequence[Schedule],
+    title: str,
+    notes: Sequence[str] = (),
+    waits: Sequence[Part] = (),
+    begin_unix_s: float = 0.0,
+    answers: Sequence[tuple[str, str]] = (),
+) -> str:
     """Return an HTML report that compares several schedules of one trace.
 
     `answers` holds (question, answer) pairs that replace the default summary of wait times. If it is given,
@@ -78,8 +80,10 @@ def batch_report(
     summaries = [summarise(schedule) for schedule in schedules]
     about = f"{len(schedules[0].workload):,} jobs on {processors:,} processors; {', '.join(names)}"
     timelines = [timeline(schedule) for schedule in schedules]
-    busy = [[(step.time_s, step.busy / schedule.processors) for step in steps]
-            for schedule, steps in zip(schedules, timelines, strict=True)]  # fmt: skip
+    busy = [
+        [(step.time_s, step.busy / schedule.processors) for step in steps]
+        for schedule, steps in zip(schedules, timelines, strict=True)
+    ]
     queue = [[(step.time_s, step.waiting) for step in steps] for steps in timelines]
     ended = [list(outcomes(schedule)) for schedule in schedules]
     waited = [_quantiles([job.wait_s for job in jobs]) for jobs in ended]
@@ -92,10 +96,28 @@ def batch_report(
             {"kind": "answers", "pairs": answers} if answers else _wait_summary(names, summaries),
             *waits,
             _table(names, summaries, ROWS),
-            _plot("Utilisation", "time", "moment", "share", names, busy, top=1),
-            _plot("Jobs waiting", "time", "moment", "number", names, queue),
-            _plot("Wait time: cumulative fraction of jobs", "wait", "seconds", "share", names, waited, 1, 1),
-            _plot("Bounded slowdown: cumulative fraction of jobs", "", "number", "share", names, slowdowns, 1, low=1),
+            _plot(title="Utilisation", label="time", x_unit="moment", y_unit="share", names=names, series=busy, top=1),
+            _plot(title="Jobs waiting", label="time", x_unit="moment", y_unit="number", names=names, series=queue),
+            _plot(
+                title="Wait time: cumulative fraction of jobs",
+                label="wait",
+                x_unit="seconds",
+                y_unit="share",
+                names=names,
+                series=waited,
+                top=1,
+                low=1,
+            ),
+            _plot(
+                title="Bounded slowdown: cumulative fraction of jobs",
+                label="",
+                x_unit="number",
+                y_unit="share",
+                names=names,
+                series=slowdowns,
+                top=1,
+                low=1,
+            ),
             *_grids(names[:shown], schedules[:shown], ended[:shown]),
             *(_gantt_chart(name, jobs, processors) for name, jobs in zip(names[:shown], ended, strict=False) if jobs),
         ],
@@ -113,7 +135,10 @@ def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
         f"{summary.utilisation:.0%}."
         for name, summary in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
     ]
-    question = f"How long do {jobs}?" if len(names) == 1 else f"Under which policy do {jobs} least?"
+    if len(names) == 1:
+        question = f"How long do {jobs}?"
+    else:
+        question = f"Under which policy do {jobs} least?"
     return {"kind": "answers", "pairs": [[question, "\n".join(lines)]]}
 
 
@@ -140,7 +165,9 @@ def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = 
         for run in runs
     ]
     axis, unit = ("time", "seconds") if runs[0].timed else ("total demand, relative to capacity", "share")
-    plot = _plot("Allocation as tasks arrive", axis, unit, "share", names, curves, top=1)
+    plot = _plot(
+        title="Allocation as tasks arrive", label=axis, x_unit=unit, y_unit="share", names=names, series=curves, top=1
+    )
     return page(title, about, [_table(names, runs, PLACED_ROWS), plot, *heats], notes)
 
 
@@ -180,7 +207,7 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
     plots = []
     for field, text in parts.items():
         curves = [[(point.time_s, getattr(point, field)) for point in run.curve] for run in runs]
-        plots.append(_plot(text, "time", "seconds", "share", names, curves))
+        plots.append(_plot(title=text, label="time", x_unit="seconds", y_unit="share", names=names, series=curves))
     heats = [
         _heat_map(
             f"Mean memory usage per node ({name})",
@@ -194,7 +221,9 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
 
 
 def _ratio_text(resource: str, ratio: Amount) -> str:
-    return f"{resource} {ratio}" if isinstance(ratio, str) else f"{resource} x {ratio:g}"
+    if isinstance(ratio, str):
+        return f"{resource} {ratio}"
+    return f"{resource} x {ratio:g}"
 
 
 def _use_text(node: NodeUse) -> str:
@@ -209,7 +238,10 @@ def _heat_map(title: str, cells: Sequence[tuple[str, float]]) -> Part:
         (text if "\n" in text else f"{text}: {share:.0%}", round(min(1.0, share), 3))
         for text, share in cells[:NODES_SHOWN]
     ]
-    truncation_note = f" Showing the first {NODES_SHOWN:,} of {len(cells):,} nodes." if len(cells) > NODES_SHOWN else ""
+    if len(cells) > NODES_SHOWN:
+        truncation_note = f" Showing the first {NODES_SHOWN:,} of {len(cells):,} nodes."
+    else:
+        truncation_note = ""
     return {"kind": "heat", "title": title, "text": f"Darker cells are fuller.{truncation_note}", "cells": shown}
 
 
@@ -234,7 +266,9 @@ def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list
 
 
 def _name(schedule: Schedule) -> str:
-    return f"{schedule.policy}, clairvoyant" if schedule.clairvoyant else schedule.policy
+    if not schedule.clairvoyant:
+        return schedule.policy
+    return f"{schedule.policy}, clairvoyant"
 
 
 def _table(names: list[str], runs: Sequence[object], fields: Rows) -> Part:
@@ -246,9 +280,15 @@ def _table(names: list[str], runs: Sequence[object], fields: Rows) -> Part:
 
 
 def _plot(
-    title: str, label: str, x_unit: str, y_unit: str, names: list[str], series: Sequence[Sequence[tuple[float, float]]],
-    top: float = 0, low: float = 0,
-) -> Part:  # fmt: skip
+    title: str,
+    label: str,
+    x_unit: str,
+    y_unit: str,
+    names: list[str],
+    series: Sequence[Sequence[tuple[float, float]]],
+    top: float = 0,
+    low: float = 0,
+) -> Part:
     return {
         "kind": "plot",
         "title": title,
@@ -263,7 +303,10 @@ def _quantiles(values: list[float]) -> list[tuple[float, float]]:
     """Return points of the empirical distribution function, as (value, cumulative fraction), at `QUANTILES` steps."""
     values.sort()
     count = len(values)
-    indexes = sorted({(count - 1) * step // QUANTILES for step in range(QUANTILES + 1)}) if values else []
+    if values:
+        indexes = sorted({(count - 1) * step // QUANTILES for step in range(QUANTILES + 1)})
+    else:
+        indexes = []
     return [(values[index], (index + 1) / count) for index in indexes]
 
 
@@ -280,9 +323,14 @@ def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     bars = [bar for job, pieces in assign_processors(shown, processors) for bar in _bars(job, pieces)]
     text = "The period around the job with the longest wait."
     return {
-        "kind": "gantt", "title": f"Job placement ({name})", "text": text,
-        "start": start, "end": end, "height": processors, "bars": bars,
-    }  # fmt: skip
+        "kind": "gantt",
+        "title": f"Job placement ({name})",
+        "text": text,
+        "start": start,
+        "end": end,
+        "height": processors,
+        "bars": bars,
+    }
 
 
 def _bars(job: Outcome, pieces: list[tuple[int, int]]) -> list[tuple[Any, ...]]:

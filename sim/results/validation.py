@@ -51,7 +51,9 @@ class Validation(NamedTuple):
     def verdict(self) -> str:
         if not self.jobs:
             return UNKNOWN
-        return GOOD if self.error <= GOOD_FACTOR else ROUGH if self.error <= ROUGH_FACTOR else UNRELIABLE
+        if self.error <= GOOD_FACTOR:
+            return GOOD
+        return ROUGH if self.error <= ROUGH_FACTOR else UNRELIABLE
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary. Waits are null if none were recorded."""
@@ -65,9 +67,10 @@ class Validation(NamedTuple):
             return MEANINGS[UNKNOWN]
         recorded = format_wait(self.recorded_mean_wait_s)
         replayed = format_wait(self.replayed_mean_wait_s)
-        bias = (
-            "" if self.verdict == GOOD else f" The replay is too {'optimistic' if self.ratio < 1 else 'pessimistic'}."
-        )
+        if self.verdict == GOOD:
+            bias = ""
+        else:
+            bias = f" The replay is too {'optimistic' if self.ratio < 1 else 'pessimistic'}."
         return f"The recorded mean wait is {recorded}, and the replay gives {replayed}.{bias} {MEANINGS[self.verdict]}"
 
     def lines(self) -> list[str]:
@@ -78,7 +81,9 @@ class Validation(NamedTuple):
             for name, validation in self.partitions[:PARTITIONS_SHOWN]
             if len(self.partitions) > 1
         ]
-        return [f"validation: {self.verdict}. {self.describe()}", *partitions] if self.jobs else []
+        if not self.jobs:
+            return []
+        return [f"validation: {self.verdict}. {self.describe()}", *partitions]
 
 
 def validate(schedule: Schedule) -> Validation:

@@ -122,9 +122,9 @@ def _compare_waits(now: Waits, then: Waits) -> str:
     after = format_wait(then.mean_s)
     if before == after:
         return f"as long as now ({before})"
-    return (
-        f"about as long as now ({after} instead of {before})" if _is_same(now, then) else f"{after} instead of {before}"
-    )
+    if _is_same(now, then):
+        return f"about as long as now ({after} instead of {before})"
+    return f"{after} instead of {before}"
 
 
 def _is_same(now: Waits, then: Waits) -> bool:

@@ -97,9 +97,16 @@ class RowBuilder:
         self._count = 0
 
     def make(
-        self, job: str, details: Details, submit_s: int, start_s: int | None, run_s: int, limit_s: int, need: int,
+        self,
+        job: str,
+        details: Details,
+        submit_s: int,
+        start_s: int | None,
+        run_s: int,
+        limit_s: int,
+        need: int,
         eligible_s: int | None = None,
-    ) -> TraceRow:  # fmt: skip
+    ) -> TraceRow:
         """Build the row of a job that ran.
 
         The estimate is `limit_s` (0 if there is no limit) or the run time, whichever is longer.
@@ -108,9 +115,23 @@ class RowBuilder:
         self._count += 1
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)
-        parsed_job = Job(int(number[0]) if number else self._count, submit_s, run_s, max(limit_s, run_s), need, owner)
+        parsed_job = Job(
+            id=int(number[0]) if number else self._count,
+            submit_s=submit_s,
+            run_s=run_s,
+            estimate_s=max(limit_s, run_s),
+            need=need,
+            user=owner,
+        )
         held_s = max(0, min(eligible_s, start_s or eligible_s) - submit_s) if eligible_s else 0
-        return TraceRow(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details, held_s)
+        return TraceRow(
+            job=parsed_job,
+            key=(job, submit_s, start_s),
+            start_s=start_s,
+            estimated=limit_s > 0,
+            details=details,
+            held_s=held_s,
+        )
 
 
 def in_job_order(rows: Iterable[TraceRow]) -> list[TraceRow]:

@@ -78,9 +78,26 @@ def add_record(records: JobRecords, line: str) -> None:
     account = next((name for name in (record.project, record.account) if name not in ("NONE", "sge")), "")
     memory_mib = _memory_mib(requests, record.slots, findings)
     nodes = _node_count(record, findings)
-    details = Details(record.owner, account, record.qname, memory_mib, _gpus(requests, findings), nodes)
+    details = Details(
+        user=record.owner,
+        account=account,
+        partition=record.qname,
+        memory_mib=memory_mib,
+        gpus=_gpus(requests, findings),
+        nodes=nodes,
+    )
     job = f"{record.job_number}.{record.task_number}"
-    records.add(JobRecord(job, details, record.slots, _limit_s(requests), submit_s, start_s, end_s))
+    records.add(
+        JobRecord(
+            job=job,
+            details=details,
+            need=record.slots,
+            limit_s=_limit_s(requests),
+            submit_s=submit_s,
+            start_s=start_s,
+            end_s=end_s,
+        )
+    )
 
 
 def _parse_json(line: str) -> _Record:

@@ -152,7 +152,9 @@ def _time(unix_s: float) -> object:
 
 
 def _run_s(task: EndedTask) -> float:
-    return round(max(0.0, task.ended_unix_s - task.started_unix_s), 3) if task.started_unix_s else 0.0
+    if not task.started_unix_s:
+        return 0.0
+    return round(max(0.0, task.ended_unix_s - task.started_unix_s), 3)
 
 
 def _is_batch(task: EndedTask) -> bool:

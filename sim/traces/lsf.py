@@ -41,15 +41,32 @@ def add_record(records: JobRecords, line: str) -> None:
         raise ValueError(str(error)) from None
     hosts = REQUESTED_HOSTS + 1 + int(fields[REQUESTED_HOSTS])
     status = hosts + 1 + int(fields[hosts])
-    job = f"{fields[JOB]}[{fields[status + INDEX]}]" if len(fields) > status + INDEX else fields[JOB]
+    if len(fields) > status + INDEX:
+        job = f"{fields[JOB]}[{fields[status + INDEX]}]"
+    else:
+        job = fields[JOB]
     project = fields[status + PROJECT] if len(fields) > status + PROJECT else ""
     need = max(int(fields[PROCESSORS]), int(fields[hosts]))
     nodes = len({host.rpartition("*")[2] for host in fields[hosts + 1 : status]})
     limit_s, effective = _limit_and_requirement(fields[status + OPTIONS :])
     memory_mib, gpus = _reserved(records.findings, effective or fields[REQUIREMENT], need, max(1, nodes))
-    details = Details(fields[USER], project, fields[QUEUE], memory_mib, gpus, nodes)
+    details = Details(
+        user=fields[USER], account=project, partition=fields[QUEUE], memory_mib=memory_mib, gpus=gpus, nodes=nodes
+    )
     submit_s, start_s, end_s, begin_s = (int(fields[index]) for index in (SUBMIT, START, END, BEGIN))
-    records.add(JobRecord(job, details, need, limit_s, submit_s, start_s, end_s, begin_s, bool(fields[DEPENDENCY])))
+    records.add(
+        JobRecord(
+            job=job,
+            details=details,
+            need=need,
+            limit_s=limit_s,
+            submit_s=submit_s,
+            start_s=start_s,
+            end_s=end_s,
+            eligible_s=begin_s,
+            is_held=bool(fields[DEPENDENCY]),
+        )
+    )
 
 
 def _reserved(findings: Findings, requirement: str, tasks: int, nodes: int) -> tuple[int, int]:

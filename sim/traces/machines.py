@@ -52,8 +52,9 @@ def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
         except BadTrace as error:
             findings.add(index, f"{path.name}: {error.why}", bool(machines))
             continue
-        for assumption in () if findings.assumed else file_findings.assumed:  # Other files would repeat them.
-            findings.assume(assumption, path.name)
+        if not findings.assumed:
+            for assumption in file_findings.assumed:  # Other files would repeat them.
+                findings.assume(assumption, path.name)
         if machine is None:
             findings.leave_out("no cores or no memory")
             continue

@@ -261,8 +261,11 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
 def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldReaders]]:
     """Open the table, and yield it together with the readers for the mapped columns."""
     columns = {name: getattr(mapping, name) for name in (*UNITS, "event", "keep") if getattr(mapping, name) is not None}
-    without_unit = [f"{name} ({next(iter(UNITS[name]))})" for name, column in columns.items()
-              if len(UNITS.get(name, "")) > 1 and not column.unit and not getattr(column, "form", "")]  # fmt: skip
+    without_unit = [
+        f"{name} ({next(iter(UNITS[name]))})"
+        for name, column in columns.items()
+        if len(UNITS.get(name, "")) > 1 and not column.unit and not getattr(column, "form", "")
+    ]
     if without_unit:
         findings.assume(f"the mapping has no unit for these columns, so the defaults apply: {', '.join(without_unit)}")
     wanted = [*(column.column for column in columns.values()), *mapping.id, *mapping.alike]
@@ -396,8 +399,9 @@ class _FieldReaders:
         """Return the task's mean CPU and memory usage as fractions of its request. A missing value counts as 1."""
         shares = []
         for name, read, requested in (
-            ("cpu_used", self.cpu_used, demand.cpu_milli), ("memory_used", self.memory_used, demand.memory_mib)
-        ):  # fmt: skip
+            ("cpu_used", self.cpu_used, demand.cpu_milli),
+            ("memory_used", self.memory_used, demand.memory_mib),
+        ):
             amount = read(row) if read else inf
             unit = self.units.get(name, "")
             if unit == CORE_S:
@@ -609,7 +613,10 @@ class _JobParser:
         estimate_s = values.estimate(row) if values.estimate else inf
         estimated = 0 < estimate_s < inf
         index = values.user
-        user = self._users.setdefault(row[index].strip(), len(self._users) + 1) if index is not None else -1
+        if index is not None:
+            user = self._users.setdefault(row[index].strip(), len(self._users) + 1)
+        else:
+            user = -1
         self._count += 1
         job = Job(self._count, submit_s, run_s, max(estimate_s, run_s) if estimated else run_s, need, user)
         began_s = start_s if isfinite(start_s) else None

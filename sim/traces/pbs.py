@@ -93,7 +93,17 @@ def _request(job: str, pairs: Mapping[str, str], submit_s: int) -> JobRecord:
     gpus = int(pairs.get("Resource_List.ngpus") or 0) or _slots(pairs.get("exec_gpus", ""))
     details = Details(*owner, _memory_mib(pairs, need), gpus or _torque_total(pairs, _TORQUE_GPUS, 0), nodes)
     eligible = pairs.get("etime")
-    return JobRecord(job, details, need, limit_s, submit_s, 0, 0, int(eligible or 0), eligible == "0").checked()
+    return JobRecord(
+        job=job,
+        details=details,
+        need=need,
+        limit_s=limit_s,
+        submit_s=submit_s,
+        start_s=0,
+        end_s=0,
+        eligible_s=int(eligible or 0),
+        is_held=eligible == "0",
+    ).checked()
 
 
 def _slots(hosts: str) -> int:

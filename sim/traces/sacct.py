@@ -301,11 +301,20 @@ class _Reader:
         if left_s is None or left_s - ready_s >= GAVE_UP_S:
             limit_s = self._limit_s(self._cell(row, "limit"))
             count = _element_count(self._cell(row, "name"))
-            job = Unserved(ready_s, limit_s, need, self._details(row, need), count, left_s and left_s - ready_s)
+            job = Unserved(
+                submit_s=ready_s,
+                limit_s=limit_s,
+                need=need,
+                details=self._details(row, need),
+                count_of_jobs=count,
+                waited_s=left_s and left_s - ready_s,
+            )
             self.unserved[self._job_key(row), submit_s] = job
 
     def _cell(self, row: Cells, field: str) -> str:
-        return row[self._columns[field]].strip() if self._columns[field] >= 0 else ""
+        if self._columns[field] >= 0:
+            return row[self._columns[field]].strip()
+        return ""
 
     def _details(self, row: Cells, need: int) -> Details:
         """Return the job's owner, account, partition and resources other than processors."""
@@ -314,9 +323,10 @@ class _Reader:
         )
         resources = self._cell(row, "resources") or self._cell(row, "requested")
         nodes_match = _NODES.search(resources)
-        count = (
-            int(nodes_match[1]) if nodes_match else int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
-        )
+        if nodes_match:
+            count = int(nodes_match[1])
+        else:
+            count = int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
         gpus = {kind: int(number) for kind, number in _GPUS.findall(resources)}
         gpu_count = gpus.get("") or sum(gpus.values())
         memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
@@ -328,7 +338,17 @@ class _Reader:
         for name in _OTHER_TRES.findall(resources):
             self._findings.assume(f"the resource {name} of jobs is ignored")
         partition = partitions.partition(",")[0]
-        return Details(user, account, partition, memory_mib, gpu_count, count, licences, model, qos=qos)
+        return Details(
+            user=user,
+            account=account,
+            partition=partition,
+            memory_mib=memory_mib,
+            gpus=gpu_count,
+            nodes=count,
+            licences=licences,
+            gpu_model=model,
+            qos=qos,
+        )
 
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)
@@ -368,7 +388,9 @@ class _Reader:
 
     def _seconds(self, text: str) -> int:
         """Parse `ElapsedRaw` (seconds) or `Elapsed` ([days-]hours:minutes:seconds)."""
-        return self._count_of(text) if text[:1].isdigit() and ":" not in text else parse_duration_s(text)
+        if text[:1].isdigit() and ":" not in text:
+            return self._count_of(text)
+        return parse_duration_s(text)
 
     def _limit_s(self, text: str) -> int:
         """Parse `TimelimitRaw` (minutes) or `Timelimit` into seconds. Return 0 if there is no limit."""
@@ -391,7 +413,9 @@ def _element_count(job: str) -> int:
     listed, _, throttle = job.partition("[")[2].rstrip("]").partition("%")
     ranges = _ELEMENTS.findall(listed)
     count = sum(len(range(int(first), int(last or first) + 1, int(step or 1))) for first, last, step in ranges) or 1
-    return min(count, int(throttle) or count) if throttle.isdecimal() else count
+    if not throttle.isdecimal():
+        return count
+    return min(count, int(throttle) or count)
 
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:

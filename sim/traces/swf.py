@@ -92,9 +92,15 @@ class _Reader:
                     self.parts.append((number, line))
                     continue
                 job = take(
-                    int(fields[0]), int(fields[1]), int(fields[3]), int(fields[4]),
-                    int(fields[7]), int(fields[8]), int(fields[11]), len(fields),
-                )  # fmt: skip
+                    int(fields[0]),
+                    int(fields[1]),
+                    int(fields[3]),
+                    int(fields[4]),
+                    int(fields[7]),
+                    int(fields[8]),
+                    int(fields[11]),
+                    len(fields),
+                )
                 if job is not None:
                     self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _optional_number(fields[2])
                     if fields[MEMORY_FIELD] != "-1":
@@ -123,11 +129,10 @@ class _Reader:
 
     def result(self) -> BatchTrace:
         if not self.workload:
-            hint = (
-                "if this is sacct output, run sacct without --noheader and with the column JobIDRaw"
-                if self.has_pipes
-                else "if this is CSV and not SWF, add --mapping; it is not a log of Slurm, PBS, LSF or Grid Engine"
-            )
+            if self.has_pipes:
+                hint = "if this is sacct output, run sacct without --noheader and with the column JobIDRaw"
+            else:
+                hint = "if this is CSV and not SWF, add --mapping; it is not a log of Slurm, PBS, LSF or Grid Engine"
             self.bad.refuse("no runnable job found", hint if self.bad.count else "")
         self.bad.good = len(self.workload) + len(self.left_out_ids)
         warn_about_missing_estimates(self.bad, self.unestimated, len(self.workload))
@@ -228,7 +233,14 @@ class _Reader:
         if need <= 0 or run_s <= 0 or limit_s <= 0 or submit_s < 0:
             self._skip_job("strong filter", job)
             return None
-        return Job(job, submit_s, run_s if run_s < limit_s else limit_s, limit_s, need, user)
+        return Job(
+            id=job,
+            submit_s=submit_s,
+            run_s=run_s if run_s < limit_s else limit_s,
+            estimate_s=limit_s,
+            need=need,
+            user=user,
+        )
 
     def _unfiltered(
         self, job: int, submit_s: float, run_s: float, allocated: int, requested: int, limit_s: float, user: int, n: int
@@ -268,7 +280,10 @@ class _Reader:
 
 def _details(user: int, need: int, processor_kib: float) -> Details:
     """Return a job's details. SWF has no node count, but a job with one processor has one node."""
-    memory_mib = ceil(processor_kib * need / 1024) if 0 < processor_kib * need < 10**DIGITS_MAX else 0
+    if 0 < processor_kib * need < 10**DIGITS_MAX:
+        memory_mib = ceil(processor_kib * need / 1024)
+    else:
+        memory_mib = 0
     return Details(f"u{user}", memory_mib=memory_mib, nodes=1 if need == 1 else 0)
 
 

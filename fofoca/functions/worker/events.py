@@ -68,7 +68,9 @@ def _running_module(filename: str) -> str:
     frame: Any = sys._getframe()
     while frame is not None and frame.f_code.co_filename != filename:
         frame = frame.f_back
-    return filename if frame is None else str(frame.f_globals.get("__name__", filename))
+    if frame is None:
+        return filename
+    return str(frame.f_globals.get("__name__", filename))
 
 
 class _RecordedStream(io.TextIOWrapper):

@@ -91,7 +91,8 @@ class _Initializer:
         """Undo the effect of unpickling on a variable, unless the client has changed its value."""
         if namespace[name] is own:
             return
-        if (key := (id(namespace), name)) in self._received:
+        key = (id(namespace), name)
+        if key in self._received:
             previous, self._received[key] = self._received[key], _comparable(namespace[name])
             if previous != self._received[key]:
                 if _comparable(own) != previous:
@@ -104,9 +105,10 @@ class _Initializer:
 def assigned_globals(code: Any) -> Iterator[str]:
     import dis
 
-    for instruction in dis.get_instructions(code) if code is not None else ():
-        if instruction.opname == "STORE_GLOBAL":
-            yield instruction.argval
+    if code is not None:
+        for instruction in dis.get_instructions(code):
+            if instruction.opname == "STORE_GLOBAL":
+                yield instruction.argval
 
 
 def _rebound(function: Any, args: Iterable[object], old: object, new: object) -> tuple[Any, list[object]]:
@@ -129,7 +131,9 @@ def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = Non
     seen[id(value)] = value  # This also keeps a temporary object from passing its ID to another.
     if isinstance(value, (list, tuple, dict, set, frozenset)):
         items = (_comparable(item, depth + 1, seen) for item in (value.items() if isinstance(value, dict) else value))
-        return frozenset(items) if isinstance(value, (set, frozenset)) else tuple(items)
+        if isinstance(value, (set, frozenset)):
+            return frozenset(items)
+        return tuple(items)
     if isinstance(value, pickle.PickleBuffer):
         import hashlib
 

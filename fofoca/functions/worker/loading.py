@@ -91,7 +91,8 @@ class Unpickler(pickle.Unpickler):
         definitions = self.definitions  # A reference to `self` would form a cycle that retains the arguments.
 
         def define(first: object, second: Any, *rest: object) -> object:
-            second = initializer.namespace_for(second) if name == "_make_function" else second
+            if name == "_make_function":
+                second = initializer.namespace_for(second)
             definitions.append(target(first, second, *rest))
             return definitions[-1]
 

@@ -52,16 +52,16 @@ def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
 
     volumes = base.volumes
     catalogue = BackupCatalogue(
-        directory,
-        volumes.registry,
-        base.credentials,
-        base.peers,
-        volumes.hosts,
-        is_gone,
-        is_cordoned,
-        restic,
-        base.events.local.emit,
-        base.hosts.unfit_for_storage,
+        directory=directory,
+        registry=volumes.registry,
+        credentials=base.credentials,
+        peers=base.peers,
+        hosts=volumes.hosts,
+        is_gone=is_gone,
+        is_cordoned=is_cordoned,
+        restic_type=restic,
+        emit=base.events.local.emit,
+        diskless=base.hosts.unfit_for_storage,
     )
     pauses = Pauses(catalogue.work / "frozen", base.runtime, parts.runner.freezer.set_frozen, parts.runner.may_write)
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, pauses)

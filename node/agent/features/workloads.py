@@ -27,7 +27,13 @@ def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, proces
     address_of = parts.services.control.address_of
     gateway = parts.sites.config.listen
     controller = IngressController(
-        process, parts.ingress, parts.driver.machine, base.peers, address_of, gateway, base.gossip.address[0]
+        caddy=process,
+        directory=parts.ingress,
+        machine=parts.driver.machine,
+        peers=base.peers,
+        address_of=address_of,
+        gateway=gateway,
+        address=base.gossip.address[0],
     )
     wiring.host_tasks.append(controller.run)
     if base.network is not None:

@@ -192,11 +192,20 @@ class Notifier:
         if subscription.url:
             brief = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
             content = texts.document(occasion, brief, self._cluster).decode()
-            yield Notification(f"{key}-url", subscription.url, "", content, now, job["owner"])
+            yield Notification(
+                key=f"{key}-url", to=subscription.url, subject="", content=content, since_unix_s=now, owner=job["owner"]
+            )
         for number, address in enumerate(subscription.addresses):
             subject = texts.subject(occasion, job)
             content = "\n".join(texts.lines(job))
-            yield Notification(f"{key}-mail{number or ''}", address, subject, content, now, job["owner"])
+            yield Notification(
+                key=f"{key}-mail{number or ''}",
+                to=address,
+                subject=subject,
+                content=content,
+                since_unix_s=now,
+                owner=job["owner"],
+            )
 
     async def run(self) -> None:
         """Deliver notifications until cancelled, starting with those that a previous agent left on disk."""
@@ -283,7 +292,9 @@ class Notifier:
 
 def _occasion(notice: Notice) -> Occasion | None:
     if notice.state:
-        return Occasion.FAIL if notice.state in ("failed", "lost") else Occasion.END
+        if notice.state in ("failed", "lost"):
+            return Occasion.FAIL
+        return Occasion.END
     if notice.kind == NoticeKind.TASK_STARTED:
         return Occasion.BEGIN
     if notice.kind in (NoticeKind.JOB_REQUEUED, NoticeKind.TASK_MOVED, NoticeKind.TASK_LOST):

@@ -35,7 +35,11 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     if job["state"] == "lost" and was_preempted:
         state = "PREEMPTED"
     if job["state"] == "failed" and results:
-        state = "TIMEOUT" if results[0]["timed_out"] else "OUT_OF_MEMORY" if results[0]["oom_killed"] else state
+        if results[0]["timed_out"]:
+            state = "TIMEOUT"
+        else:
+            if results[0]["oom_killed"]:
+                state = "OUT_OF_MEMORY"
     codes = [result["exit_code"] for result in results if result["exit_code"] is not None]
     ran_s = job.get("ended_unix_s", 0.0) - (job.get("started_unix_s") or job.get("ended_unix_s", 0.0))
     if not job["asked"].get("array") and any(task.get("previous") for task in job.get("listed", ())):

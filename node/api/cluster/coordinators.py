@@ -20,7 +20,10 @@ def require_any_account(settings: ClusterSettings, user: str) -> None:
 def require_coordinator(settings: ClusterSettings, user: str, name: str) -> None:
     """Raise NotPermitted unless `name` is an association in an account that the user coordinates, or below one."""
     kind, _, short_name = name.partition("/")
-    accounts = account_path(settings, short_name.partition(":")[0]).values() if kind == "association" else ()
+    if kind == "association":
+        accounts = account_path(settings, short_name.partition(":")[0]).values()
+    else:
+        accounts = ()
     if not any(user in account.coordinators for account in accounts):
         raise NotPermitted("Only operators can change cluster settings.")
 

@@ -203,14 +203,19 @@ GAUGES = {
 def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
     """Return the pressure stall information (PSI) by resource, if the kernel provides it."""
     help_text = f"Fraction of the last 10 s in which {waiting} waited for the resource."
-    shares = {resource: waited / 100 for resource, waited in asdict(percent).items()} if percent is not None else {}
+    if percent is not None:
+        shares = {resource: waited / 100 for resource, waited in asdict(percent).items()}
+    else:
+        shares = {}
     return _labelled_gauge("resource", name, help_text, shares)
 
 
 def _state(view: ServiceView) -> str:
     """Return a service's state from the view of its clients."""
     if not view.service.replicas or any(instance.ready for instance in view.instances):
-        return "degraded" if view.state is ServiceState.FAILED else view.state.value
+        if view.state is ServiceState.FAILED:
+            return "degraded"
+        return view.state.value
     return "down" if view.service.proven else "unproven"
 
 

@@ -131,7 +131,8 @@ async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
 
 
 def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
-    if not (stored := [volume.key for volume in context.services.volumes.registry.of("") if volume.node == name]):
+    stored = [volume.key for volume in context.services.volumes.registry.of("") if volume.node == name]
+    if not stored:
         return []
     names = abbreviate_list(stored, NAMED_MAX)
     danger = f"{name} holds the only copy of these volumes, which become unavailable: {names}."
@@ -145,7 +146,8 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
 
 def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
     catalogue = backups.catalogue
-    if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]):
+    stored = [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]
+    if not stored:
         return []
     danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(stored, NAMED_MAX)}."
     remedy = f"If the host still works, start it and run `fofoca node drain {name} --move-volumes` first."
@@ -153,10 +155,12 @@ def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
 
 
 async def _image_risks(context: RequestContext, images: ImageExchange) -> list[Risk]:
-    if not (imported := images.imported_names()):
+    imported = images.imported_names()
+    if not imported:
         return []
     available = {f"{image.name}:{image.tag}" for image in await list_cluster_images(context, images)}
-    if not (lost := [name for name in imported if name not in available]):
+    lost = [name for name in imported if name not in available]
+    if not lost:
         return []
     danger = f"No reachable node has these images, so work that needs them waits: {abbreviate_list(lost, NAMED_MAX)}."
     return [Risk(RiskCode.ABANDONED_IMAGES, danger, "Import them again, or remove them with `fofoca image rm`.")]

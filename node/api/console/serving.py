@@ -64,7 +64,9 @@ def routes() -> list[Route]:
     def serve(request: Request) -> Response:
         # The name is a dictionary key and is never joined to a path, which rules out path traversal.
         file = files.get(request.path_params["name"] or INDEX)
-        return Response("Not found\n", 404, HEADERS, "text/plain") if file is None else _file_response(request, file)
+        if file is None:
+            return Response("Not found\n", 404, HEADERS, "text/plain")
+        return _file_response(request, file)
 
     return [
         Route("/", _to_console),

@@ -82,7 +82,9 @@ class Authenticator:
             return replace(_local_principal(account, state[LOCAL_UID]), is_sandboxed=is_sandboxed)
         principal = self.verify(_bearer(headers))
         is_same_user = account is not None and account.name == principal.name
-        return replace(principal, account=account, is_sandboxed=is_sandboxed) if is_same_user else principal
+        if not is_same_user:
+            return principal
+        return replace(principal, account=account, is_sandboxed=is_sandboxed)
 
     def verify(self, token: str) -> Principal:
         """Return the principal of a token. Raises BadToken if the token is invalid or the node has no cluster key."""
@@ -96,7 +98,8 @@ class Authenticator:
         return principal
 
     def _verify_task(self, token: str) -> Principal:
-        if (owner := self._task_owner(token)) is None:
+        owner = self._task_owner(token)
+        if owner is None:
             raise RevokedToken("The token belongs to no running task of this node. Use the task's own FOFOCA_TOKEN.")
         principal = Principal(owner, Role.USER, is_task=True)
         self.check_not_suspended(principal)
@@ -134,9 +137,10 @@ class Authenticator:
         while True:
             await aligned_sleep(RECHECK_INTERVAL_S)
             invalid = {token for token in set(self._active_requests.values()) if not self._is_valid(token)}
-            for scope, token in list(self._active_requests.items()) if invalid else ():
-                if token in invalid:
-                    scope.cancel()
+            if invalid:
+                for scope, token in list(self._active_requests.items()):
+                    if token in invalid:
+                        scope.cancel()
 
     def _is_valid(self, token: str) -> bool:
         try:

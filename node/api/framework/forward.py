@@ -120,7 +120,9 @@ def chosen_task(context: RequestContext) -> int:
 def home_of(services: Services, requested_id: int) -> str | None:
     """Return the home node for a job ID, or None if no known node matches."""
     home = services.peers.home_of(requested_id)
-    return services.node if home is None and home_number(requested_id) == services.number else home
+    if home is None and home_number(requested_id) == services.number:
+        return services.node
+    return home
 
 
 def issuing_home(services: Services, id_: int) -> str:
@@ -173,7 +175,8 @@ async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: f
     """
     text = context.path("id")
     path = str(context.request.scope["path"])
-    wait_s = context.wait_s() if context.declares("wait_s") else wait_s
+    if context.declares("wait_s"):
+        wait_s = context.wait_s()
     if context.declares("tasks") and (tasks := chosen_tasks(context)):
         path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
     return await send_to_home(context, requested_id, path, wait_s)
@@ -188,7 +191,8 @@ async def send_to_home(context: RequestContext, requested_id: int, path: str = "
     former = issuing_home(services, requested_id)
     is_archived = _is_archived(services, former)
     if is_archived or (home is None and former):
-        if (recorded := await serve_from_record(services, former, _as_forwarded(context, path))) is not None:
+        recorded = await serve_from_record(services, former, _as_forwarded(context, path))
+        if recorded is not None:
             return _to_http_response(recorded)
         if is_archived and context.request.method != "GET":
             raise Conflict(
@@ -229,7 +233,9 @@ async def job_may_exist(context: RequestContext, home: str, requested_id: int) -
 async def get_from(context: RequestContext, node: str, path: str) -> bytes | None:
     """Send a GET request to one node. Return the body, or None on an error or timeout."""
     response = await _try_forward(context, node, FAN_OUT_TIMEOUT_S, path)
-    return response.body if response is not None and response.status == 200 else None
+    if response is not None and response.status == 200:
+        return response.body
+    return None
 
 
 async def at_node(context: RequestContext, handle_locally: LocalHandler, name: str | None = None) -> Any:
@@ -237,7 +243,8 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
 
     `name` defaults to the node in the path.
     """
-    name = context.path("name") if name is None else name
+    if name is None:
+        name = context.path("name")
     if name == context.services.node:
         return await handle_locally()
     if _is_archived(context.services, name) and (
@@ -389,9 +396,17 @@ def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
     body = context.content or b""
     consent = context.request.headers.get(CONSENT_HEADER, "")
     return ForwardedRequest(
-        scope["method"], path or scope["path"], query, caller.name, caller.role, body, consent, context.is_host_user,
-        caller.is_task, context.request_key,
-    )  # fmt: skip
+        method=scope["method"],
+        path=path or scope["path"],
+        query=query,
+        user=caller.name,
+        role=caller.role,
+        body=body,
+        consent=consent,
+        is_host_user=context.is_host_user,
+        is_task=caller.is_task,
+        request_key=context.request_key,
+    )
 
 
 async def _try_forward(
@@ -435,11 +450,17 @@ async def serve_from_record(services: Services, home: str, request: ForwardedReq
     Return None if only that node can serve it.
     """
     is_job_query = request.method == "GET" and _RECORD_PATH.fullmatch(request.path)
-    jobs = await services.recorded.jobs_of(home) if services.recorded is not None and is_job_query else None
+    if services.recorded is not None and is_job_query:
+        jobs = await services.recorded.jobs_of(home)
+    else:
+        jobs = None
     if jobs is None:
         return None
     # The caller has established that `home` issued the ID. Gossip may have no record of that node.
-    number = home_number(int(match[1])) if (match := re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path)) else None
+    if match := re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path):
+        number = home_number(int(match[1]))
+    else:
+        number = None
     home_services = replace(services, node=home, number=number, jobs=jobs, recorded=None)
     routes = [Route(path, Resource(home_services, Providers(), {"GET": ROUTES[path]["GET"]})) for path in RECORD_ROUTES]
     return await run_forwarded(Router(routes, redirect_slashes=False), request)

@@ -74,9 +74,15 @@ async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tupl
     body = b"" if request.body is None else msgspec.json.encode(request.body)
     principal = caller.principal
     local = ForwardedRequest(
-        request.method, unquote(path), query.encode(), principal.name, principal.role, body, caller.consent,
-        caller.is_host_user,
-    )  # fmt: skip
+        method=request.method,
+        path=unquote(path),
+        query=query.encode(),
+        user=principal.name,
+        role=principal.role,
+        body=body,
+        consent=caller.consent,
+        is_host_user=caller.is_host_user,
+    )
     scope = {**_scope(local), FORWARDED: None, DELEGATED: principal}
     collector = _ResponseCollector()
     await app(scope, _body_of(local), collector.send)

@@ -62,9 +62,9 @@ async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
 
     async def process(function: Callable[[Iterable[bytes]], bytes]) -> bytes:
         chunks = response.chunks() if isinstance(response, LongJsonArray) else iter([body])
-        return (
-            await trio.to_thread.run_sync(function, chunks) if size_bytes >= IN_THREAD_BYTES_MIN else function(chunks)
-        )
+        if size_bytes >= IN_THREAD_BYTES_MIN:
+            return await trio.to_thread.run_sync(function, chunks)
+        return function(chunks)
 
     digest = await process(_digest)
     tag = f'W/"{digest.hex()}"'

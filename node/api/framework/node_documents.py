@@ -124,15 +124,15 @@ def _facts(services: Services, node: NodeStatus, leader: str, reservations: Rese
     # The scheduler has a failover agent's last report until the returned host sends its own.
     is_foreign = host.is_taken_over or bool(failover_host(node.report))
     return NodeFacts(
-        name,
-        node.number,
-        "failed" if is_foreign and host.is_running else host.state,
-        name == leader,
-        services.hosts.records.api_address(name) or announced,
-        node.report or _UNKNOWN,
-        reservations.get(name, ()),
-        services.homes.status(name),
-        _profile(services, name) if is_foreign else None,
+        name=name,
+        number=node.number,
+        state="failed" if is_foreign and host.is_running else host.state,
+        leads=name == leader,
+        address=services.hosts.records.api_address(name) or announced,
+        report=node.report or _UNKNOWN,
+        reservations=reservations.get(name, ()),
+        home=services.homes.status(name),
+        failed_host=_profile(services, name) if is_foreign else None,
     )
 
 

@@ -52,7 +52,9 @@ class Parameter(NamedTuple):
     def integer(self, text: str | None) -> int:
         """Parse an integer within the bounds. Raises InvalidValue."""
         assert self.values == "integer", self.name
-        return self.default if text is None else whole_number(self.name, text, self.low, int(self.high or 0))
+        if text is None:
+            return self.default
+        return whole_number(self.name, text, self.low, int(self.high or 0))
 
     def seconds(self, text: str | None) -> float | None:
         """Parse a number within the bounds, or return None if it is omitted. Raises InvalidValue."""

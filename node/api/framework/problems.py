@@ -155,7 +155,9 @@ def from_error(error: Exception) -> Response:
 def _specific_code(error: Exception) -> str:
     """Return an error's code, or "" if it has only the code of a base class that is more general than its `type`."""
     code = error.error_code if isinstance(error, NodeError | SchedulerError) else ""
-    return "" if code in (NodeError.error_code, CallerError.error_code) else code
+    if code in (NodeError.error_code, CallerError.error_code):
+        return ""
+    return code
 
 
 def _detail(error: Exception) -> str:

@@ -139,7 +139,9 @@ class RequestContext:
         principal = self.principal
         if owner:
             check_user_name(owner)
-        return owner if principal.operator or sees_all else principal.name if owner in ("", principal.name) else None
+        if principal.operator or sees_all:
+            return owner
+        return principal.name if owner in ("", principal.name) else None
 
     def owner_named(self) -> str:
         """Return the owner of the object in the path: the `owner` parameter, or by default the caller.

@@ -143,9 +143,18 @@ def route(
 
     def declare(handler: Handler) -> Handler:
         ROUTES.setdefault(path, {})[method] = Route(
-            handler=handler, parameters=known, at=at, status=status, answers=responses, body_type=body_type,
-            body_scale=body_scale, headers=headers, operators=operators, admins=admins, door=door,
-        )  # fmt: skip
+            handler=handler,
+            parameters=known,
+            at=at,
+            status=status,
+            answers=responses,
+            body_type=body_type,
+            body_scale=body_scale,
+            headers=headers,
+            operators=operators,
+            admins=admins,
+            door=door,
+        )
         return handler
 
     return declare
@@ -232,7 +241,8 @@ class Resource:
         request.scope["query_string"] = parameters.with_unix_times(query, known, time.time())
         principal = request.scope.get(FORWARDED)
         forwarded = principal is not None
-        if (principal := principal or request.scope.get(DELEGATED)) is None:
+        principal = principal or request.scope.get(DELEGATED)
+        if principal is None:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
         self._services.authenticator.check_not_suspended(principal)
         if principal.role is Role.DOOR and not route.door:

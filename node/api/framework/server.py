@@ -79,7 +79,8 @@ async def serve(
     socket_inodes = {
         path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
     }
-    local += [] if config.tasks_socket is None else [_open_tasks_socket(config.tasks_socket)]
+    if config.tasks_socket is not None:
+        local.append(_open_tasks_socket(config.tasks_socket))
     server = _Server(load, calls, config)
     slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # shared by all TCP listeners
     slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]

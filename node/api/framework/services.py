@@ -133,4 +133,6 @@ class Services:
     def policy(self) -> Policy:
         """The bounds for regular users, with this node's defaults."""
         policy = self.jobs.machine.cluster_settings.policy
-        return with_strict_defaults(policy) if self.admission.strict_defaults else policy
+        if not self.admission.strict_defaults:
+            return policy
+        return with_strict_defaults(policy)

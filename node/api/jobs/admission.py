@@ -88,7 +88,10 @@ async def admit(
             await require_uploads(context.services, request.owner, defined)
         waits += await _reasons_to_wait(context, request, changes, is_list=is_list)
         # The volumes of a schedule may have changed since it was defined.
-        starting = [change.new for change in changes if change.grows] if kind is Work.SCHEDULE else defined
+        if kind is Work.SCHEDULE:
+            starting = [change.new for change in changes if change.grows]
+        else:
+            starting = defined
         waits += await _check_subdirectories(context, request.owner, starting, dry_run=dry_run)
         warnings += image_warnings(context.services, starting)
 

@@ -54,11 +54,9 @@ async def show(context: RequestContext) -> list[AdviceDocument]:
         for need in context.services.jobs.machine.needs()
         if principal.operator or principal.name == need.allocation.owner
     ]
-    return (
-        local_rows
-        if context.forwarded
-        else merge_and_advise([*local_rows, *await collect_from_all(context, AdviceDocument)])
-    )
+    if context.forwarded:
+        return local_rows
+    return merge_and_advise([*local_rows, *await collect_from_all(context, AdviceDocument)])
 
 
 def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:

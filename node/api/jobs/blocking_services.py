@@ -35,4 +35,6 @@ def with_blocking_services(context: RequestContext, document: ExplanationDocumen
 
 def _describe(key: str, blocker: Blocker) -> str:
     nodes = abbreviate_list(blocker.nodes, NAMES_MAX)
-    return f"{key} ({nodes}, stays because {blocker.obstacle})" if blocker.obstacle else f"{key} ({nodes})"
+    if not blocker.obstacle:
+        return f"{key} ({nodes})"
+    return f"{key} ({nodes}, stays because {blocker.obstacle})"

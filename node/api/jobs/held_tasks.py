@@ -99,11 +99,9 @@ async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable)
 
 def _truncate(descriptions: Iterable[str]) -> list[str]:
     descriptions = list(descriptions)
-    return (
-        [*descriptions[:SHOWN_MAX], f"{len(descriptions) - SHOWN_MAX} more"]
-        if len(descriptions) > SHOWN_MAX
-        else descriptions
-    )
+    if len(descriptions) > SHOWN_MAX:
+        return [*descriptions[:SHOWN_MAX], f"{len(descriptions) - SHOWN_MAX} more"]
+    return descriptions
 
 
 def _describe_task(node: str, task: HeldTask) -> str:

@@ -170,12 +170,16 @@ async def history(context: RequestContext) -> EndedPage:
         active_since_unix_s=context.seconds("active_since") or 0.0,
         until_unix_s=context.seconds("until") or 0.0,
     )
-    jobs = services.jobs.machine.jobs_from(job_filter, after[0]) if name == services.node else {}
+    if name == services.node:
+        jobs = services.jobs.machine.jobs_from(job_filter, after[0])
+    else:
+        jobs = {}
     former_homes = set(node_documents.archived_homes(services))
     archived: list[EndedTask] = []
     unplaced = _never_placed(jobs)
     end = None
-    if (archive := services.jobs.archive) is not None:
+    archive = services.jobs.archive
+    if archive is not None:
         former_homes |= set(archive.catalogue.homes()) - services.homes.states().keys()
         query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after[0])
         archived, end = await _archived_tasks(context, archive, query, after, count, unplaced)

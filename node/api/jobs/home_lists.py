@@ -77,7 +77,9 @@ class HomeLists:
 
     async def _from_record(self, home: str) -> Pages | None:
         response = (await from_records(self._context, [home])).get(home)
-        return [response.body] if response is not None and response.status == 200 else None
+        if response is not None and response.status == 200:
+            return [response.body]
+        return None
 
     async def _from_home(self, home: str, timeout_s: float) -> Pages | None:
         """Return all pages, or None if any is missing. `timeout_s` applies to the first page.

@@ -77,7 +77,10 @@ async def change_jobs(context: RequestContext, body: JobActionBody) -> list[JobR
     results: dict[str, JobResultDocument] = {}
 
     async def change_at_home(selectors: list[str]) -> None:
-        change = _change_here if home_of(services, _id_of(selectors[0])) == services.node else _change_elsewhere
+        if home_of(services, _id_of(selectors[0])) == services.node:
+            change = _change_here
+        else:
+            change = _change_elsewhere
         for result in await change(context, msgspec.structs.replace(body, jobs=selectors)):
             results[result.job] = result
 

@@ -174,7 +174,10 @@ async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[
     """Return the lists of the other home nodes, and the home nodes whose jobs may be missing."""
     services = context.services
     states = services.homes.states()
-    homes = {issuing_home(services, job_id) for job_id in job_filter.ids} - {""} if job_filter.ids else set(states)
+    if job_filter.ids:
+        homes = {issuing_home(services, job_id) for job_id in job_filter.ids} - {""}
+    else:
+        homes = set(states)
     alive = {name for name, state in states.items() if state in REACHABLE_STATES}
     if not job_filter.ids and (activity := services.jobs.activity) is not None:
         homes = activity.homes_for(job_filter, homes, alive)
@@ -245,7 +248,8 @@ async def _check_complete(
     """Raise HomeUnreachable if `seen` lacks a requested job of the `unknown` home nodes."""
     seen_ids = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
     for id_ in sorted(job_filter.ids - seen_ids):
-        if (home := issuing_home(context.services, id_)) not in unknown:
+        home = issuing_home(context.services, id_)
+        if home not in unknown:
             continue
         archive = context.services.jobs.archive
         if archive is None or await archive.get(id_) is None:

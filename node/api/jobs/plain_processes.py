@@ -28,7 +28,10 @@ def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarn
 
 def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> list[str]:
     """Return a warning that lists the job's nodes that ignore its image, or an empty list if there are none."""
-    plain = sorted(name for name in set(nodes) if has_no_containers(services, name)) if _has_image(spec) else []
+    if _has_image(spec):
+        plain = sorted(name for name in set(nodes) if has_no_containers(services, name))
+    else:
+        plain = []
     if not plain:
         return []
     return [str(_ignored(spec, f"{abbreviate_list(plain, NAMED_MAX)} {'has' if len(plain) == 1 else 'have'}"))]

@@ -30,7 +30,9 @@ SKIPPED_MAX = 10_000_000
 
 @route(
     "GET /v1/queue",
-    Parameter("count", "integer", "maximum number of jobs", SHOWN_MAX, 0, DEFAULT_COUNT),
+    Parameter(
+        name="count", values="integer", meaning="maximum number of jobs", high=SHOWN_MAX, low=0, default=DEFAULT_COUNT
+    ),
     Parameter("first", "integer", "number of jobs to skip", SKIPPED_MAX),
     Parameter("asked", YES, "include each job's submitted specification"),
     responses=(ResponseType(QueueDocument),),

@@ -69,11 +69,10 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     last = _day(context, "last", 0)
     machine = context.services.jobs.machine
     by_job = context.text("by") == "job"
-    rows = (
-        _rows_by_job(context, machine.usage_of_jobs())
-        if by_job
-        else _rows_by_day(context, machine.usage(), first, last)
-    )
+    if by_job:
+        rows = _rows_by_job(context, machine.usage_of_jobs())
+    else:
+        rows = _rows_by_day(context, machine.usage(), first, last)
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
@@ -84,7 +83,8 @@ async def show(context: RequestContext) -> list[UsageDocument]:
         rows += _rows_by_day(context, machine.usage_without(responded), first, last)
         _note_expired_days(context, first)
     else:
-        if (recorded := context.services.recorded) is not None:
+        recorded = context.services.recorded
+        if recorded is not None:
             ledgers = await call_all(node_documents.archived_homes(context.services), recorded.jobs_of)
             note_unread_ledgers(context, (name for name, jobs in ledgers.items() if jobs is None))
             for jobs in filter(None, ledgers.values()):

@@ -57,13 +57,14 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
     services = context.services
     warnings = list(services.jobs.warnings(owner, spec))
     readable = set()
-    for dependency in spec.queueing.after if warnings else ():
-        home = issuing_home(services, dependency.job)
-        if home not in services.hosts.records.removed():
-            continue
-        if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
-            break  # Each further request could wait for a timeout.
-        readable.add(format_dependency(dependency))
+    if warnings:
+        for dependency in spec.queueing.after:
+            home = issuing_home(services, dependency.job)
+            if home not in services.hosts.records.removed():
+                continue
+            if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
+                break  # Each further request could wait for a timeout.
+            readable.add(format_dependency(dependency))
     return [warning for warning in warnings if warning_subject(warning) not in readable]
 
 

@@ -50,7 +50,9 @@ _CLEAN = Parameter("clean", ("no", "yes"), "delete the files and snapshots of an
 async def list_containers(context: RequestContext) -> list[Container]:
     """List system containers with their snapshots. Operators see those of all users."""
     owner = context.owner_filter()
-    return [] if owner is None else await evaluate(context, containers.list_containers(owner or None))
+    if owner is None:
+        return []
+    return await evaluate(context, containers.list_containers(owner or None))
 
 
 @route("GET /v1/containers/{name}", OF_USER)

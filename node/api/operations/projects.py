@@ -175,7 +175,8 @@ def _completed(context: RequestContext, body: Selection) -> Selection:
     """Return a selection with the defaults from the project's newest version."""
     if body.services is None and not body.volumes:
         _required_views(context)
-    if (stored := context.services.operations.projects.get("/".join(owner_and_name(context)))) is None:
+    stored = context.services.operations.projects.get("/".join(owner_and_name(context)))
+    if stored is None:
         return body
     newest = stored.versions[-1]
     replicas = {name: member.replicas for name, member in newest.members.items()}
@@ -196,7 +197,8 @@ def _by_project(context: RequestContext, owner: str) -> dict[tuple[str, str], li
 
 def _required_views(context: RequestContext) -> list[ServiceView]:
     owner, name = owner_and_name(context)
-    if (views := _by_project(context, owner).get((owner, name))) is None:
+    views = _by_project(context, owner).get((owner, name))
+    if views is None:
         raise NotFound(f"Project {name} has no services. Run `fofoca compose ls`.", code="unknown-project")
     return views
 

@@ -73,7 +73,8 @@ async def rebalance(context: RequestContext, body: RebalanceBody, *, rebalancer:
     """Plan moves of service instances, and start an operation that makes them."""
     if body.pack and body.job is not None:
         raise InvalidValue("pack", body.pack, "Use either pack or job, not both.")
-    if (running := await rebalancer.running()) is not None:
+    running = await rebalancer.running()
+    if running is not None:
         raise Conflict(
             f"Another rebalance is in progress. Wait for it with `fofoca operation logs -f {running.id}`, or stop it "
             f"with `fofoca operation cancel {running.id}`.",

@@ -73,7 +73,10 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     caller = _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
     before = {operation.id for operation in context.services.operations.all() if operation.is_exclusive}
-    plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
+    if isinstance(planning, Plan):
+        plan = planning
+    else:
+        plan = await evaluate(context, planning, output)
     await check_restarts(context, owner, plan)
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)

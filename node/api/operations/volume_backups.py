@@ -127,7 +127,8 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
 @route("GET /v1/volume-backups", OWNER)
 async def list_policies(context: RequestContext, *, backups: VolumeBackups) -> list[BackupPolicyDocument]:
     """List the volumes that have a backup policy, including deleted ones. Operators see those of all users."""
-    if (owner := context.owner_filter()) is None:
+    owner = context.owner_filter()
+    if owner is None:
         return []
     catalogue = backups.catalogue
     return [_document(catalogue, key) for key, _ in catalogue.policies.items() if owner in ("", key.partition("/")[0])]
@@ -161,7 +162,8 @@ async def set_policy(
 ) -> BackupPolicyDocument:
     """Create or change a volume's backup policy. The first backup starts at once."""
     for field, least_s in (("every_s", rules.INTERVAL_S_MIN), ("auto_restore_s", rules.AUTO_RESTORE_S_MIN)):
-        if (seconds := getattr(body, field)) and not least_s <= seconds <= rules.INTERVAL_S_MAX:
+        seconds = getattr(body, field)
+        if seconds and not least_s <= seconds <= rules.INTERVAL_S_MAX:
             raise InvalidValue(field, seconds, f"Use a time from {least_s:g} seconds to a year, or 0 for never.")
     if body.keep is not None and not rules.KEEP.fullmatch(body.keep):
         raise InvalidValue("keep", body.keep[:80], "List up to four numbers with the unit h, d, w or m, as in 24h,7d.")
@@ -191,11 +193,13 @@ async def set_storage(
     context: RequestContext, body: BackupStorageBody, *, backups: VolumeBackups
 ) -> BackupStorageDocument:
     """Choose the storage of new backup repositories, or replace the keys of a bucket."""
-    if (url := body.s3_url.rstrip("/")) and not _S3_URL.fullmatch(url):
+    url = body.s3_url.rstrip("/")
+    if url and not _S3_URL.fullmatch(url):
         raise InvalidValue("s3_url", url.rpartition("@")[2][:100], "Use the form https://HOST/BUCKET[/PREFIX].")
-    for field in ("access_key_id", "secret_access_key") if url else ():
-        if not _S3_KEY.fullmatch(getattr(body, field)):
-            raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
+    if url:
+        for field in ("access_key_id", "secret_access_key"):
+            if not _S3_KEY.fullmatch(getattr(body, field)):
+                raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
     optional = {"AWS_DEFAULT_REGION": body.region, "AWS_SESSION_TOKEN": body.session_token}
     variables = {name: value for name, value in optional.items() if value}
     await backups.catalogue.set_storage(url, body.access_key_id, body.secret_access_key, variables)
@@ -216,5 +220,8 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
         raise InvalidValue("backup", body.backup, "Select a backup either by its ID or by a time, not by both.")
     if body.to:
         check_volume_name("to", body.to)
-    subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"
+    if body.volumes:
+        subject = abbreviate_list(body.volumes, 5)
+    else:
+        subject = f"the volumes of {body.lost_host[:100]}"
     return await start(context, "restore", subject, plan_restore(body, owner))

@@ -236,9 +236,10 @@ def _with_keys(body: object, path: str, field: str) -> str:
     """Replace `[...]`, with which msgspec refers to an item of a mapping, by the first key whose item has the field."""
     before, marker, after = path.partition("[...]")
     items = _value_at(body, before) if marker else None
-    for key, item in items.items() if isinstance(items, dict) else ():
-        if isinstance(holder := _value_at(item, after), dict) and field in holder:
-            return f"{before}.{key}{after}"
+    if isinstance(items, dict):
+        for key, item in items.items():
+            if isinstance(holder := _value_at(item, after), dict) and field in holder:
+                return f"{before}.{key}{after}"
     return path
 
 
@@ -256,7 +257,9 @@ def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
             kind = next(
                 alternative for alternative in kind.types if not isinstance(alternative, msgspec.inspect.NoneType)
             )
-    return tuple(field.encode_name for field in kind.fields) if isinstance(kind, msgspec.inspect.StructType) else ()
+    if not isinstance(kind, msgspec.inspect.StructType):
+        return ()
+    return tuple(field.encode_name for field in kind.fields)
 
 
 def _join_path(path: str, field: str) -> str:

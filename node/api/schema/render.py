@@ -172,7 +172,10 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
 def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
     array = spec.array if spec is not None else None
     origin = spec.origin if spec is not None else None
-    original_id = id_of_element(origin.job, task.index, origin.array) if origin and origin.job and origin.array else 0
+    if origin and origin.job and origin.array:
+        original_id = id_of_element(origin.job, task.index, origin.array)
+    else:
+        original_id = 0
     terms = terms_at(task.former_terms, task.started_unix_s)
     return to_document(
         TaskDocument,

@@ -27,7 +27,8 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
     gang = spec.gang or Gang()
     if script is None or (nodes, tasks) == (None, None):
         return spec
-    nodes = gang.nodes if nodes is None else nodes
+    if nodes is None:
+        nodes = gang.nodes
     if job_components.VARIABLE in env or gang.components:
         raise InvalidValue(
             "gang.nodes", nodes, "A heterogeneous or unevenly spread job cannot be resized. Submit it again."
@@ -68,8 +69,14 @@ def _request(previous: Resources, env: dict[str, str], nodes: int, tasks: Ratio)
         gpus = (-(-int(total) // nodes), previous.get(GPU) or 1)
     else:
         gpus = UNCHANGED
-    cores = gpus if "SLURM_CPUS_PER_GPU" in env else UNCHANGED if "SLURM_OVERCOMMIT" in env else tasks
-    memory = UNCHANGED if "SLURM_MEM_PER_NODE" in env else gpus if "SLURM_MEM_PER_GPU" in env else cores
+    if "SLURM_CPUS_PER_GPU" in env:
+        cores = gpus
+    else:
+        cores = UNCHANGED if "SLURM_OVERCOMMIT" in env else tasks
+    if "SLURM_MEM_PER_NODE" in env:
+        memory = UNCHANGED
+    else:
+        memory = gpus if "SLURM_MEM_PER_GPU" in env else cores
     extra = (
         (name, _scaled(count, gpus if name.partition("/")[0] == GPU else UNCHANGED)) for name, count in previous.extra
     )

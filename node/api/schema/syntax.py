@@ -127,7 +127,8 @@ class _ConstraintParser:
     def _peek(self) -> str:
         """Skip whitespace and return the next character without consuming it, or "" at the end."""
         space = _SPACE.match(self._text, self._position)
-        self._position = space.end() if space else self._position
+        if space:
+            self._position = space.end()
         return self._text[self._position : self._position + 1]
 
     def _operand(self, depth: int) -> Clauses:
@@ -170,7 +171,9 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
             values.setdefault(constraint.label, []).extend(constraint.values)
     merged = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
     first, *others = *merged, *(constraint for constraint in clause if constraint.operator is not Operator.IN)
-    return msgspec.structs.replace(first, others=tuple(others)) if others else first
+    if not others:
+        return first
+    return msgspec.structs.replace(first, others=tuple(others))
 
 
 def format_array(array: ArrayRange) -> str:

@@ -48,21 +48,24 @@ async def list_images(context: RequestContext, *, images: ImageExchange) -> list
 async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
     principal = context.principal
     held = context.services.jobs.machine.held_tasks()
-    visible_jobs = None if principal.operator else {str(task.job) for task in held if task.owner == principal.name}
+    if principal.operator:
+        visible_jobs = None
+    else:
+        visible_jobs = {str(task.job) for task in held if task.owner == principal.name}
     listed = (image for image in images.list() if _is_visible(context, image.name))
     local_images = [_document(context, image, visible_jobs) for image in listed]
-    return (
-        local_images
-        if context.forwarded
-        else _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH, from_disk=True)])
-    )
+    if context.forwarded:
+        return local_images
+    return _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH, from_disk=True)])
 
 
 def _is_visible(context: RequestContext, name: str) -> bool:
     """Return whether the caller may see an image. One without a name may have been another user's."""
     if context.principal.operator:
         return True
-    return not is_foreign(name, context.principal.name) if name else not context.services.policy.user_images_bytes_max
+    if name:
+        return not is_foreign(name, context.principal.name)
+    return not context.services.policy.user_images_bytes_max
 
 
 @route(
@@ -149,7 +152,10 @@ async def show(context: RequestContext, *, images: ImageExchange) -> list[ImageD
         matches = [image for image in listed if full_name == f"{image.name}:{image.tag}"]
     if not matches:
         suggestion = did_you_mean(full_name, (f"{image.name}:{image.tag}" for image in listed if image.name))
-        missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
+        if context.missing:
+            missing_note = f" (no response from {', '.join(sorted(context.missing))})"
+        else:
+            missing_note = ""
         raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}", code=UnknownImage.error_code)
     return matches
 
@@ -220,7 +226,10 @@ async def prune(context: RequestContext, *, images: ImageExchange) -> PruneDocum
     unused_for_s = context.integer("unused_for_s")
     keep_last = context.integer("keep_last")
     dry_run = context.flag("dry_run")
-    names = await _prune_names(context, images, keep_last, unused_for_s, dry_run) if keep_last else []
+    if keep_last:
+        names = await _prune_names(context, images, keep_last, unused_for_s, dry_run)
+    else:
+        names = []
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
@@ -252,9 +261,10 @@ async def _prune_names(
     outdated = images.outdated_names(keep_last)
     unused = [name for name in outdated if name in digests and digests[name] not in busy]
     removable = [name for name in unused if not await images.garbage_collector.is_needed(digests[name])]
-    for name in () if dry_run else removable:
-        parsed = parse_image_name(name)
-        await images.remove(parsed.name, parsed.tag)
+    if not dry_run:
+        for name in removable:
+            parsed = parse_image_name(name)
+            await images.remove(parsed.name, parsed.tag)
     return removable
 
 
@@ -264,7 +274,8 @@ def _reference(context: RequestContext, images: ImageExchange) -> tuple[str, str
     caller = context.principal
     if not (caller.operator and image.name.startswith(REGISTRY)):
         own = owned_name(image, caller.name)
-        image = own if str(own) in images.sizes_of(caller.name) else image
+        if str(own) in images.sizes_of(caller.name):
+            image = own
     return image.name, image.tag
 
 

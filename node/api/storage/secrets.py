@@ -33,7 +33,9 @@ class SecretDocument(msgspec.Struct, frozen=True):
 async def list_secrets(context: RequestContext, *, secrets: StoredSecrets) -> list[SecretDocument]:
     """List stored secrets. Users see their own, and operators see all."""
     owner = context.owner_filter()
-    return [] if owner is None else [_document(secret) for secret in secrets.of(owner)]
+    if owner is None:
+        return []
+    return [_document(secret) for secret in secrets.of(owner)]
 
 
 @route("PUT /v1/secrets/{name}", OF_USER, Parameter("replace", ("no", "yes"), "replace an existing secret"))

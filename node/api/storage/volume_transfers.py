@@ -61,7 +61,10 @@ async def start(
         node = await _restore_destination(context, backups, body, owner, name)
     elif body.kind == "import" and not services.volumes.registry.get(owner, name):
         check_volume_name("name", name)
-        node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
+        if context.forwarded:
+            node = services.node
+        else:
+            node = await services.volumes.destination(owner, name, body.node)
     else:
         node = require_volume(context, owner, name).node
         if body.kind == "import" and services.hosts.status(node).is_taken_over:
@@ -91,7 +94,8 @@ async def _restore_destination(
         return context.services.node
     if body.to and body.node:
         return await volumes.destination(owner, body.to, body.node)
-    if (node := volumes.registry.node_of(owner, name)) not in volumes.hosts():
+    node = volumes.registry.node_of(owner, name)
+    if node not in volumes.hosts():
         return await volumes.destination(owner, name, body.node)
     if body.node not in ("", node):
         raise Conflict(f"Cannot restore {name} on {body.node}: it is on {node}. Omit --node, or move the volume first.")
@@ -208,7 +212,9 @@ async def read(context: RequestContext, *, transfers: VolumeTransfers) -> Respon
     The archive is complete only if the transfer's state is then `succeeded`.
     """
     chunk = await _transfer(context, transfers).read(context.integer("offset"))
-    return Response(status_code=204) if chunk is None else Response(chunk, media_type=BYTES)
+    if chunk is None:
+        return Response(status_code=204)
+    return Response(chunk, media_type=BYTES)
 
 
 @route(

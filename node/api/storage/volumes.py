@@ -59,7 +59,8 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
     """List user volumes. Users see their own, and operators see all."""
     volumes = context.services.volumes
     local_node = context.services.node
-    if (owner := context.owner_filter()) is None:
+    owner = context.owner_filter()
+    if owner is None:
         return []
     known = volumes.registry.of(owner)
     local = {
@@ -132,7 +133,8 @@ async def remove(context: RequestContext) -> VolumeDocument:
             )
             context.check_risks(Risk(RiskCode.MISSING_VOLUME, danger, "Mount or restore its disk.", "--lost"))
         leaving = {*document.stopping, *_instances(context, known)} if dry_run else set()
-        if (users := [user for user in document.used_by if user not in leaving]) and not document.missing:
+        users = [user for user in document.used_by if user not in leaving]
+        if users and not document.missing:
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(users, 5)}. Stop those tasks first."
             )
@@ -169,7 +171,8 @@ async def _check_dependents(context: RequestContext, volume: UserVolume) -> None
 def require_volume(context: RequestContext, owner: str, name: str) -> UserVolume:
     """Return a volume's registry entry. Raises NotFound if there is none."""
     registry = context.services.volumes.registry
-    if (entry := registry.get(owner, name)) is None:
+    entry = registry.get(owner, name)
+    if entry is None:
         suggestion = did_you_mean(name, (volume.name for volume in registry.of(owner)))
         raise NotFound(f'User {owner} has no volume "{name}".{suggestion}', code="unknown-volume")
     return entry

@@ -168,14 +168,29 @@ _READ = Method(USE.name, USE.request, msgpack(ExecOutput))
 async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     """Start a command in a running task and return the session ID."""
     exec_request = ExecRequest(
-        body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s, body.user
+        argv=body.argv,
+        copy=body.copy,
+        path=body.path,
+        tty=body.tty,
+        rows=body.rows,
+        columns=body.columns,
+        idle_s=body.idle_s,
+        user=body.user,
     )
     check(exec_request)
     requested_id = job_id(context.path("id"))
     services = context.services
     caller = context.principal
     home = known_home(services, requested_id)
-    request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token, caller.is_task)
+    request = _Open(
+        job=requested_id,
+        index=body.task,
+        user=caller.name,
+        role=caller.role,
+        exec_request=exec_request,
+        access=caller.token,
+        is_task=caller.is_task,
+    )
     try:
         response = await call_node(services, home, OPEN_AS if body.user else OPEN, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:

@@ -132,7 +132,9 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
         data = data + text
         all_ended = all_ended and ended
         size = size + chunk.size
-    return LogPiece(data, join_offsets(offsets), all_ended, 0, tuple(gaps), size)
+    return LogPiece(
+        data=data, next_offset=join_offsets(offsets), ended=all_ended, attempt=0, gaps=tuple(gaps), size=size
+    )
 
 
 async def _stamped(
@@ -147,7 +149,8 @@ async def _stamped(
         if not more.data:
             break
         broken = more.offset != chunk.offset + len(data)
-        data += b"" if broken else more.data
+        if not broken:
+            data += more.data
     notes = logs.time_marks(id, stream, chunk.offset, chunk.offset + len(data))
     text, used = add_timestamps(data, chunk.offset, notes, bytes_max, last=ended or broken)
     return text, chunk.offset + used, ended and not broken and used == len(data)

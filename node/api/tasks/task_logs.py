@@ -55,7 +55,14 @@ EVICTED = (
     TASK,
     Parameter("stream", ("both", "stdout", "stderr"), "the output stream to read"),
     Parameter("offset", "integer", "the offset to read from", OFFSET_MAX),
-    Parameter("limit", "integer", "maximum number of bytes", PIECE_BYTES_MAX, 1, PIECE_BYTES_DEFAULT),
+    Parameter(
+        name="limit",
+        values="integer",
+        meaning="maximum number of bytes",
+        high=PIECE_BYTES_MAX,
+        low=1,
+        default=PIECE_BYTES_DEFAULT,
+    ),
     Parameter("attempt", "string", "an attempt number, or `previous`"),
     Parameter("alone", YES, "do not continue with later attempts"),
     Parameter("whole", YES, "make the task's command block for this reader"),
@@ -72,18 +79,21 @@ async def show(context: RequestContext) -> Response:
     index = chosen_task(context)
     attempt_text = context.text("attempt") or "0"
     ordinal = ordinal_of(context.job, index)
-    attempt = 0 if attempt_text == PREVIOUS else whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
+    if attempt_text == PREVIOUS:
+        attempt = 0
+    else:
+        attempt = whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
     single_attempt = context.flag("alone") or attempt_text == PREVIOUS
     log_request = ReadLog(
-        AllocationId(context.job.id, index, attempt),
-        cast(Streams, context.text("stream")),
-        str(context.integer("offset")),
-        context.integer("limit"),
-        context.wait_s(),
-        context.flag("whole"),
-        round(1000 * (context.seconds("since") or 0.0)),
-        context.integer("tail") if "tail" in context.request.query_params else None,
-        context.flag("timestamps"),
+        allocation=AllocationId(context.job.id, index, attempt),
+        stream=cast(Streams, context.text("stream")),
+        offset=str(context.integer("offset")),
+        limit=context.integer("limit"),
+        wait_s=context.wait_s(),
+        whole=context.flag("whole"),
+        since_ms=round(1000 * (context.seconds("since") or 0.0)),
+        lines=context.integer("tail") if "tail" in context.request.query_params else None,
+        stamped=context.flag("timestamps"),
     )
     log = _TaskLog(context.services, ordinal, log_request, single_attempt)
     if single_attempt:
@@ -162,9 +172,10 @@ class _TaskLog:
                 raise NotFound(f"{title} has no output from its previous attempt: {previous.reason}.")
             self._attempt = previous.attempt
         elif self._attempt and self._attempt not in known:
-            available = (
-                f"Available attempts: {', '.join(map(str, known))}." if known else "The task has not started yet."
-            )
+            if known:
+                available = f"Available attempts: {', '.join(map(str, known))}."
+            else:
+                available = "The task has not started yet."
             raise NotFound(f"{title} has no attempt {self._attempt}. {available}")
 
     async def read(self) -> LogPiece:
@@ -183,7 +194,14 @@ class _TaskLog:
             ended = piece.ended and (self._single_attempt or (task.state.final and newest))
             if piece.data or ended or trio.current_time() >= deadline:
                 number = self._attempt or (task.attempt if ended else 0)
-                return LogPiece(piece.data, self._offset, ended, number, tuple(self._gaps), piece.size)
+                return LogPiece(
+                    data=piece.data,
+                    next_offset=self._offset,
+                    ended=ended,
+                    attempt=number,
+                    gaps=tuple(self._gaps),
+                    size=piece.size,
+                )
             await trio.sleep(POLL_S)
 
     async def _next_attempt(self) -> _Attempt | None:
@@ -218,25 +236,29 @@ class _TaskLog:
 
     async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
         """Return the number of the newest attempt that wrote any output, or else of the newest attempt."""
-        for attempt in reversed(attempts) if len(attempts) > 1 and self._offset == "0" else ():
-            if attempt.result is not None and attempt.result.written is not None:
-                if any(attempt.result.written):
-                    return attempt.number
-                continue
-            with suppress(PeerUnreachable):
-                if (
-                    await self._fetch(
-                        self._with_current_node_name(attempt), ReadLog(self._id(attempt), "both", "0", 1, 0.0)
-                    )
-                ).data:
-                    return attempt.number
+        if len(attempts) > 1 and self._offset == "0":
+            for attempt in reversed(attempts):
+                if attempt.result is not None and attempt.result.written is not None:
+                    if any(attempt.result.written):
+                        return attempt.number
+                    continue
+                with suppress(PeerUnreachable):
+                    if (
+                        await self._fetch(
+                            self._with_current_node_name(attempt), ReadLog(self._id(attempt), "both", "0", 1, 0.0)
+                        )
+                    ).data:
+                        return attempt.number
         return attempts[-1].number if attempts else 0
 
     async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> LogPiece:
         """Return the next piece of an attempt's output. Output that its node no longer has is recorded as a gap."""
         log_request = self._request
         # The tail option applies only to the first attempt that is read.
-        lines = log_request.lines if attempt.number == (self._first_attempt or attempt.number) else None
+        if attempt.number == (self._first_attempt or attempt.number):
+            lines = log_request.lines
+        else:
+            lines = None
         self._first_attempt = self._first_attempt or attempt.number
         request = msgspec.structs.replace(
             log_request, allocation=self._id(attempt), offset=self._offset, wait_s=wait_s, lines=lines
@@ -262,7 +284,10 @@ class _TaskLog:
         """Record the attempt's output after the current offsets as a gap, and advance past it."""
         offsets = split_offset(self._request.stream, self._offset)
         for stream, start in offsets.items():
-            end = result.written[STREAMS.index(stream)] if result is not None and result.written is not None else None
+            if result is not None and result.written is not None:
+                end = result.written[STREAMS.index(stream)]
+            else:
+                end = None
             if end is None or end > start:
                 self._gaps.append(LogGap(stream, start, end, reason, self._attempt))
                 offsets[stream] = start if end is None else end

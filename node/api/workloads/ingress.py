@@ -238,7 +238,8 @@ def _check_nodes(context: RequestContext, new: list[str]) -> None:
 
 def _check_settings(body: IngressBody) -> None:
     for field, (pattern, form) in _FORMS.items():
-        if (value := getattr(body, field)) and not pattern.fullmatch(value):
+        value = getattr(body, field)
+        if value and not pattern.fullmatch(value):
             raise InvalidValue(field, value[:100], f"Use the form {form}.")
     for user, domains in body.domains.items():
         if user != EVERYONE:

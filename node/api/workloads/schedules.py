@@ -74,7 +74,8 @@ class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 @route("GET /v1/schedules", OWNER)
 async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
     """List the schedules of the caller or of `owner`. Operators see all schedules."""
-    if (owner := context.owner_filter()) is None:
+    owner = context.owner_filter()
+    if owner is None:
         return []
     documents = []
     for view in context.services.jobs.machine.schedules(owner, time.time()):
@@ -105,7 +106,16 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     async def commit(specs: list[JobSpec]) -> ScheduleView:
         spec = specs[0] if body.name != JobBody().name else replace(specs[0], name=name)
         schedule = Schedule(
-            owner, name, 0, "", spec, body.every, body.timezone, body.overlap, body.missed, source=body.source
+            owner=owner,
+            name=name,
+            born=0,
+            keeper="",
+            spec=spec,
+            every=body.every,
+            timezone=body.timezone,
+            overlap=body.overlap,
+            missed=body.missed,
+            source=body.source,
         )
         return await context.services.jobs.set_schedule(
             schedule, new=context.flag("new"), test=test, by=context.principal.name

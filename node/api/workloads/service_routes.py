@@ -181,7 +181,10 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     spec = job_spec(body, "", b"\\u" in content)
     services = context.services.services
     like = context.text("like") if is_patch else ""
-    key = _key(context, spec.image) if is_patch and not (spec.project or like) else _key_to_deploy(context, spec)
+    if is_patch and not (spec.project or like):
+        key = _key(context, spec.image)
+    else:
+        key = _key_to_deploy(context, spec)
     owner, _, name = key.rpartition("/")
 
     async def commit(specs: list[JobSpec]) -> ServiceView:
@@ -323,7 +326,10 @@ def _version_in_project(context: RequestContext, key: str) -> int:
     if operations is None or services.spec_of(key) is None:
         return 0
     service = services.show(key).service
-    project = operations.projects.get(f"{service.owner}/{name}") if (name := project_of(service)) else None
+    if name := project_of(service):
+        project = operations.projects.get(f"{service.owner}/{name}")
+    else:
+        project = None
     member = project.versions[-1].members.get(service.name) if project is not None else None
     return member.stored_version(service) if member is not None else 0
 
@@ -494,9 +500,10 @@ def _key(context: RequestContext, image: str = "") -> str:
     If `image` is given, a short name matches a project's service only if that service runs the image.
     """
     owner, name = owner_and_name(context)
-    matches = (
-        [name] if context.forwarded else context.services.services.machine.matching_service_names(owner, name, image)
-    )
+    if context.forwarded:
+        matches = [name]
+    else:
+        matches = context.services.services.machine.matching_service_names(owner, name, image)
     if len(matches) > 1:
         raise InvalidValue(
             "name", name, f"The name is ambiguous. Include the project: {abbreviate_list(matches, NAMED_MAX)}."

@@ -81,11 +81,10 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
             "Only operators and reverse proxies can create sites for other users. "
             f"You are authenticated as {_caller_name(context)}."
         )
-    declaration = (
-        REVERSE_PROXY
-        if context.principal.role is Role.DOOR
-        else time.time() * (-1 if context.principal.operator else 1)
-    )
+    if context.principal.role is Role.DOOR:
+        declaration = REVERSE_PROXY
+    else:
+        declaration = time.time() * (-1 if context.principal.operator else 1)
     site = with_declared_hosts(build_site(body, catalogue), declaration)
     known = await _find_site(sites, body.backend)
 

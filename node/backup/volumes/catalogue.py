@@ -82,10 +82,18 @@ class BackupCatalogue:
     """
 
     def __init__(
-        self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
-        hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
-        restic_type: type[Restic], emit: Callable[[list[Notice]], object], diskless: Callable[[], set[str]] = set,
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        registry: VolumeRegistry,
+        credentials: Credentials,
+        peers: Peers,
+        hosts: Callable[[], Collection[str]],
+        is_gone: Callable[[str], bool],
+        is_cordoned: Callable[[str], bool],
+        restic_type: type[Restic],
+        emit: Callable[[list[Notice]], object],
+        diskless: Callable[[], set[str]] = set,
+    ) -> None:
         self._diskless = diskless
         self.policies = Table(registry.store, POLICIES)
         self.statuses = Table(registry.store, STATUSES)
@@ -208,7 +216,9 @@ class BackupCatalogue:
         self.report_damage(key, EARLIER_LOST.format(nodes))
 
     def latest(self, key: str) -> Backup | None:
-        return None if self.layout(key).current.is_missing else self.status(key).latest
+        if self.layout(key).current.is_missing:
+            return None
+        return self.status(key).latest
 
     def is_exposed(self, key: str) -> bool:
         """Return whether a volume has had backups, but would have no intact one after the loss of its host."""
@@ -263,7 +273,9 @@ class BackupCatalogue:
             return "the volume was deleted"
         if node not in self.hosts():
             return f"the volume's node {node} is unreachable"
-        return "the repository is on the volume's own node" if self.nodes(key) == [node] else ""
+        if self.nodes(key) == [node]:
+            return "the repository is on the volume's own node"
+        return ""
 
     def _history_note(self, key: str) -> str:
         status = self.status(key)
@@ -281,7 +293,8 @@ class BackupCatalogue:
     # --- Policies
 
     def require(self, key: str) -> BackupPolicy:
-        if (policy := self.policies.get(key)) is None:
+        policy = self.policies.get(key)
+        if policy is None:
             name = key.partition("/")[2][:200]
             raise NotFound(f"The volume {name} has no backups. Schedule them with `fofoca volume backup set {name}`.")
         return policy
@@ -370,7 +383,9 @@ class BackupCatalogue:
         """Return the readable copies of a repository. Raises Conflict if all are unreachable."""
         if self.require(key).s3_url:
             restic = self.restic(key, repository, "")
-            return [restic] if self.status(key).latest is not None or await restic.exists() else []
+            if self.status(key).latest is not None or await restic.exists():
+                return [restic]
+            return []
         holders, unreachable = await self.locate(repository)
         if unreachable and not holders:
             raise Conflict(f"The backup repository is on {unreachable[0]}, which is unreachable. Start that host.")
@@ -416,12 +431,14 @@ class BackupCatalogue:
     def environment(self, key: str) -> dict[str, str]:
         """Return the variables with which restic opens a volume's repositories."""
         policy = self.require(key)
-        if (password := self._credentials.get(PASSWORDS, policy.repository)) is None:
+        password = self._credentials.get(PASSWORDS, policy.repository)
+        if password is None:
             raise Conflict("The password of the backup repository is unavailable. Was its cluster key removed?")
         env = {"RESTIC_PASSWORD": password.decode()}
         if policy.s3_url:
             # Without keys, restic would request some from a cloud's metadata service.
-            if (keys := self._credentials.get(S3_KEYS, policy.s3_url)) is None:
+            keys = self._credentials.get(S3_KEYS, policy.s3_url)
+            if keys is None:
                 raise Conflict(f"The cluster has no keys for {policy.s3_url}. Run `fofoca volume backup storage`.")
             env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = msgspec.json.decode(keys)
             env |= msgspec.json.decode(self._credentials.get(S3_VARIABLES, policy.s3_url) or b"{}")

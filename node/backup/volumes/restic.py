@@ -164,7 +164,8 @@ class Restic:
         """Run a command, to which `mounted` is visible as `TOP`."""
         from node.backup.volumes.rest_bridge import RestBridge  # Most agents never need its HTTP library.
 
-        if (program := bundled_programs.find("restic")) is None:
+        program = bundled_programs.find("restic")
+        if program is None:
             raise Conflict("restic is not installed on the node. Install the package restic")
         (self._work / TOP).mkdir(parents=True, exist_ok=True)
         command = ["setpriv", "--pdeathsig", "KILL", program, self._cache_option, *arguments]
@@ -261,7 +262,10 @@ class Restic:
 
     async def with_rebuilt_index(self) -> Restic:
         """Return this repository with an index that is completed from its data. Only one in S3 is changed itself."""
-        location = self.location if isinstance(self.location, str) else RepositoryOverlay(self.location)
+        if isinstance(self.location, str):
+            location = self.location
+        else:
+            location = RepositoryOverlay(self.location)
         rebuilt = type(self)(location, self._env, self._work)
         if isinstance(location, str):
             await rebuilt.run("unlock")  # This removes only stale locks.

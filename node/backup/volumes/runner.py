@@ -52,9 +52,14 @@ class VolumeBackups:
     """The backups and restores of the node `node`."""
 
     def __init__(
-        self, node: str, catalogue: BackupCatalogue, volumes: UserVolumes, transfers: VolumeTransfers,
-        runtime: Runtime, pauses: Pauses,
-    ) -> None:  # fmt: skip
+        self,
+        node: str,
+        catalogue: BackupCatalogue,
+        volumes: UserVolumes,
+        transfers: VolumeTransfers,
+        runtime: Runtime,
+        pauses: Pauses,
+    ) -> None:
         self.catalogue = catalogue
         self._node = node
         self._volumes = volumes

@@ -216,17 +216,17 @@ def _attribute_names(path: bytes) -> list[str]:
 
 def _read_entry(path: bytes, status: os.stat_result) -> Entry:
     return Entry(
-        status.st_ino,
-        status.st_ctime_ns,
-        status.st_mtime_ns,
-        status.st_mode,
-        status.st_uid,
-        status.st_gid,
-        status.st_size,
-        status.st_nlink,
-        status.st_rdev,
-        os.readlink(path) if stat.S_ISLNK(status.st_mode) else b"",
-        tuple((name, os.getxattr(path, name, follow_symlinks=False)) for name in _attribute_names(path)),
+        inode=status.st_ino,
+        ctime_ns=status.st_ctime_ns,
+        mtime_ns=status.st_mtime_ns,
+        mode=status.st_mode,
+        uid=status.st_uid,
+        gid=status.st_gid,
+        size_bytes=status.st_size,
+        links=status.st_nlink,
+        device=status.st_rdev,
+        target=os.readlink(path) if stat.S_ISLNK(status.st_mode) else b"",
+        attributes=tuple((name, os.getxattr(path, name, follow_symlinks=False)) for name in _attribute_names(path)),
     )
 
 

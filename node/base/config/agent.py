@@ -101,11 +101,15 @@ class AgentConfig:
 
     def is_diskless(self) -> bool:
         """Return whether a reboot erases the data directory."""
-        return is_in_memory(self.data_dir) if self.node.diskless is None else self.node.diskless
+        if self.node.diskless is None:
+            return is_in_memory(self.data_dir)
+        return self.node.diskless
 
     @property
     def socket_path(self) -> Path:
-        return Path(self.api.unix_socket) if self.api.unix_socket else self.data_dir / "run" / "api.sock"
+        if self.api.unix_socket:
+            return Path(self.api.unix_socket)
+        return self.data_dir / "run" / "api.sock"
 
     @property
     def users_socket(self) -> Path | None:
@@ -113,11 +117,15 @@ class AgentConfig:
             return None
         if self.host.socket:
             return Path(self.host.socket)
-        return Path(USERS_SOCKET) if self.node.data_dir == NodeSection().data_dir else None
+        if self.node.data_dir != NodeSection().data_dir:
+            return None
+        return Path(USERS_SOCKET)
 
     @property
     def key_file(self) -> Path | None:
-        return None if self.cluster.key_file is None else Path(self.cluster.key_file)
+        if self.cluster.key_file is None:
+            return None
+        return Path(self.cluster.key_file)
 
     def cluster_keys(self) -> ClusterKeys | None:
         """Return the cluster's keys, or None if no key file is configured.

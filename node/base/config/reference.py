@@ -48,7 +48,10 @@ def _table_row(entry: Any, kind: Any) -> str:
     bound = describe_bounds(declaration) or declaration.expected
     kind_and_bound = describe_type(entry.name, kind) + (f": {bound}" if bound else "")
     default = declaration.unset or f"`{_toml(entry.default)}`"
-    meaning = f"{declaration.meaning} *{declaration.trade_off}*" if declaration.trade_off else declaration.meaning
+    if declaration.trade_off:
+        meaning = f"{declaration.meaning} *{declaration.trade_off}*"
+    else:
+        meaning = declaration.meaning
     return f"| `{documented(entry.name)}` | {kind_and_bound} | {default} | {meaning} |"
 
 

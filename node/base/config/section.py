@@ -108,7 +108,8 @@ def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) 
     keys = {spelling: name for name in known for spelling in (name, documented(name))}
     entries = {}
     for spelling, value in table.items():
-        if (key := keys.get(spelling)) is None:
+        key = keys.get(spelling)
+        if key is None:
             raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
         if key in entries:
             raise InvalidConfig(documented(*path, key), value, f"`{key}` is another name for it. Use only one of them.")
@@ -183,7 +184,9 @@ def _convert(name: str, value: Any, kind: Any) -> Any:
         return float(value)
     if typing.get_origin(kind) is dict and isinstance(value, dict):
         return {key: _join_list(child) for key, child in value.items()}
-    return tuple(value) if typing.get_origin(kind) is tuple and isinstance(value, list) else value
+    if typing.get_origin(kind) is tuple and isinstance(value, list):
+        return tuple(value)
+    return value
 
 
 def _join_list(value: Any) -> Any:

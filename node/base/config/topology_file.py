@@ -29,8 +29,9 @@ def read_topology_labels(path: str, node: str) -> dict[str, str]:
         try:
             fields = _parse_line(line)
             for kind, parents in switch_of.items():
-                for child in expand_hosts(fields[kind]) if kind in fields else ():
-                    parents.setdefault(child, fields["switchname"])
+                if kind in fields:
+                    for child in expand_hosts(fields[kind]):
+                        parents.setdefault(child, fields["switchname"])
         except (ValueError, InvalidValue):
             expected = f"Expected `SwitchName=NAME Nodes=LIST` or `SwitchName=NAME Switches=LIST`, not {line[:80]!r}."
             raise InvalidConfig(SETTING, path, expected) from None

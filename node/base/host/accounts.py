@@ -81,7 +81,9 @@ class Accounts:
 
     def _look_up(self, uid: int) -> HostUser | None:
         account = account_of(uid) if not self._is_container(uid) else None
-        return account if account is not None and self._is_allowed(account) else None
+        if account is not None and self._is_allowed(account):
+            return account
+        return None
 
     def _is_allowed(self, account: HostUser) -> bool:
         if account.uid == 0:

@@ -83,7 +83,9 @@ def _group_and_ancestors(mount: _Mount, groups: dict[str, str]) -> Iterator[Path
 def _memory_limits(directory: Path, mount: _Mount) -> list[int]:
     name = "memory.max" if mount.unified else "memory.limit_in_bytes"
     text = read_text_or_empty(directory / name).strip()
-    return [int(text)] if text.isdigit() and int(text) < _V1_UNLIMITED_BYTES else []
+    if text.isdigit() and int(text) < _V1_UNLIMITED_BYTES:
+        return [int(text)]
+    return []
 
 
 def _cpu_limits(directory: Path, mount: _Mount) -> list[int]:

@@ -29,9 +29,16 @@ def login_environment() -> dict[str, str]:
     argv = [f"-{os.path.basename(shell)}", "-c", f"echo {MARKER}; exec env -0"]  # the dash makes it a login shell
     try:
         result = subprocess.run(
-            argv, executable=shell, env=base_env, cwd=account.pw_dir, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, timeout=TIMEOUT_S, check=False,
-        )  # fmt: skip
+            argv,
+            executable=shell,
+            env=base_env,
+            cwd=account.pw_dir,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NodeError(f"Cannot read the login environment from {shell}: {error}.") from None
     _, marker, text = result.stdout.decode("utf-8", "surrogateescape").partition(f"{MARKER}\n")

@@ -91,4 +91,6 @@ def _describe_error(head: bytes) -> str:
 
 def parse_content_length(text: bytes | str) -> int | None:
     """Parse the value of a Content-Length field. Return None if it is not a single non-negative integer."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= LENGTH_DIGITS_MAX else None
+    if text.isascii() and text.isdigit() and len(text) <= LENGTH_DIGITS_MAX:
+        return int(text)
+    return None

@@ -64,7 +64,9 @@ def _format_group(pattern: tuple[bool, str, str, int], numbers: list[int]) -> st
         f"{first:0{width}}" + (f"-{last:0{width}}" if last > first else "") for first, last in consecutive_runs(numbers)
     ]
     inner = ",".join(runs)
-    return f"{before}{inner}{after}" if len(numbers) == 1 else f"{before}[{inner}]{after}"
+    if len(numbers) == 1:
+        return f"{before}{inner}{after}"
+    return f"{before}[{inner}]{after}"
 
 
 def _split_outside_brackets(text: str) -> list[str]:

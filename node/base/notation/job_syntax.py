@@ -32,7 +32,8 @@ def parse_warning(text: str | None) -> dict[str, Any]:
 
 def parse_signal(text: str, option: str = "signal") -> str:
     """Return the name that job specifications use for a signal. Raises InvalidValue if it is not supported."""
-    if not (name := signal_name(text)):
+    name = signal_name(text)
+    if not name:
         from scheduler.model.spec.life import SIGNALS
 
         raise InvalidValue(option, text, f"Use one of these signals: {', '.join(SIGNALS)}.")

@@ -16,11 +16,10 @@ def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iter
     for option, parent in _parents(directory, files):
         if private := _private_directory(parent):
             loses_output = True
-            consequence = (
-                "the file will be deleted when the job finishes"
-                if parent == private
-                else "the job will fail because that directory does not exist there"
-            )
+            if parent == private:
+                consequence = "the file will be deleted when the job finishes"
+            else:
+                consequence = "the job will fail because that directory does not exist there"
             yield f"--{option} writes to {parent}, but each job has a private {private} on its node: {consequence}"
     if not loses_output and (private := _private_directory(directory)):
         yield (

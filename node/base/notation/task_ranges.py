@@ -55,7 +55,9 @@ def element_number(job: int, index: int) -> int:
         return job
     if job % 1000 == 0 and job < LONG_ELEMENT_JOBS:
         return LONG_ELEMENTS_FROM + job // 1000 * ELEMENT_INDICES + index
-    return ELEMENTS_FROM + job * ELEMENT_INDICES + index if job < ELEMENT_JOBS else job
+    if job < ELEMENT_JOBS:
+        return ELEMENTS_FROM + job * ELEMENT_INDICES + index
+    return job
 
 
 def parse_job(text: str, field: str = "job id") -> tuple[int, Ranges]:

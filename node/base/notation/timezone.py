@@ -10,6 +10,7 @@ ZONEINFO_DIRECTORY = "/zoneinfo/"
 
 def local_timezone() -> str:
     """Return the local time zone's name, such as America/Sao_Paulo, or UTC if it cannot be determined."""
-    if (name := os.environ.get("TZ", "").removeprefix(":")) and Path("/usr/share/zoneinfo", name).is_file():
+    name = os.environ.get("TZ", "").removeprefix(":")
+    if name and Path("/usr/share/zoneinfo", name).is_file():
         return name
     return os.path.realpath("/etc/localtime").partition(ZONEINFO_DIRECTORY)[2] or "UTC"

@@ -50,7 +50,8 @@ class SecretBox:
         if self._ring is None:
             return None
         primary, *others = self._ring.keys
-        if (content := self._decrypt((*others, *self._ring.removed), encrypted, context)) is None:
+        content = self._decrypt((*others, *self._ring.removed), encrypted, context)
+        if content is None:
             return None
         message = b"%d:%b%b" % (len(context.encode()), context.encode(), content)
         nonce = hmac.digest(derive_key(primary, f"{self._purpose} nonces"), message, "sha256")[:NONCE_BYTES]

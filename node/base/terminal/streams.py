@@ -51,7 +51,9 @@ class EscapedOutput:
 
 def verbatim(text: str, stream: TextIO | None = None) -> str:
     """Mark text, such as Fofoca's own colour codes, to pass the filter of `stream` (default: stdout) unchanged."""
-    return f"{_MARK}{text}{_MARK}" if isinstance(stream or sys.stdout, _EscapingStream) else text
+    if not isinstance(stream or sys.stdout, _EscapingStream):
+        return text
+    return f"{_MARK}{text}{_MARK}"
 
 
 def unfiltered(stream: TextIO) -> TextIO:

@@ -243,4 +243,6 @@ def _key_file() -> Path:
     from node.lab import layout
 
     lab_key_file = layout.key_path()
-    return lab_key_file if os.access(lab_key_file, os.R_OK) else DEFAULT_KEY_FILE
+    if os.access(lab_key_file, os.R_OK):
+        return lab_key_file
+    return DEFAULT_KEY_FILE

@@ -159,7 +159,9 @@ def _ledger_location(settings: AgentConfig) -> RecordLocator:
     from node.ledger.managed_etcd.local_member import LocalMember
 
     local_member = LocalMember(settings, settings.data_dir)
-    return ConfiguredLocator(settings.ledger) if local_member.has_external_etcd else local_member.place
+    if local_member.has_external_etcd:
+        return ConfiguredLocator(settings.ledger)
+    return local_member.place
 
 
 def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) -> bool:

@@ -58,7 +58,8 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     host = HostView() if settings is None else build_host_view(settings)
     findings = [*check_containers(host), *check_firewall(host), *sysctls.check_sysctls(host)]
     findings += run_trials(host, settings or AgentConfig())
-    findings += _check_etcd_members(settings.ledger) if settings else ()
+    if settings:
+        findings += _check_etcd_members(settings.ledger)
     resources = settings.resources if settings else None
     findings += check_devices(resources.extra if resources else {}, find=not resources or resources.cpu_milli is None)
     if as_json:
@@ -146,7 +147,8 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     if count := len(list(data.backups.glob("*/config"))):
         advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
         click.echo(f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True)
-    if not (stored := sorted(str(path.relative_to(directory)) for path in volume_paths(directory))):
+    stored = sorted(str(path.relative_to(directory)) for path in volume_paths(directory))
+    if not stored:
         return
     names = printable(abbreviate_list(stored, 5))
     if leave:
@@ -164,7 +166,9 @@ def check_containers(host: HostView) -> list[Finding]:
     from node.containers.runtime.smoke_test import try_container
 
     findings = list(checks.check_host(host))
-    return findings if checks.worst_severity(findings) is checks.Severity.ERROR else [*findings, try_container(host)]
+    if checks.worst_severity(findings) is checks.Severity.ERROR:
+        return findings
+    return [*findings, try_container(host)]
 
 
 def build_host_view(settings: AgentConfig) -> HostView:

@@ -84,9 +84,17 @@ cluster.add_command(rebalance.rebalance)
     "--hosts", default=1, show_default=True, type=click.IntRange(1, 1_000), help="Number of hosts that can join."
 )
 def create(
-    cluster_name: str, name: str | None, address: str | None, network: str | None, path: Path, force: bool,
-    as_json: bool, alone: bool, nat: bool, hosts: int,
-) -> None:  # fmt: skip
+    cluster_name: str,
+    name: str | None,
+    address: str | None,
+    network: str | None,
+    path: Path,
+    force: bool,
+    as_json: bool,
+    alone: bool,
+    nat: bool,
+    hosts: int,
+) -> None:
     """Create a cluster with this host as its first node.
 
     The command checks the host, generates a key, writes the configuration and starts the agent with systemd. It then
@@ -111,7 +119,17 @@ def create(
         host_start.check_host(config, force)
         address = address or host_setup.default_address()
         ports = (config.gossip.port, config.api.port)
-        host_start.configure_first_host(path, config, name, address, network, cluster_name, "", ports, routed=not nat)
+        host_start.configure_first_host(
+            path,
+            previous=config,
+            name=name,
+            address=address,
+            network=network,
+            cluster=cluster_name,
+            keys="",
+            ports=ports,
+            routed=not nat,
+        )
         pool = host_setup.current_config(path).runtime.address_pool
         click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
         if is_running := host_start.start(path, config, as_json, joins=False):
@@ -149,7 +167,10 @@ def remove(names: tuple[str, ...]) -> None:
 
     def forget(name: str) -> None:
         has_work = agents.remove_node(name).json().get("has_work")
-        handover = " A failover node manages its remaining jobs until they have finished." if has_work else ""
+        if has_work:
+            handover = " A failover node manages its remaining jobs until they have finished."
+        else:
+            handover = ""
         print(f"{name} was removed from the cluster.{handover}")
 
     for_each(names, forget)
@@ -211,9 +232,16 @@ def uninvite(invitation_id: str) -> None:
 @click.option("--token-file", metavar="FILE", type=click.File("rb"), help="Read the token from a file, or - for stdin.")
 @host_start.host_options
 def join(
-    node_address: str, token: str | None, token_file: BinaryIO | None, name: str | None, address: str | None,
-    network: str | None, path: Path, force: bool, as_json: bool,
-) -> None:  # fmt: skip
+    node_address: str,
+    token: str | None,
+    token_file: BinaryIO | None,
+    name: str | None,
+    address: str | None,
+    network: str | None,
+    path: Path,
+    force: bool,
+    as_json: bool,
+) -> None:
     """Join this host to a cluster. ADDRESS is the node that created the invitation.
 
     The command checks the host, obtains the cluster key and an unused container network, writes the configuration and
@@ -225,7 +253,16 @@ def join(
     invitation = Invitation.parse(_read_token(token, token_file))
     config = host_setup.current_config(path)
     _refuse_second_pool(config, network)
-    has_joined = _configure_member(path, config, parse_address(node_address), invitation, name, address, network, force)
+    has_joined = _configure_member(
+        path,
+        config,
+        inviter=parse_address(node_address),
+        invitation=invitation,
+        name=name,
+        address=address,
+        network=network,
+        force=force,
+    )
     if has_joined:
         previous_config = config
         config = host_setup.current_config(path)
@@ -268,9 +305,15 @@ def _refuse_second_pool(config: AgentConfig, network: str | None) -> None:
 
 
 def _configure_member(
-    path: Path, config: AgentConfig, inviter: AgentAddress, invitation: Invitation, name: str | None,
-    address: str | None, network: str | None, force: bool,
-) -> bool:  # fmt: skip
+    path: Path,
+    config: AgentConfig,
+    inviter: AgentAddress,
+    invitation: Invitation,
+    name: str | None,
+    address: str | None,
+    network: str | None,
+    force: bool,
+) -> bool:
     """Write the configuration and key of the inviter's cluster. Return False if this host already belongs to it."""
     import msgspec
 

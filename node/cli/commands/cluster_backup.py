@@ -103,9 +103,19 @@ def backup(
 )  # fmt: skip
 @host_start.host_options
 def restore(
-    file: Path, passphrase_file: Path | None, check: bool, keep_config: bool, part: int, name: str | None,
-    address: str | None, network: str | None, path: Path, force: bool, as_json: bool, files: Path | None,
-) -> None:  # fmt: skip
+    file: Path,
+    passphrase_file: Path | None,
+    check: bool,
+    keep_config: bool,
+    part: int,
+    name: str | None,
+    address: str | None,
+    network: str | None,
+    path: Path,
+    force: bool,
+    as_json: bool,
+    files: Path | None,
+) -> None:
     """Restore a cluster from FILE, with this host as its first node. Power off the old hosts first.
 
     Run this command on a new host instead of `fofoca cluster create`. This host takes over the jobs of all old nodes,
@@ -138,12 +148,20 @@ def restore(
         if configures:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
-        _restore_data(contents, segments, config, path, part, files, saved)
+        _restore_data(contents, segments, config, path=path, part=part, files=files, saved=saved)
     if configures:
         assert address is not None
         ports = (contents.gossip_port, contents.api_port)
         host_start.configure_first_host(
-            path, config, name, address, network, contents.cluster, contents.keys, ports, routed=contents.routed
+            path,
+            previous=config,
+            name=name,
+            address=address,
+            network=network,
+            cluster=contents.cluster,
+            keys=contents.keys,
+            ports=ports,
+            routed=contents.routed,
         )
     elif keep_config and contents.keys and config.key_file is not None:
         host_setup.write_key(config.key_file, contents.keys)

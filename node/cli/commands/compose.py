@@ -133,7 +133,15 @@ def up(
     not changed keep running.
     """
     with _recording_failure(click.get_current_context(), is_plan=plan):
-        _deploy(Project.selected(needs_file=True), services, scale, ingress, plan, remove_orphans, flags)
+        _deploy(
+            project=Project.selected(needs_file=True),
+            services=services,
+            scale=scale,
+            ingress=ingress,
+            plan=plan,
+            remove_orphans=remove_orphans,
+            flags=flags,
+        )
 
 
 def _deploy(
@@ -172,14 +180,17 @@ def _deploy(
     remove = list(map(project.full_name, removed))
     recreated = (named or names) if flags["force_recreate"] else []
     deploy_project(deployments, plan=plan, remove=remove, recreated=recreated, rollback_on_failure=rolls_back)
-    for name in removed if plan else ():
-        print(f"{name}:\n  remove")
+    if plan:
+        for name in removed:
+            print(f"{name}:\n  remove")
 
 
 def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]:
-    if (match := re.fullmatch(r"(.+)=([0-9]{1,9})", text)) is None:
+    match = re.fullmatch(r"(.+)=([0-9]{1,9})", text)
+    if match is None:
         raise CommandError(f"--scale: {text!r} is not valid. Use SERVICE=N, such as web=3.")
-    if (name := project.file.require(match[1])) not in names:
+    name = project.file.require(match[1])
+    if name not in names:
         raise CommandError(f"--scale: This command does not deploy {name}. Add it to the list of services.")
     return name, int(match[2])
 
@@ -353,7 +364,10 @@ def ps(services: tuple[str, ...]) -> list[ProjectMember]:
     """List the project's deployed services, with their states and nodes."""
     project = Project.selected()
     agents = connect.agents()
-    names = [name for name in project.select(services) if name in project.deployed] if services else project.deployed
+    if services:
+        names = [name for name in project.select(services) if name in project.deployed]
+    else:
+        names = project.deployed
     return [{"service": name, **agents.get_service(project.deployed[name]["name"]).json()} for name in names]
 
 
@@ -439,7 +453,8 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     project = Project.selected(needs_file=True)
     name = project.file.require(service)
     tty = tty and not no_tty
-    command = command[1:] if command[:1] == ("--",) else command
+    if command[:1] == ("--",):
+        command = command[1:]
     copies = ["--copy-folders"] if given["copy_folders"] else []
     words = [f"--{key}={given[key]}" for key in ("user", "workdir") if given[key] is not None]
     deployment = project.deployment(name, [*copies, *words])

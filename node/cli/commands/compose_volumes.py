@@ -138,9 +138,9 @@ def _mounts(body: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _own_name(mount: dict[str, Any], project: str) -> str:
-    return (
-        str(mount.get("folder", "")).partition("/")[0] if mount["name"] == OWN else _in_project(project, mount["name"])
-    )
+    if mount["name"] == OWN:
+        return str(mount.get("folder", "")).partition("/")[0]
+    return _in_project(project, mount["name"])
 
 
 def _in_project(project: str, name: str) -> str:

@@ -61,7 +61,8 @@ def create(command: tuple[str, ...], ingress: tuple[str, ...], clean: bool, keep
     Without a command, the container runs the image's /sbin/init.
     """
     context = click.get_current_context()
-    if not (name := context.meta[job.NAME]):
+    name = context.meta[job.NAME]
+    if not name:
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
     if clean and keep_files:
         raise click.UsageError("Specify either --clean or --keep-files.", context)

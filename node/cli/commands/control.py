@@ -190,7 +190,10 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     last_reasons: dict[str, str] = {}
     while wait and (busy_nodes := [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]):
         for node in busy_nodes:
-            reason = node.get("trouble") if node["state"] == "alive" else f"the node's state is {node['state']}"
+            if node["state"] == "alive":
+                reason = node.get("trouble")
+            else:
+                reason = f"the node's state is {node['state']}"
             if reason and last_reasons.get(node["name"]) != reason:
                 print(f"fofoca: {node['name']}: {printable(reason)}", file=sys.stderr)
                 last_reasons[node["name"]] = reason

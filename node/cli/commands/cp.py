@@ -60,7 +60,10 @@ def cp(source: str, target: str) -> None:
         raise CommandError(f"Cannot copy {source}: no such file or directory.")
     session = ExecSession(agents, job, request)
     try:
-        _get(session, target) if remote_source else put(session, source)
+        if remote_source:
+            _get(session, target)
+        else:
+            put(session, source)
     finally:
         session.close()
 

@@ -135,8 +135,14 @@ def _print(event: EventDocument, *, as_json: bool) -> None:
         print(json.dumps(event))
         return
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event["unix_s"]))
-    by = f" (by {event['by']})" if event.get("by") and event["by"] not in event["text"] else ""
-    job_state = f"; job {event['state']}" if event.get("state") and event.get("tasks") not in (None, "0") else ""
+    if event.get("by") and event["by"] not in event["text"]:
+        by = f" (by {event['by']})"
+    else:
+        by = ""
+    if event.get("state") and event.get("tasks") not in (None, "0"):
+        job_state = f"; job {event['state']}"
+    else:
+        job_state = ""
     print(f"{when}  {_subject(event):<14}  {printable(event['text'])}{by}{job_state}")
 
 

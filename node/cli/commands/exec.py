@@ -54,7 +54,8 @@ def exec(
     fofoca exec -it 12001.3 -- sh
     fofoca exec -it web -- sh              in one instance of a service
     """
-    command = command[1:] if command[0] == "--" else command
+    if command[0] == "--":
+        command = command[1:]
     if not command:
         raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
     if empty := next((name for name, value in (("workdir", workdir), ("user", user)) if value == ""), None):

@@ -68,7 +68,10 @@ def rerun(job: int, failed: bool, new_ids: bool | None, as_json: bool) -> None:
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
     ids = accepted["jobs"]
-    output.print_json(ids) if as_json else print(*ids.values(), sep="\n")
+    if as_json:
+        output.print_json(ids)
+    else:
+        print(*ids.values(), sep="\n")
 
 
 @click.group()

@@ -103,7 +103,8 @@ class TaskExport:
         homes = list(nodes)
         streams = []
         for home in homes:
-            if (page := self._page(home, (0, 0))) is not None:
+            page = self._page(home, (0, 0))
+            if page is not None:
                 homes += (name for name in page.removed_hosts if name not in homes)
                 streams.append(self._tasks_from(home, page))
         position = attrgetter("job", "index")

@@ -28,12 +28,19 @@ def host_options(function: Any) -> Any:
     for option in (
         click.option("--json", "as_json", is_flag=True, help="Print JSON."),
         click.option("--force", is_flag=True, help="Continue even if `fofoca node check` finds errors."),
-        click.option("--config", "path", metavar="FILE", default=DEFAULT_CONFIG_PATH, show_default=True,
-                     type=click.Path(dir_okay=False, path_type=Path), help="Agent configuration file to write."),
+        click.option(
+            "--config",
+            "path",
+            metavar="FILE",
+            default=DEFAULT_CONFIG_PATH,
+            show_default=True,
+            type=click.Path(dir_okay=False, path_type=Path),
+            help="Agent configuration file to write.",
+        ),
         click.option("--network", metavar="CIDR", help="Container network of this host, such as 10.77.1.0/24."),
         click.option("--address", metavar="IP", help="Address at which other nodes reach this host."),
         click.option("--name", metavar="NAME", help="Node name. [default: the hostname]"),
-    ):  # fmt: skip
+    ):
         function = option(function)
     return function
 
@@ -132,9 +139,17 @@ def make_image(as_json: bool) -> None:
 
 
 def configure_first_host(
-    path: Path, previous: AgentConfig, name: str | None, address: str, network: str | None, cluster: str, keys: str,
-    ports: tuple[int, int], *, routed: bool,
-) -> str:  # fmt: skip
+    path: Path,
+    previous: AgentConfig,
+    name: str | None,
+    address: str,
+    network: str | None,
+    cluster: str,
+    keys: str,
+    ports: tuple[int, int],
+    *,
+    routed: bool,
+) -> str:
     """Write the configuration and key of a cluster's first node, and return its container network.
 
     A new key is generated if `keys` is empty. `ports` are the gossip port and the API port.

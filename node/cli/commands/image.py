@@ -175,7 +175,9 @@ def _age(image: ImageDocument) -> str:
 
 
 def _format_copy(copy: ImageCopyDocument) -> str:
-    return str(copy["node"]) if copy["percent"] == DONE_PERCENT else f"{copy['node']} (fetching {copy['percent']} %)"
+    if copy["percent"] == DONE_PERCENT:
+        return str(copy["node"])
+    return f"{copy['node']} (fetching {copy['percent']} %)"
 
 
 print_images = show.Table[ImageDocument](

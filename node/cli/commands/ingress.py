@@ -43,7 +43,9 @@ def _target(route: HostNameDocument) -> str:
 
 
 def _time(unix_s: float | None) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_s)) if unix_s else ""
+    if not unix_s:
+        return ""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_s))
 
 
 def describe_problems(agents: Agents) -> list[str]:
@@ -104,7 +106,9 @@ def _read_pem(file: IO[bytes]) -> str:
 
 
 def _names(text: str) -> list[str]:
-    return [] if text == "none" else list(dict.fromkeys(filter(None, text.split(","))))
+    if text == "none":
+        return []
+    return list(dict.fromkeys(filter(None, text.split(","))))
 
 
 @ingress.command("ls", short_help="List host names, targets and certificates.")
@@ -243,6 +247,7 @@ def remove_certificate(host: str) -> None:
 @connect.connection_options
 def show_root() -> None:
     """Print the root certificate of the internal CA, which clients must trust."""
-    if not (root := connect.agents().get_ingress().json()["root_certificate"]):
+    root = connect.agents().get_ingress().json()["root_certificate"]
+    if not root:
         raise CommandError("The internal CA is not in use, or has issued no certificate yet. Run `fofoca ingress ls`.")
     print(root, end="")

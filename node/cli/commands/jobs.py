@@ -100,7 +100,9 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
 
 
 def _shortened(text: str, is_short: bool) -> str:
-    return f"{text[:TEXT_SHOWN_MAX]}... (--wide shows all)" if is_short and len(text) > TEXT_SHOWN_MAX else text
+    if is_short and len(text) > TEXT_SHOWN_MAX:
+        return f"{text[:TEXT_SHOWN_MAX]}... (--wide shows all)"
+    return text
 
 
 def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
@@ -125,12 +127,16 @@ def _describe_request(request: AskedDocument, full_command: Sequence[str], is_sh
     from scheduler.model.resources import format_amount  # slow import that job listings do not need
     from scheduler.model.spec.user import HOST_IMAGE
 
-    default_command = (
-        f"the script {request.get('file', '')}".strip() if request.get("directory") else "the image's default command"
-    )
+    if request.get("directory"):
+        default_command = f"the script {request.get('file', '')}".strip()
+    else:
+        default_command = "the image's default command"
     runs = printable(shlex.join(full_command or request.get("command", ())) or default_command)
     image = request.get("image", "")
-    where = " on the host file system" if image == HOST_IMAGE else f". Image: {printable(image)}" if image else ""
+    if image == HOST_IMAGE:
+        where = " on the host file system"
+    else:
+        where = f". Image: {printable(image)}" if image else ""
     amounts = [
         format_amount("cpu", request.get("cpu_milli", 0)),
         format_amount("memory", request.get("memory_bytes", 0)),

@@ -84,9 +84,16 @@ def lab() -> None:
     help="Give nodes and containers this machine's outside access and DNS, and allow images from Docker Hub.",
 )  # fmt: skip
 def up(
-    nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, ha: bool | None,
-    protected: bool, online: bool,
-) -> None:  # fmt: skip
+    nodes: int,
+    cpu: str,
+    memory: str,
+    runtime: str,
+    overcommit: float | None,
+    catalogue: str | None,
+    ha: bool | None,
+    protected: bool,
+    online: bool,
+) -> None:
     """Start a lab and wait until all nodes can reach each other."""
     from node.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
@@ -190,7 +197,8 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     from node.lab import status as looking
     from node.lab.errors import LabFailure
 
-    command = command[1:] if command[0] == "--" else command
+    if command[0] == "--":
+        command = command[1:]
     if not command:
         raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
     running = looking.running()
@@ -310,7 +318,10 @@ def demo(runtime: str) -> None:
 def description(running: Lab) -> str:
     """Describe the lab's isolation mode and task runtime."""
     isolation = "has its own namespaces" if running.isolated else "is a plain process on loopback"
-    tasks = "run in LXC containers" if running.runtime == "lxc" else f"use the {running.runtime} runtime"
+    if running.runtime == "lxc":
+        tasks = "run in LXC containers"
+    else:
+        tasks = f"use the {running.runtime} runtime"
     return f"Each node {isolation}. Tasks {tasks}."
 
 

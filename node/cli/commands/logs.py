@@ -94,7 +94,12 @@ def logs(
         source, status = (JOB_TASKS.convert(target, None, None), None) if isinstance(target, str) else (source, target)
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
-        agents, output_names(follow, only_stdout, only_stderr), tail, since_option(since), selected_attempt, follow
+        agents=agents,
+        outputs=output_names(follow, only_stdout, only_stderr),
+        tail=tail,
+        since_unix_s=since_option(since),
+        attempt=selected_attempt,
+        follow=follow,
     )
     if isinstance(source, str):
         if task is not None or selected_attempt:
@@ -271,7 +276,10 @@ def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStre
     for stream in streams:
         stream.others = streams
     if options.follow:
-        poll_new_streams = tasks.poll_new_streams if isinstance(tasks, ServiceTasks | ProjectTasks) else lambda: None
+        if isinstance(tasks, ServiceTasks | ProjectTasks):
+            poll_new_streams = tasks.poll_new_streams
+        else:
+            poll_new_streams = lambda: None
         streams = follow(streams, printer, poll_new_streams)
     else:
         print_existing(streams, printer)

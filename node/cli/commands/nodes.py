@@ -113,7 +113,9 @@ def print_nodes(nodes: list[NodeDocument], width: int | None = None) -> None:
 def _current_node_row(node: NodeDocument) -> list[Any]:
     """Return a node's row without the amounts of an unreachable node, which are out of date."""
     row = _node_row(node)
-    return row if node["state"] in ("alive", "suspect") else [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
+    if node["state"] in ("alive", "suspect"):
+        return row
+    return [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
 
 
 def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
@@ -188,12 +190,16 @@ def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
         return []
     return [
         [
-            f"{task['job']}.{task['index']}", task["name"], task["owner"],
-            output.cores(task["cpu_milli"]), output.size(task["memory_bytes"]), task["home_away"],
+            f"{task['job']}.{task['index']}",
+            task["name"],
+            task["owner"],
+            output.cores(task["cpu_milli"]),
+            output.size(task["memory_bytes"]),
+            task["home_away"],
         ]
         for task in tasks
         if task["home_away"] and not task["ended"]
-    ]  # fmt: skip
+    ]
 
 
 def print_overcommit(nodes: list[NodeDocument]) -> None:
@@ -201,9 +207,16 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
     combined.
     """
     head = [
-        "NODE", output.heading("RESOURCE", "OF"), output.heading("CAPACITY", "HAS"), output.heading("LIMIT", "PERMITS"),
-        output.heading("COMMITTED", "PROMISED"), "USED", "PEAK", output.heading("CONFIDENCE", "SURE"), "WAITING",
-    ]  # fmt: skip
+        "NODE",
+        output.heading("RESOURCE", "OF"),
+        output.heading("CAPACITY", "HAS"),
+        output.heading("LIMIT", "PERMITS"),
+        output.heading("COMMITTED", "PROMISED"),
+        "USED",
+        "PEAK",
+        output.heading("CONFIDENCE", "SURE"),
+        "WAITING",
+    ]
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
     for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:
@@ -220,11 +233,19 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
                 }
             )
             pressure = (node.get("pressure") or {}).get(name)
-            rows.append([
-                node["name"], name, text(allocatable), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
-                text(node["committed"]), text(node["used"]), text(peak) if peak else "",
-                f"{node.get('sure', 0):.0%}" if peak else "", "-" if pressure is None else f"{pressure:.0%}",
-            ])  # fmt: skip
+            rows.append(
+                [
+                    node["name"],
+                    name,
+                    text(allocatable),
+                    f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
+                    text(node["committed"]),
+                    text(node["used"]),
+                    text(peak) if peak else "",
+                    f"{node.get('sure', 0):.0%}" if peak else "",
+                    "-" if pressure is None else f"{pressure:.0%}",
+                ]
+            )
     output.print_table(head, rows)
 
 

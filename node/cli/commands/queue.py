@@ -77,7 +77,8 @@ def print_queue(response: QueueDocument, count: int, width: int | None) -> None:
         head = ["POS", "JOB", "NAME", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "REASON"]
         rows = (_compact_queue_row(row, whole=width == UNLIMITED) for row in jobs)
         print_compact([*head, *REQUEST_COLUMNS], rows, width, QUEUE_REDUCTIONS)
-    if (left := response["waiting"] - len(jobs)) > 0:
+    left = response["waiting"] - len(jobs)
+    if left > 0:
         print(truncate(f"... and {left} more in the queue of leader {response['leader']}", width or UNLIMITED))
 
 
@@ -85,7 +86,8 @@ def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
     position, job, owner, account, priority, age, tasks, starts, note, *_ = _queue_row(row)
     if not whole:
         note = note.replace("unschedulable: the job requests", "unschedulable: needs")
-        note = f"limit of {row['quota'].replace('/', ' ')}" if row["quota"] and not row.get("unschedulable") else note
+        if row["quota"] and not row.get("unschedulable"):
+            note = f"limit of {row['quota'].replace('/', ' ')}"
     reason = note or {None: "no suitable node yet", 1: "waiting for resources"}.get(
         row["position"], "behind other jobs"
     )
@@ -120,7 +122,9 @@ def _note(row: WaitingDocument) -> str:
     if row["quota"]:
         return f"the quota of {row['quota'].replace('/', ' ')} is exhausted"
     nodes = row.get("making_room", 0)
-    return f"preempting lower tiers on {nodes} node{'s' * (nodes != 1)}" if nodes else ""
+    if not nodes:
+        return ""
+    return f"preempting lower tiers on {nodes} node{'s' * (nodes != 1)}"
 
 
 @click.command()

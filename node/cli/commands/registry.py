@@ -85,7 +85,8 @@ def login(host: str, user: str | None, password: str | None, password_stdin: boo
     if not sys.stdin.isatty() and (user is None or password is None):
         raise CommandError("Cannot prompt for credentials without a terminal. Use --user and --password-stdin.")
     user = user or click.prompt("User", err=True)
-    password = password if password is not None else click.prompt("Password", hide_input=True, err=True)
+    if password is None:
+        password = click.prompt("Password", hide_input=True, err=True)
     _put(host, {**_request_body(**how), "user": user, "password": password})
     print(f"All nodes now pull from {host} as {user}.", file=sys.stderr)
 

@@ -127,7 +127,9 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
     agents = connect.agents()
 
     def resolve() -> list[str]:
-        return session.image_command(agents, options["image"], command) if options["args"] else list(command)
+        if not options["args"]:
+            return list(command)
+        return session.image_command(agents, options["image"], command)
 
     raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
 
@@ -169,7 +171,8 @@ def _print_pending_reason(agents: Agents, job_id: int) -> JobDocument | None:
         if explained["state"] != "pending":
             return None
         activity = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
-        if (text := activity or last_printed or explained["summary"]) != last_printed:
+        text = activity or last_printed or explained["summary"]
+        if text != last_printed:
             state = "pending" if explained["pending_tasks"] else "starting"
             lines = [*conclusion_lines(explained), f"job {job_id} is {state}: {printable(text)}"]
             print("fofoca: " + "\n  ".join(lines), file=sys.stderr)

@@ -75,7 +75,8 @@ def print_logs(name: str, follow: bool, owner: str | None) -> None:
     from node.cli.commands.logs import logs  # slow to import, and the other commands here do not need it
 
     runs = connect.agents().get_schedule(name, owner=owner).json()["runs"]
-    if not (jobs := [run["job"] for run in runs if run["job"]]):
+    jobs = [run["job"] for run in runs if run["job"]]
+    if not jobs:
         raise CommandError(f"The schedule {name} has not started a job yet. Run `fofoca schedule show {name}`.")
     click.get_current_context().invoke(logs, source=JobTasks(jobs[-1]), follow=follow)
 
@@ -141,7 +142,10 @@ def create(
 
 def summary(status: ScheduleDocument, *, dry_run: bool = False) -> str:
     """Return a one-line summary of a schedule."""
-    next_run = "paused" if status["paused"] else f"next at {format_local_time(status['next_unix_s'])}"
+    if status["paused"]:
+        next_run = "paused"
+    else:
+        next_run = f"next at {format_local_time(status['next_unix_s'])}"
     activity = f"; {printable(status['doing'])}" if status["doing"] else ""
     verb = "would run " if dry_run else ""
     return f"{status['name']}: {verb}every {status['every']} ({status['timezone']}), {next_run}{activity}"
@@ -149,4 +153,6 @@ def summary(status: ScheduleDocument, *, dry_run: bool = False) -> str:
 
 def format_local_time(unix_s: float | None) -> str:
     """Format a timestamp in the local time zone."""
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s)) if unix_s else "never"
+    if not unix_s:
+        return "never"
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s))

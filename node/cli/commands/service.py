@@ -318,7 +318,8 @@ def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
         if match := access.get(secret["name"]):
             ids = {"user_id": match[2], "group_id": match[3]}
             secret |= {field: int(text) for field, text in ids.items() if text}
-            secret |= {"world_readable": True} if match[4] == "all" else {}
+            if match[4] == "all":
+                secret |= {"world_readable": True}
 
 
 def _has_reserved_names(body: dict[str, Any]) -> bool:
@@ -348,13 +349,19 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
     rows = [
         [
-            service["name"], service["owner"], service["version"], display_state(service), ready_count(service),
-            service["image"], " ".join(service["publish"]),
+            service["name"],
+            service["owner"],
+            service["version"],
+            display_state(service),
+            ready_count(service),
+            service["image"],
+            " ".join(service["publish"]),
             _describe_problem(agents, service) if len(services) <= EXPLAINED_MAX else "",
         ]
         for service in services
-    ]  # fmt: skip
-    if (width := table_width(wide)) is None:
+    ]
+    width = table_width(wide)
+    if width is None:
         output.print_table(head, rows)
     else:
         print_compact(head, rows, width, LIST_REDUCTIONS)
@@ -376,7 +383,9 @@ def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
 
 def _describe_failed_deployment(service: ServiceDocument) -> str:
     version = service["failed_version"]
-    return f"deployment of version {version} failed: {service['failed_reason']}" if version else ""
+    if not version:
+        return ""
+    return f"deployment of version {version} failed: {service['failed_reason']}"
 
 
 @service.command("show", short_help="Show a service and its instances.")

@@ -162,7 +162,9 @@ def remove(keys: tuple[str, ...]) -> None:
 
 def _application(site: SiteDocument) -> str:
     next_application = site.get("next_application")
-    return f"{site['application']} (next: {next_application})" if next_application else str(site["application"])
+    if not next_application:
+        return str(site["application"])
+    return f"{site['application']} (next: {next_application})"
 
 
 _print_sites = output.Table[SiteDocument](

@@ -69,13 +69,19 @@ def submit(
         from node.cli.commands.schedule import create, summary
 
         schedule_status = create(command, given, times, test=test_only)
-        output.print_json(schedule_status) if as_json else print(summary(schedule_status, dry_run=test_only))
+        if as_json:
+            output.print_json(schedule_status)
+        else:
+            print(summary(schedule_status, dry_run=test_only))
         return
     if schedule_option := next((name for name, value in times.items() if value is not None), None):
         raise click.UsageError(f"--{schedule_option} requires --every.")
     if test_only:
         forecast = job_body.submit_job(command, given, test_only=1)
-        output.print_json(forecast) if as_json else print(forecast_text(forecast))
+        if as_json:
+            output.print_json(forecast)
+        else:
+            print(forecast_text(forecast))
         return
     accepted = job_body.submit_job(command, given, pip=pip)
     output.print_warnings(accepted)
@@ -92,7 +98,10 @@ def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, A
         raise click.UsageError(f"--file cannot be combined with {other}.")
     accepted = submit_workflow(path, given)
     output.print_warnings(accepted)
-    output.print_json(accepted["jobs"]) if as_json else print(*accepted["jobs"].values(), sep="\n")
+    if as_json:
+        output.print_json(accepted["jobs"])
+    else:
+        print(*accepted["jobs"].values(), sep="\n")
 
 
 def forecast_text(forecast: ForecastDocument) -> str:
@@ -102,10 +111,16 @@ def forecast_text(forecast: ForecastDocument) -> str:
     if forecast.get("never"):
         return f"would never start; {forecast['summary']}"
     in_s = forecast["start_in_s"]
-    when = "start time unknown" if in_s is None else f"would start in {output.duration(in_s)} at the earliest"
+    if in_s is None:
+        when = "start time unknown"
+    else:
+        when = f"would start in {output.duration(in_s)} at the earliest"
     if forecast.get("needs_preemption"):
         start = f"in {output.duration(in_s)}" if in_s else "now"
         when = f"could start {start} if it can preempt enough lower-tier tasks, and otherwise would wait"
     waiting = forecast["waiting"]
-    ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"] if waiting else []
+    if waiting:
+        ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"]
+    else:
+        ahead = []
     return "\n  ".join([*(conclusion_lines(forecast) or [when, *ahead]), *cause_lines(forecast)])

@@ -38,7 +38,10 @@ def _since(document: UserStatusDocument) -> str:
 
 
 def _print_user(document: UserStatusDocument) -> None:
-    state = f"suspended by {document['suspended_by']} since {_since(document)}" if document["suspended"] else "active"
+    if document["suspended"]:
+        state = f"suspended by {document['suspended_by']} since {_since(document)}"
+    else:
+        state = "active"
     print(f"user {document['name']} is {state}")
     print("\n".join(describe_workloads(document["workloads"])) or "  no schedules, services, sites or unfinished jobs")
 

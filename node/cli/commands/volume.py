@@ -100,7 +100,10 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
     for service in connect.agents().list_services(owner=owner or caller()).json():
         root = root_volume_name(service["name"])
         if root in names and root in service.get("volumes", ()):
-            command = f"service rm {service['name']} --owner {owner}" if owner else f"container rm {service['name']}"
+            if owner:
+                command = f"service rm {service['name']} --owner {owner}"
+            else:
+                command = f"container rm {service['name']}"
             raise CommandError(
                 f"Cannot delete the volume {root}: it holds the files of the container {service['name']}. Delete the "
                 f"container with `fofoca {command}`."
@@ -240,7 +243,8 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
     archive = TarWriter(os.path.realpath(source), "." if source.is_dir() else source.name, writer)
 
     def read(size: int) -> bytes:
-        if not (chunk := os.read(reader, size)) and archive.failed is not None:
+        chunk = os.read(reader, size)
+        if not chunk and archive.failed is not None:
             raise CommandError(f"Cannot copy all of {source}: {archive.failed}.", TASK_FAILED)
         return chunk
 
@@ -251,7 +255,9 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
 def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
     """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any."""
     listed = evaluate(volumes.await_release(name, owner))
-    return volumes.describe_tasks(listed, listed.get("used_by", [])) if listed else ""
+    if not listed:
+        return ""
+    return volumes.describe_tasks(listed, listed.get("used_by", []))
 
 
 def caller() -> str:

@@ -57,7 +57,11 @@ def _verified(unix_s: float | None) -> str:
 
 
 def _seconds(text: str | None, option: str) -> float | None:
-    return None if text is None else 0.0 if text in ("0", "never") else adapted(parse_duration)(text, option)
+    if text is None:
+        return None
+    if text in ("0", "never"):
+        return 0.0
+    return adapted(parse_duration)(text, option)
 
 
 @click.group()
@@ -134,7 +138,10 @@ def verify(name: str, owner: str | None) -> None:
 
 def _print_credentials(document: BackupCredentialsDocument) -> None:
     for repository in document["repositories"]:
-        nodes = f" in the data directory of {', '.join(repository['nodes'])}" if repository["nodes"] else ""
+        if repository["nodes"]:
+            nodes = f" in the data directory of {', '.join(repository['nodes'])}"
+        else:
+            nodes = ""
         print(f"# {repository['location']}{nodes}{' (damaged)' if repository['is_damaged'] else ''}")
     env = {"RESTIC_REPOSITORY": document["repositories"][0]["location"], **document["env"]}
     for variable, value in env.items():

@@ -59,9 +59,10 @@ def _timeout_message(agents: Agents, job_id: int, timeout: str) -> str:
 
 def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
     """Validate all IDs before waiting, so that a wrong ID is not reported hours later."""
-    for job_id in ids if len(ids) > 1 else ():
-        try:
-            agents.get_job(job_id, count=0)
-        except ApiProblem as problem:
-            if problem.status != UNAVAILABLE:
-                raise
+    if len(ids) > 1:
+        for job_id in ids:
+            try:
+                agents.get_job(job_id, count=0)
+            except ApiProblem as problem:
+                if problem.status != UNAVAILABLE:
+                    raise

@@ -47,11 +47,11 @@ def read_build(image: str, value: Any, file: ComposeFile) -> Build:
         given = {name: text if equals else None for name, equals, text in pairs}
     values = {str(name): file.variables.get(name) if text is None else text for name, text in given.items()}
     return Build(
-        image,
-        directory,
-        str(declared.get("dockerfile_inline") or "")
+        name=image,
+        context=directory,
+        dockerfile=str(declared.get("dockerfile_inline") or "")
         or Path(directory, str(declared.get("dockerfile") or "Dockerfile")),
-        {name: str(text) for name, text in values.items() if text is not None},
-        str(declared.get("target") or ""),
-        not parse_bool(declared.get("no_cache") or "false"),
+        arguments={name: str(text) for name, text in values.items() if text is not None},
+        target=str(declared.get("target") or ""),
+        use_cache=not parse_bool(declared.get("no_cache") or "false"),
     )

@@ -125,7 +125,10 @@ class _Reader:
         other = original if isinstance(original, dict) else {"service": original}
         if other.keys() - {"file", "service"}:
             raise CommandError(f"{field}: {other!r} is not valid. Use only the keys `service` and `file`.")
-        other_path = os.path.normpath(Path(path).parent / str(other["file"])) if other.get("file") else path
+        if other.get("file"):
+            other_path = os.path.normpath(Path(path).parent / str(other["file"]))
+        else:
+            other_path = path
         base = str(other.get("service"))
         if (other_path, base) in (*ancestors, (path, name)):
             raise CommandError(f"{field}: The services extend each other in a cycle.")

@@ -157,8 +157,10 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     target = mount.target
     local_path = _local_path(mount, file)
     if source.endswith(".sock") or local_path.is_socket():
-        raise ComposeFieldError(f"Cannot mount the local socket {source}, because the service can run on any node. "
-                    "Remove the mount if the service works without it.")  # fmt: skip
+        raise ComposeFieldError(
+            f"Cannot mount the local socket {source}, because the service can run on any node. "
+            "Remove the mount if the service works without it."
+        )
     if not parse_bool(mount.settings.get("create_host_path", "true")) and not local_path.exists():
         raise ComposeFieldError(f"{source} does not exist, and bind.create_host_path is false")
     if local_path.is_file() and local_path.stat().st_size <= INLINE_BYTES_MAX:
@@ -178,8 +180,10 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         )
     elif not file.copy_directories:
         kind = f"file larger than {INLINE_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
-        raise ComposeFieldError(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
-                    "Add its contents to the image, or use --copy-folders to copy it into a volume.")  # fmt: skip
+        raise ComposeFieldError(
+            f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
+            "Add its contents to the image, or use --copy-folders to copy it into a volume."
+        )
     option, name = _copy(mount, file)
     yield option, f"{name}={local_path}"
     if local_path.is_file():
@@ -223,11 +227,8 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     others = [other.source for _, other in mounts if other.kind == "volume" and other.source == name]
     for _, other in writable:
         path = _local_path(other, file)
-        others += (
-            [other.source]
-            if _volume_name_for_directory(other) == name and path != local_path and not path.is_file()
-            else []
-        )
+        if _volume_name_for_directory(other) == name and path != local_path and not path.is_file():
+            others.append(other.source)
     if others:
         raise ComposeFieldError(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
     return "folder", name
@@ -302,7 +303,10 @@ def secrets(value: Any, file: ComposeFile) -> Table:
     for name, target, reference in _references(value):
         key, text = _source("secrets", name, ("file", "environment"), file)
         path = file.directory / os.path.expanduser(text)
-        source = f"@{path}" if key == "file" else f"{STORED}{text}" if key == "external" else f"${text}"
+        if key == "file":
+            source = f"@{path}"
+        else:
+            source = f"{STORED}{text}" if key == "external" else f"${text}"
         if target.startswith("/") and not (
             os.path.dirname(target) == SECRETS_TARGET and reference.keys() & _ACCESS_KEYS
         ):
@@ -326,7 +330,10 @@ def _secret_access(name: str, reference: Table, file: ComposeFile, *, is_private
     for key, text in (("uid", uid), ("gid", gid)):
         if text and not (re.fullmatch(r"[0-9]{1,5}", text) and int(text) <= USER_ID_MAX):
             raise ComposeFieldError(f"{name}: {key}: {text!r} is not valid. Use a numeric ID up to {USER_ID_MAX}.")
-    default = (0o440 if gid else 0o400) if is_private else 0o444
+    if is_private:
+        default = 0o440 if gid else 0o400
+    else:
+        default = 0o444
     mode = _mode(reference["mode"]) if reference.get("mode") else default
     if mode not in (0o400, 0o440, 0o444):
         file.ignored.append(f"secrets.mode {mode:04o} (only 0400, 0440 and 0444 exist)")

@@ -61,7 +61,8 @@ class Outline:
 
     def require(self, typed: str) -> str:
         """Return the normalized name of a service that the user typed."""
-        if (name := translation.normalize_name(typed)) not in self._keys:
+        name = translation.normalize_name(typed)
+        if name not in self._keys:
             raise CommandError(
                 f"{self.paths[0]}: Service {typed!r} not found.{did_you_mean(name, self.services)} The file defines "
                 f"{', '.join(self.services)}."
@@ -106,7 +107,9 @@ class Outline:
     def built_image(self, name: str) -> str:
         """Return the name of the image that a service builds, or "" if it builds none."""
         default = translation.default_image(self.project, self._keys[name])
-        return str(self._field(name, "image") or default) if self._field(name, "build") is not None else ""
+        if self._field(name, "build") is None:
+            return ""
+        return str(self._field(name, "image") or default)
 
     def build(self, name: str) -> Build:
         file = ComposeFile(Path(self.paths[0]).parent, self._loaded.document, {}, self._loaded.variables)

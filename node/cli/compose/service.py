@@ -132,16 +132,17 @@ def read_compose(
         (original_name for original_name in services if original_names[normalize_name(original_name)] != original_name),
         None,
     ):
-        raise CommandError(f"{path}: the services {twice} and {original_names[normalize_name(twice)]} would both be "
-                           "named "
-                           f"{normalize_name(twice)}. Rename one of them.")  # fmt: skip
-    enabled = (
-        services
-        if name
-        else enabled_services(
+        raise CommandError(
+            f"{path}: the services {twice} and {original_names[normalize_name(twice)]} would both be "
+            "named "
+            f"{normalize_name(twice)}. Rename one of them."
+        )
+    if name:
+        enabled = services
+    else:
+        enabled = enabled_services(
             path, {key: services[original_name] for key, original_name in original_names.items()}, variables
         )
-    )
     if not name and len(original_names) > 1:
         raise SeveralServices(sort_by_dependencies(path, enabled))
     chosen = normalize_name(name) if len(original_names) > 1 else next(iter(original_names))
@@ -164,8 +165,10 @@ def _aliases(services: Table, name: str) -> list[str]:
     declared = services[name] if isinstance(services[name], dict) else {}
     networks = declared.get("networks")
     aliases = [declared.get("container_name"), str(declared.get("hostname") or "").partition(".")[0]]
-    for network in networks.values() if isinstance(networks, dict) else ():
-        aliases += list_of(network.get("aliases") or []) if isinstance(network, dict) else []
+    if isinstance(networks, dict):
+        for network in networks.values():
+            if isinstance(network, dict):
+                aliases += list_of(network.get("aliases") or [])
     links = (link for service in services.values() for link in _links(service))
     aliases += [alias for service, alias in links if service == name]
     return sorted({normalize_name(alias) for alias in aliases if alias} - {normalize_name(name)})
@@ -182,7 +185,9 @@ def _dependency_condition(service: Any, name: str) -> str:
     dependency = declared.get(name) if isinstance(declared, dict) else None
     if isinstance(dependency, dict):
         return str(dependency.get("condition") or STARTED)
-    return STARTED if name in (*declared, *(other for other, _ in _links(service))) else ""
+    if name not in (*declared, *(other for other, _ in _links(service))):
+        return ""
+    return STARTED
 
 
 def _variables(paths: list[str]) -> dict[str, str | None]:
@@ -196,7 +201,8 @@ def _variables(paths: list[str]) -> dict[str, str | None]:
     )
     for path in named:
         known = {**known, **_read_variables(Path(path), known), **os.environ}
-    paths = paths[1:] if named else paths
+    if named:
+        paths = paths[1:]
     for path in paths:
         known = {**(_read_variables(Path(path), known) if Path(path).is_file() else {}), **known}
     return known
@@ -229,8 +235,10 @@ def enabled_services(path: str, services: Table, variables: Mapping[str, str | N
         if service_profiles and not active_profiles & {"*", *service_profiles}
     ]
     if disabled:
-        print(f"fofoca: {path}: Skipping services that need --profile or {PROFILES}: {', '.join(disabled)}",
-              file=sys.stderr)  # fmt: skip
+        print(
+            f"fofoca: {path}: Skipping services that need --profile or {PROFILES}: {', '.join(disabled)}",
+            file=sys.stderr,
+        )
     if len(disabled) == len(services):
         raise CommandError(
             f"{path}: No service is enabled, because all services have profiles. "
@@ -248,11 +256,10 @@ def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None
         for needed in declared:
             dependency = (declared[needed] if isinstance(declared, dict) else None) or {}
             if normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
-                reason = (
-                    f"has a profile that is not in {PROFILES}"
-                    if normalize_name(needed) in disabled
-                    else "is not defined"
-                )
+                if normalize_name(needed) in disabled:
+                    reason = f"has a profile that is not in {PROFILES}"
+                else:
+                    reason = "is not defined"
                 raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {reason}.")
 
 
@@ -319,9 +326,10 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         ) from None
     if file.ignored:
         # Ofelia and swarm-cronjob use labels to schedule a service.
-        schedule_hint = (
-            ". To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
-        )
+        if ".schedule" in str(service):
+            schedule_hint = ". To run a job on a schedule, use `fofoca submit --every`."
+        else:
+            schedule_hint = ""
         print(
             f"fofoca: {path}: Ignoring these settings of service {name}: "
             f"{', '.join(dict.fromkeys(file.ignored))}{schedule_hint}",
@@ -405,19 +413,25 @@ def _combine_options(options: Table) -> Table:
 
 def command_words(value: Any) -> list[str]:
     try:
-        return [str(word) for word in value] if isinstance(value, list) else shlex.split(str(value))
+        if isinstance(value, list):
+            return [str(word) for word in value]
+        return shlex.split(str(value))
     except ValueError as error:
         raise ComposeFieldError(f"{value!r} is not valid. Use shell syntax for the arguments ({error}).") from None
 
 
 def _environment(value: Any, file: ComposeFile) -> Table:
-    pairs = value.items() if isinstance(value, dict) else (str(variable).split("=", 1) for variable in list_of(value))
+    if isinstance(value, dict):
+        pairs = value.items()
+    else:
+        pairs = (str(variable).split("=", 1) for variable in list_of(value))
     return {"env": [_variable(name, *rest, file=file) for name, *rest in pairs]}
 
 
 def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
     """Format a variable for --env. A name without a value is looked up in the environment and in `.env`."""
-    value = file.variables.get(name) if value is None else value
+    if value is None:
+        value = file.variables.get(name)
     return name if value is None else f"{name}={value}"
 
 
@@ -491,7 +505,9 @@ def _healthcheck(value: Any, _: ComposeFile) -> Table:
     command = ["sh", "-c", *words] if kind == "CMD-SHELL" else words
     names = {"interval": "interval", "timeout": "timeout", "start_period": "start", "retries": "failures"}
     times = {f"health-{option}": declared[name] for name, option in names.items() if not _is_zero(declared.get(name))}
-    return {"health-command": shlex.join(map(str, command)), **DOCKER_HEALTH_DEFAULTS, **times} if test else times
+    if not test:
+        return times
+    return {"health-command": shlex.join(map(str, command)), **DOCKER_HEALTH_DEFAULTS, **times}
 
 
 def _is_zero(time: Any) -> bool:
@@ -502,7 +518,10 @@ def _sysctls(value: Any, file: ComposeFile) -> Table:
     """Translate the network sysctls and ignore the rest, which either apply to the whole node or require a recent
     kernel.
     """
-    declared = [f"{name}={setting}" for name, setting in value.items()] if isinstance(value, dict) else list_of(value)
+    if isinstance(value, dict):
+        declared = [f"{name}={setting}" for name, setting in value.items()]
+    else:
+        declared = list_of(value)
     file.ignored += [f"sysctl {sysctl.partition('=')[0]}" for sysctl in declared if not sysctl.startswith("net.")]
     return {"sysctl": [sysctl for sysctl in declared if sysctl.startswith("net.")]}
 

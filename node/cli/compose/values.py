@@ -96,7 +96,9 @@ def interpolate(value: Any, known: Mapping[str, str | None], *, blank: bool = Fa
             return {key: fill(inner) for key, inner in part.items()}
         if isinstance(part, list):
             return [fill(inner) for inner in part]
-        return _interpolated(part, known, variable) if isinstance(part, str) else part
+        if not isinstance(part, str):
+            return part
+        return _interpolated(part, known, variable)
 
     return fill(value)
 
@@ -156,4 +158,6 @@ def _expand_braces(text: str, known: Mapping[str, str | None], variable: Callabl
         raise ComposeFieldError(
             f"The variable {name} is not set in the environment or in .env{operand and f': {operand}'}."
         )
-    return _interpolated(operand, known, variable) if is_set == operator.endswith("+") else ""
+    if is_set != operator.endswith("+"):
+        return ""
+    return _interpolated(operand, known, variable)

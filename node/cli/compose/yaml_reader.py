@@ -99,7 +99,9 @@ class _StringLoader(yaml.SafeLoader):
     def construct_plain(self, node: yaml.Node) -> Any:
         if isinstance(node, yaml.MappingNode):
             return self.construct_mapping(node, deep=True)
-        return self.construct_sequence(node, deep=True) if isinstance(node, yaml.SequenceNode) else node.value
+        if not isinstance(node, yaml.SequenceNode):
+            return node.value
+        return self.construct_sequence(node, deep=True)
 
 
 for _tag in (RESET, OVERRIDE, *(_STANDARD + name for name in ("map", "int", "float", "bool", "timestamp"))):

@@ -76,8 +76,12 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
 
 def _value(line: re.Match[str], fill: Fill, above: Mapping[str, str | None]) -> str | None:
     if line.re is _QUOTED:
-        return line[2] if line[3] is None else _ESCAPED.sub(_unescape, fill(line[3], above))
-    return None if line[2] is None else fill(_COMMENT.sub("", line[2]).strip(), above)
+        if line[3] is None:
+            return line[2]
+        return _ESCAPED.sub(_unescape, fill(line[3], above))
+    if line[2] is None:
+        return None
+    return fill(_COMMENT.sub("", line[2]).strip(), above)
 
 
 def read_lines(path: str) -> dict[str, str | None]:

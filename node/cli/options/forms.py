@@ -99,4 +99,6 @@ def read(form: str, value: Any, name: str) -> Any:
         raise InvalidValue(error.field, error.value, error.expected) from None
     except content_syntax.InvalidContent as error:
         raise CommandError(str(error)) from None
-    return list(parsed) if isinstance(parsed, Sequence) and not isinstance(parsed, str) else parsed
+    if isinstance(parsed, Sequence) and not isinstance(parsed, str):
+        return list(parsed)
+    return parsed

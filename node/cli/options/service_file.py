@@ -84,7 +84,8 @@ def _read(
     (path,) = paths
     values: dict[str, Any] = {}
     for key, value in read_toml(path).items():
-        if (option := key.replace("_", "-")) in values:
+        option = key.replace("_", "-")
+        if option in values:
             raise CommandError(f"{path}: {option} is set twice, once with - and once with _. Remove one of them.")
         values[option] = value
     service_name = values.pop("name", "")

@@ -20,10 +20,21 @@ SEEDS_MAX = 1000
 
 
 def place_on_nodes(
-    nodes: str | None, cluster: str | None, pods: str | None, policies: Sequence[str], arrivals: str, seed: int,
-    seeds: int, strict: bool, as_json: bool, report: str | None, csv: str | None, mapping: str | None, days: int,
+    nodes: str | None,
+    cluster: str | None,
+    pods: str | None,
+    policies: Sequence[str],
+    arrivals: str,
+    seed: int,
+    seeds: int,
+    strict: bool,
+    as_json: bool,
+    report: str | None,
+    csv: str | None,
+    mapping: str | None,
+    days: int,
     **overcommit_options: str | None,
-) -> bool:  # fmt: skip
+) -> bool:
     """Run the replays, print the results and write the output files. Return False if a run was interrupted."""
     from sim.replay.policies import check_policy
 
@@ -46,7 +57,16 @@ def place_on_nodes(
     if any(value is not None for value in overcommit_options.values()):
         overcommit_options |= {"report": report, "csv": csv}
         return _run_overcommit(
-            pods, specs, node_findings, policies, arrivals, seed, strict, as_json, mapping, overcommit_options
+            pods,
+            specs,
+            node_findings,
+            policies=policies,
+            arrivals=arrivals,
+            seed=seed,
+            strict=strict,
+            as_json=as_json,
+            mapping=mapping,
+            overcommit_options=overcommit_options,
         )
     play, pod_findings = _make_replay(
         pods, specs, arrivals, strict, mapping, landed=csv is not None or report is not None
@@ -85,9 +105,17 @@ def place_on_nodes(
 
 
 def _run_overcommit(
-    pods: str, specs: list[NodeSpec], node_findings: Findings, policies: Sequence[str], arrivals: str, seed: int,
-    strict: bool, as_json: bool, mapping: str | None, overcommit_options: dict[str, str | None],
-) -> bool:  # fmt: skip
+    pods: str,
+    specs: list[NodeSpec],
+    node_findings: Findings,
+    policies: Sequence[str],
+    arrivals: str,
+    seed: int,
+    strict: bool,
+    as_json: bool,
+    mapping: str | None,
+    overcommit_options: dict[str, str | None],
+) -> bool:
     """Replay arriving and departing tasks with overcommit, usage or node failures."""
     from node.cli.sim import overcommit
     from sim.traces.history import read_tasks

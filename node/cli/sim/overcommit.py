@@ -48,9 +48,17 @@ is the fraction of demand that was not served.
 
 
 def play(
-    specs: Sequence[NodeSpec], visits: Sequence[Visit], policies: Sequence[str], files: Sequence[Findings],
-    overcommit: str | None, usage: str | None, failures: str | None, seed: int, as_json: bool, **results: str | None,
-) -> bool:  # fmt: skip
+    specs: Sequence[NodeSpec],
+    visits: Sequence[Visit],
+    policies: Sequence[str],
+    files: Sequence[Findings],
+    overcommit: str | None,
+    usage: str | None,
+    failures: str | None,
+    seed: int,
+    as_json: bool,
+    **results: str | None,
+) -> bool:
     """Run every policy at every ratio, print the results and write the output files.
 
     `files` holds the findings of the inputs that were already read. Return False if a run was interrupted.
@@ -71,9 +79,16 @@ def play(
 
 
 def fill(
-    specs: Sequence[NodeSpec], directory: str, days: int, policies: Sequence[str], files: Sequence[Findings],
-    overcommit: str | None, seed: int, as_json: bool, **results: str | None,
-) -> bool:  # fmt: skip
+    specs: Sequence[NodeSpec],
+    directory: str,
+    days: int,
+    policies: Sequence[str],
+    files: Sequence[Findings],
+    overcommit: str | None,
+    seed: int,
+    as_json: bool,
+    **results: str | None,
+) -> bool:
     """Like `play`, but keep the nodes full of tasks that are sampled from machine recordings."""
     from sim.replay.overcommit import fill as run
 
@@ -91,9 +106,13 @@ def fill(
 
 
 def _play_all(
-    play_one: Callable[[str, Ratios], OvercommitResult], policies: Sequence[str], overcommit: str | None,
-    files: Sequence[Findings], as_json: bool, output_paths: Mapping[str, str | None],
-) -> bool:  # fmt: skip
+    play_one: Callable[[str, Ratios], OvercommitResult],
+    policies: Sequence[str],
+    overcommit: str | None,
+    files: Sequence[Findings],
+    as_json: bool,
+    output_paths: Mapping[str, str | None],
+) -> bool:
     for name, path in output_paths.items():
         check_writable(f"--{name}", path)
     text = "1" if overcommit is None else overcommit.strip()

@@ -81,11 +81,25 @@ TEXT_WIDTH = 110
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def plan(
-    type_texts: Sequence[str], target_texts: Sequence[str], growth_texts: Sequence[str], budget: float | None,
-    months: int, years: float, spare: int, failures: str | None, model: str, replays: int | None, report: str | None,
-    exact: bool, as_json: bool, service_growth: str | None, retire_texts: Sequence[str], confidence: str, seed: int,
+    type_texts: Sequence[str],
+    target_texts: Sequence[str],
+    growth_texts: Sequence[str],
+    budget: float | None,
+    months: int,
+    years: float,
+    spare: int,
+    failures: str | None,
+    model: str,
+    replays: int | None,
+    report: str | None,
+    exact: bool,
+    as_json: bool,
+    service_growth: str | None,
+    retire_texts: Sequence[str],
+    confidence: str,
+    seed: int,
     **files: Any,
-) -> None:  # fmt: skip
+) -> None:
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
     TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The plan
@@ -115,9 +129,20 @@ def plan(
     targets = list(map(parse_wait_target, target_texts))
     retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
     request = PurchaseRequest(
-        offers, targets, budget, _growth(growth_texts), months, years, spare, model, replays or 0, exact,
-        confidence=_confidence(confidence), retire=retire, seed=seed,
-    )  # fmt: skip
+        offers,
+        targets,
+        budget,
+        _growth(growth_texts),
+        months,
+        years,
+        spare,
+        model,
+        replays or 0,
+        exact,
+        confidence=_confidence(confidence),
+        retire=retire,
+        seed=seed,
+    )
     rate = None if failures is None else parse_rate(failures)
     needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
     scenario, name, findings, _ = inputs = read_inputs(**files, needs_history=needs_history)

@@ -44,9 +44,10 @@ def _check_not_in_use(path: str, option: str = "") -> None:
         if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(parameter.metavar or ""):
             continue
         if _is_same_file(path, value):
-            other = (
-                parameter.opts[-1] if isinstance(parameter, click.Option) else parameter.human_readable_name.strip("[]")
-            )
+            if isinstance(parameter, click.Option):
+                other = parameter.opts[-1]
+            else:
+                other = parameter.human_readable_name.strip("[]")
             problem = f"Cannot write {path}, because that would overwrite the file of {other}. Choose another name."
             raise CommandError(f"{option}: {problem}" if option else problem)
 

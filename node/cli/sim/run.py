@@ -141,9 +141,11 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             raise CommandError(f"--{name} can only be used with --homes.")
     if (
-        not node_wise and options["homes"] is None and options["failures"] is None
+        not node_wise
+        and options["homes"] is None
+        and options["failures"] is None
         and context.get_parameter_source("seed") is click.core.ParameterSource.COMMANDLINE
-    ):  # fmt: skip
+    ):
         raise CommandError("--seed can only be used with --nodes and --pods, with --homes, or with --failures.")
     policies = tuple(dict.fromkeys(policies))
     if not node_wise:
@@ -166,11 +168,24 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
 
 
 def _batch(
-    trace: str | None, policies: Sequence[str], cluster: str | None, processors: int | None, clairvoyant: bool,
-    strong: str, strict: bool,
-    as_json: bool, mapping: str | None, homes: int | None, gossip: str, loss: float, faster: float, seed: int = 0,
-    failures: str | None = None, settings: str | None = None, **files: str | None,
-) -> bool:  # fmt: skip
+    trace: str | None,
+    policies: Sequence[str],
+    cluster: str | None,
+    processors: int | None,
+    clairvoyant: bool,
+    strong: str,
+    strict: bool,
+    as_json: bool,
+    mapping: str | None,
+    homes: int | None,
+    gossip: str,
+    loss: float,
+    faster: float,
+    seed: int = 0,
+    failures: str | None = None,
+    settings: str | None = None,
+    **files: str | None,
+) -> bool:
     from sim.planning.scenario import Scenario, default_policy
     from sim.replay.jobs import AGENTS, check_policy
     from sim.results.validation import validate

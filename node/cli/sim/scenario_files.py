@@ -43,22 +43,39 @@ class Inputs(NamedTuple):
 
 
 def read_scenario(
-    trace: str, *, slurm_conf: str | None = None, assoc: str | None = None, qos: str | None = None,
-    cluster: str | None = None, settings: str | None = None, mapping: str | None = None, strict: bool = False,
-) -> Scenario:  # fmt: skip
+    trace: str,
+    *,
+    slurm_conf: str | None = None,
+    assoc: str | None = None,
+    qos: str | None = None,
+    cluster: str | None = None,
+    settings: str | None = None,
+    mapping: str | None = None,
+    strict: bool = False,
+) -> Scenario:
     """Return the scenario that `fofoca sim plan` builds from the options of the same names.
 
     Like the command, this function prints the skipped rows and its assumptions to standard error.
     """
-    scenario, _, findings, _ = read_inputs(trace, slurm_conf, assoc, cluster, settings, mapping, strict, qos)
+    scenario, _, findings, _ = read_inputs(
+        trace, slurm_conf, assoc, cluster=cluster, settings=settings, mapping=mapping, strict=strict, qos=qos
+    )
     print_findings(*findings, rows="jobs")
     return scenario
 
 
 def read_inputs(
-    trace: str | None, slurm_conf: str | None, assoc: str | None, cluster: str | None, settings: str | None,
-    mapping: str | None, strict: bool, qos: str | None, *, needs_history: bool = True,
-) -> Inputs:  # fmt: skip
+    trace: str | None,
+    slurm_conf: str | None,
+    assoc: str | None,
+    cluster: str | None,
+    settings: str | None,
+    mapping: str | None,
+    strict: bool,
+    qos: str | None,
+    *,
+    needs_history: bool = True,
+) -> Inputs:
     """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
     from sim.planning.cluster import read_cluster_and_rules
     from sim.planning.scenario import Scenario, default_policy
@@ -164,4 +181,6 @@ def _history(tasks: Sequence[EndedTask], live: Live | None, strict: bool) -> Bat
             write_history(out, tasks)
         source = read_batch(path, ANY_SIZE, strict=strict)
     source.bad.path = "history"
-    return source._replace(unserved=list(unserved_jobs(live, tasks, source.begin_unix_s))) if live else source
+    if not live:
+        return source
+    return source._replace(unserved=list(unserved_jobs(live, tasks, source.begin_unix_s)))

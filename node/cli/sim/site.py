@@ -220,9 +220,15 @@ def _what_ifs(changes: Sequence[Alternative]) -> dict[str, Schedule]:
 
 
 def _print_results(
-    read: SlurmSite, source: BatchTrace, changes: Sequence[Alternative], schedules: Sequence[Schedule],
-    columns: Mapping[str, Groups], planned: int, as_json: bool, report: str | None,
-) -> None:  # fmt: skip
+    read: SlurmSite,
+    source: BatchTrace,
+    changes: Sequence[Alternative],
+    schedules: Sequence[Schedule],
+    columns: Mapping[str, Groups],
+    planned: int,
+    as_json: bool,
+    report: str | None,
+) -> None:
     from sim.planning.site import BASELINE, answers_of, site_report
     from sim.results.validation import validate
     from sim.results.waits import rows_of

@@ -75,10 +75,19 @@ PROCESSOR = "processor"
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def size(
-    trace: str | None, target_texts: Sequence[str], type_texts: Sequence[str], policy: str | None, pods: str | None,
-    mapping: str | None, resamples: int, confidence: float, as_json: bool, strong: str, strict: bool,
+    trace: str | None,
+    target_texts: Sequence[str],
+    type_texts: Sequence[str],
+    policy: str | None,
+    pods: str | None,
+    mapping: str | None,
+    resamples: int,
+    confidence: float,
+    as_json: bool,
+    strong: str,
+    strict: bool,
     settings: str | None,
-) -> None:  # fmt: skip
+) -> None:
     """Find the fewest nodes that meet the targets, by bisection on the trace and on resamples of it.
 
     \b
@@ -177,9 +186,14 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
 
 
 def _batch(
-    source: BatchTrace, policy: str, settings: Settings, types: Sequence[NodeType], inputs: Sequence[int], *,
+    source: BatchTrace,
+    policy: str,
+    settings: Settings,
+    types: Sequence[NodeType],
+    inputs: Sequence[int],
+    *,
     on_nodes: bool,
-) -> tuple[Judge, int, list[int]]:  # fmt: skip
+) -> tuple[Judge, int, list[int]]:
     """Return the evaluation function for a batch trace, the first size to try, and the types that are unfit alone.
 
     With `on_nodes`, the agents' queue places jobs on individual nodes instead of a processor pool.
@@ -225,7 +239,10 @@ def _batch(
                 "from the trace."
             )
         record_rejected_jobs(queue, source, source.bad)
-    unfit = _unfit_types(source, trials, types, ample, refused.total()) if uses_agents_queue and on_nodes else []
+    if uses_agents_queue and on_nodes:
+        unfit = _unfit_types(source, trials, types, ample, refused.total())
+    else:
+        unfit = []
     print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
@@ -251,7 +268,8 @@ def _unfit_types(
     unfit = []
     for index, node_type in enumerate(types):
         alone = trials.queue(0, Cluster((node_type.with_count(ample[index]),))).refusals(source.workload)
-        if (count := alone.total() - always_rejected) > 0:
+        count = alone.total() - always_rejected
+        if count > 0:
             unfit.append(index)
             example = describe_oversized(source, [node_type])
             print(f"Node type {node_type.name} alone cannot run {count} jobs. {example}".strip(), file=sys.stderr)
@@ -293,9 +311,15 @@ def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
 
 
 def _print(
-    sizing: Sizing, types: Sequence[NodeType], figures: Sequence[str], targets: Sequence[Target], as_json: bool,
-    resamples: int, extra: Mapping[str, Any], *files: Findings,
-) -> None:  # fmt: skip
+    sizing: Sizing,
+    types: Sequence[NodeType],
+    figures: Sequence[str],
+    targets: Sequence[Target],
+    as_json: bool,
+    resamples: int,
+    extra: Mapping[str, Any],
+    *files: Findings,
+) -> None:
     if as_json:
         output.print_json(
             {

@@ -137,10 +137,21 @@ def _scale(cluster: Cluster, share: float) -> Cluster:
 
 
 def _plan(
-    trace: str | None, policies: str | None, processors: str | None, clairvoyant: str, cluster: str | None,
-    pods: str | None, nodes: str, overcommit: str, usage: str | None, mapping: str | None, resamples: int,
-    strong: str, strict: bool, settings: str | None,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
+    trace: str | None,
+    policies: str | None,
+    processors: str | None,
+    clairvoyant: str,
+    cluster: str | None,
+    pods: str | None,
+    nodes: str,
+    overcommit: str,
+    usage: str | None,
+    mapping: str | None,
+    resamples: int,
+    strong: str,
+    strict: bool,
+    settings: str | None,
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
     if (trace is None) == (pods is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
     inputs = list(range(resamples + 1))
@@ -153,14 +164,31 @@ def _plan(
             )
         machines = _ClusterSizes(processors, cluster, shares, settings)
         clairvoyant_values = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
-        return _batch(trace, mapping, _split_list(policies or ""), machines, clairvoyant_values, inputs, strong, strict)
+        return _batch(
+            trace,
+            mapping,
+            policies=_split_list(policies or ""),
+            on=machines,
+            clairvoyant_values=clairvoyant_values,
+            inputs=inputs,
+            strong=strong,
+            strict=strict,
+        )
     if strong == "strong" or settings is not None:
         raise CommandError(f"{'--settings' if settings else '--filter'} can only be used with TRACE.")
     if cluster is None:
         raise CommandError("--pods requires --cluster.")
     assert pods is not None
     return _node_wise(
-        pods, cluster, mapping, _split_list(policies or "best-fit"), shares, overcommit, usage, inputs, strict
+        pods,
+        cluster,
+        mapping,
+        policies=_split_list(policies or "best-fit"),
+        shares=shares,
+        overcommit=overcommit,
+        usage=usage,
+        inputs=inputs,
+        strict=strict,
     )
 
 
@@ -174,9 +202,15 @@ class _ClusterSizes(NamedTuple):
 
 
 def _batch(
-    trace: str, mapping: str | None, policies: list[str], on: _ClusterSizes, clairvoyant_values: list[bool],
-    inputs: list[int], strong: str, strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
+    trace: str,
+    mapping: str | None,
+    policies: list[str],
+    on: _ClusterSizes,
+    clairvoyant_values: list[bool],
+    inputs: list[int],
+    strong: str,
+    strict: bool,
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
     from sim.planning.cluster import read_cluster_and_rules
     from sim.planning.scenario import Scenario, default_policy
     from sim.planning.sweep import grid
@@ -248,9 +282,16 @@ def _batch(
 
 
 def _node_wise(
-    pods: str, cluster: str, mapping: str | None, policies: list[str], shares: list[float], overcommit: str,
-    usage: str | None, inputs: list[int], strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
+    pods: str,
+    cluster: str,
+    mapping: str | None,
+    policies: list[str],
+    shares: list[float],
+    overcommit: str,
+    usage: str | None,
+    inputs: list[int],
+    strict: bool,
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
     from sim.planning.cluster import read_cluster
     from sim.planning.sweep import grid
     from sim.planning.trials import NodeInputs

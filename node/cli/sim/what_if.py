@@ -55,10 +55,19 @@ SOON_S = 10.0
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def what_if(
-    file: str | None, drains: tuple[str, ...], removed: tuple[str, ...], added: tuple[str, ...], types: tuple[str, ...],
-    cluster: str | None, ratios: tuple[str, ...], job_files: tuple[str, ...], owner: str, horizon: str, as_json: bool,
+    file: str | None,
+    drains: tuple[str, ...],
+    removed: tuple[str, ...],
+    added: tuple[str, ...],
+    types: tuple[str, ...],
+    cluster: str | None,
+    ratios: tuple[str, ...],
+    job_files: tuple[str, ...],
+    owner: str,
+    horizon: str,
+    as_json: bool,
     history: str | None,
-) -> None:  # fmt: skip
+) -> None:
     """Forecast the effect of changes by simulating a snapshot of the live cluster with and without them.
 
     The simulation runs the agents' real scheduler. The output shows which tasks cannot be rescheduled, when pending
@@ -100,9 +109,15 @@ def what_if(
             file=sys.stderr,
         )
     complete = comparison.now.complete and comparison.then.complete
-    past = replay_history(today, copy, changes, comparison.then.moved) if today and complete else None
+    if today and complete:
+        past = replay_history(today, copy, changes, comparison.then.moved)
+    else:
+        past = None
     if as_json:
-        replayed = {**past.document(), **findings_document(today.source.bad)} if today and past else None
+        if today and past:
+            replayed = {**past.document(), **findings_document(today.source.bad)}
+        else:
+            replayed = None
         about = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
         output.print_json({**document(copy, comparison), **about})
     else:
@@ -118,14 +133,17 @@ def what_if(
 
 def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
     by_resource: dict[str, float] = {}
-    for text in ",".join(texts).split(",") if texts else ():
-        name, _, value = text.partition("=")
-        try:
-            by_resource[name] = float(value)
-        except ValueError:
-            by_resource[name] = -1.0
-        if name not in ("cpu", "memory") or by_resource[name] <= 0:
-            raise CommandError(f"--ratio: {text!r} is not valid. Use cpu=NUMBER or memory=NUMBER, such as memory=2.")
+    if texts:
+        for text in ",".join(texts).split(","):
+            name, _, value = text.partition("=")
+            try:
+                by_resource[name] = float(value)
+            except ValueError:
+                by_resource[name] = -1.0
+            if name not in ("cpu", "memory") or by_resource[name] <= 0:
+                raise CommandError(
+                    f"--ratio: {text!r} is not valid. Use cpu=NUMBER or memory=NUMBER, such as memory=2."
+                )
     return by_resource
 
 
@@ -137,7 +155,8 @@ def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeT
     if match is None:
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
     known: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, copy.nodes)}
-    known |= {node_type.name: node_type for node_type in read_cluster(cluster).types} if cluster else {}
+    if cluster:
+        known |= {node_type.name: node_type for node_type in read_cluster(cluster).types}
     known |= named
     if match[2] not in known:
         hint = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
@@ -224,10 +243,16 @@ def _print_moved(then: Future, horizon_s: float) -> None:
     if then.moved:
         print(f"\n{len(then.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
         rows = [
-            [move.task, move.name, move.owner, move.was, move.now or "-",
-             _format_delay(move.in_s) if move.now else "lost" if move.lost else _not_started(then, horizon_s)]
+            [
+                move.task,
+                move.name,
+                move.owner,
+                move.was,
+                move.now or "-",
+                _format_delay(move.in_s) if move.now else "lost" if move.lost else _not_started(then, horizon_s),
+            ]
             for move in sorted(then.moved, key=lambda moved: bool(moved.now))
-        ]  # fmt: skip
+        ]
         renamed = (("OLD NODE", "WAS ON"), ("NEW NODE", "THEN ON"), ("RESTARTS", "STARTS ANEW"))
         _table(["TASK", "NAME", "OWNER", *(output.heading(*names) for names in renamed)], rows)
 
@@ -296,7 +321,9 @@ def _not_started(future: Future, horizon_s: float) -> str:
     """Describe the start time of a task that did not start within the forecast."""
     if not future.complete:
         return "not yet"
-    return f"after {output.duration(future.until_s)}" if future.until_s >= horizon_s else "never"
+    if future.until_s >= horizon_s:
+        return f"after {output.duration(future.until_s)}"
+    return "never"
 
 
 def _format_start_range(wait: Wait, future: Future, horizon_s: float) -> str:

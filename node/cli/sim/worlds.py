@@ -77,9 +77,15 @@ def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any)
 @click.option("--trace", is_flag=True, help="Print every event.")
 @click.option("--shrink", "shrinks", is_flag=True, help="Reduce a failing seed to a few steps and print them.")
 def world(
-    nodes: int | None, homes: int | None, jobs: int | None, seed: int, seeds: int, gossip: bool, trace: bool,
+    nodes: int | None,
+    homes: int | None,
+    jobs: int | None,
+    seed: int,
+    seeds: int,
+    gossip: bool,
+    trace: bool,
     shrinks: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Simulate complete nodes under crashes, partitions and message loss, and check Fofoca's guarantees.
 
     The exit code is 1 if a guarantee is violated. Run the reported seed again to reproduce the violation.

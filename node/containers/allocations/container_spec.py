@@ -202,7 +202,10 @@ def _oom_score(spec: JobSpec, offered: OfferedResources) -> int:
 
 def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
     """Return this node's limit on a job's processes and threads. Host users can exceed the configured limit."""
-    host_user_limit = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000) if spec.user is not None else 0
+    if spec.user is not None:
+        host_user_limit = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000)
+    else:
+        host_user_limit = 0
     return max(settings.pids_max, host_user_limit)
 
 
@@ -214,7 +217,9 @@ def runs_script(allocation: Allocation) -> bool:
 def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
     spec = allocation.spec
     if spec.script is not None and spec.script.has_text:
-        return (SCRIPT, *spec.script.arguments) if runs_script(allocation) else PLACEHOLDER_COMMAND
+        if runs_script(allocation):
+            return (SCRIPT, *spec.script.arguments)
+        return PLACEHOLDER_COMMAND
     if spec.argv:
         return spec.argv
     if image is None:
@@ -229,7 +234,9 @@ def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
 
 def _directory(spec: JobSpec) -> str:
     """Return the working directory that a job requests, or "". A script's directory applies only to host users."""
-    return spec.script.directory if spec.script is not None and not spec.script.has_text else ""
+    if spec.script is not None and not spec.script.has_text:
+        return spec.script.directory
+    return ""
 
 
 def _environment(

@@ -74,11 +74,10 @@ class Freezer:
             if job == SUSPENDED:
                 raise NotPermitted(f"An operator has suspended container {container}. Only an operator can resume it.")
             if job is not None:
-                cause = (
-                    f"because job {job} preempted it"
-                    if job != NODE_PRESSURE
-                    else "because its node is low on resources"
-                )
+                if job != NODE_PRESSURE:
+                    cause = f"because job {job} preempted it"
+                else:
+                    cause = "because its node is low on resources"
                 raise CallerError(
                     f"Container {container} was frozen {cause}. It resumes automatically when its CPU is free."
                 )

@@ -71,7 +71,9 @@ class NodeHooks:
 
     def startup_fault(self) -> str:
         """Return the reason why the node must not accept work yet, or ""."""
-        return "" if self._is_checked else "its first health check has not finished"
+        if self._is_checked:
+            return ""
+        return "its first health check has not finished"
 
     async def check_health_forever(self) -> None:
         """Run the health check periodically until cancelled. Return at once if there is none."""
@@ -133,7 +135,8 @@ async def _run_program(program: str, variables: Mapping[str, str], timeout_s: fl
             with trio.move_on_after(timeout_s):
                 await process.wait()
         finally:
-            if (code := process.returncode) is None:
+            code = process.returncode
+            if code is None:
                 # Do not wait for the exit. A program that is stuck on a dead file server cannot be killed.
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)

@@ -406,7 +406,9 @@ class AllocationRunner:
 
     async def _apply_time_limit(self, id: AllocationId) -> str:
         allocation = allocation_of(self._services.limiter.spec(str(id)))
-        return await self._change(allocation) if allocation is not None and allocation.spec.time_limit_s else ""
+        if allocation is not None and allocation.spec.time_limit_s:
+            return await self._change(allocation)
+        return ""
 
     async def _change(self, allocation: Allocation) -> str:
         """Apply an allocation's limits.
@@ -459,7 +461,8 @@ class AllocationRunner:
         image_check = self._services.images.stack(images).config.health if images else None
         if image_check is not None:
             self.conditions.set(id, health=HealthState.STARTING, uses_image_check=True)
-        if (check := effective_check(spec, image_check)) is not None:
+        check = effective_check(spec, image_check)
+        if check is not None:
             self._nursery.start_soon(self._watch_health, live, check)
         elif new and spec.service is not None:
             self.conditions.set(id, health=HealthState.STARTING)
@@ -567,7 +570,9 @@ class AllocationRunner:
         if spec.user is not None:
             await ranges.reserve((spec.user.uid, spec.user.gid, *spec.user.groups))
         owner_base = await ranges.base(allocation.owner)
-        return await ranges.base(f"{allocation.owner}+host") if spec.image == HOST_IMAGE else owner_base
+        if spec.image != HOST_IMAGE:
+            return owner_base
+        return await ranges.base(f"{allocation.owner}+host")
 
     async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
         runtime = self._services.runtime

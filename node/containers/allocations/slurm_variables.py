@@ -149,7 +149,9 @@ def file_values(allocation: Allocation, node: str) -> dict[str, str]:
 
 def default_output(allocation: Allocation) -> str:
     """Return the default file name pattern for a script's output."""
-    return "slurm-%A_%a.out" if allocation.spec.array is not None else "slurm-%j.out"
+    if allocation.spec.array is not None:
+        return "slurm-%A_%a.out"
+    return "slurm-%j.out"
 
 
 def slurm_job_id(allocation: Allocation) -> int:
@@ -160,7 +162,9 @@ def slurm_job_id(allocation: Allocation) -> int:
     if origin is not None and origin.job:
         job = origin.job
         array = origin.array
-    return id_of_element(job, allocation.id.index, array) if array is not None else job
+    if array is None:
+        return job
+    return id_of_element(job, allocation.id.index, array)
 
 
 def restart_count(allocation: Allocation) -> int:
@@ -176,7 +180,9 @@ def _nodes(allocation: Allocation, node: str) -> list[str]:
 
 def _user_variables(allocation: Allocation) -> dict[str, int]:
     user = allocation.spec.user
-    return {"JOB_UID": user.uid, "JOB_GID": user.gid} if user is not None else {}
+    if user is None:
+        return {}
+    return {"JOB_UID": user.uid, "JOB_GID": user.gid}
 
 
 def _array_variables(allocation: Allocation) -> dict[str, int]:

@@ -76,7 +76,8 @@ class WorkDirectories:
         for job_input in requested.inputs:
             inputs += await self._artifacts_of(owner, job_input)
         inputs = list(dict.fromkeys(inputs))  # An array and its rerun both provide the repeated tasks.
-        inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
+        if allocation.checkpoint:
+            inputs.append((allocation.checkpoint, ""))
         await self.remove(name)  # left by an agent that exited during this setup
         self._root.mkdir(mode=0o700, exist_ok=True)
         is_unmapped = self._mounted and await trio.to_thread.run_sync(idmap_error, self._root) is not None
@@ -89,7 +90,10 @@ class WorkDirectories:
             return
         shared_count = await self._count_shared(owner, requested.uploads)
         # Overlays and some file systems cannot be idmapped, so their files need the owner on the host.
-        file_ids = (host_ids if shared_count or is_unmapped else ids) if self._mounted else None
+        if self._mounted:
+            file_ids = host_ids if shared_count or is_unmapped else ids
+        else:
+            file_ids = None
         directory = self._root / name
         _create(directory, file_ids)
         if shared_count:
@@ -127,14 +131,17 @@ class WorkDirectories:
         path = await self._cache.acquire(container, key, extract_readable)
         root = VolumeRoot("content", path.parent, writable=False)
         folder = str(Path(path.name, content.file))
-        return VolumeMount(root, "", folder, content.target, False, bool(content.file))
+        return VolumeMount(
+            root=root, owner="", folder=folder, target=content.target, writable=False, is_file=bool(content.file)
+        )
 
     async def _count_shared(self, owner: str, uploads: tuple[str, ...]) -> int:
         """Return how many of the first uploads become layers. Small ones are included, because later uploads win."""
         count = 0
         for position, digest in enumerate(uploads, 1):
             await self.files.fetch(owner, digest)
-            count = position if (self.files.store.size(owner, digest) or 0) >= SHARED_BYTES_MIN else count
+            if (self.files.store.size(owner, digest) or 0) >= SHARED_BYTES_MIN:
+                count = position
         return count if count and await self._cache.is_available() else 0
 
     async def _add_layers(self, allocation: Allocation, digests: tuple[str, ...], ids: tuple[int, int] | None) -> None:

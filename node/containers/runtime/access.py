@@ -31,7 +31,10 @@ class ProcessAccess:
         This is more precise than the start and exit notifications, which can be seconds early or late on a busy host.
         """
         directory = self._index.existing(name)
-        pid = directory.supervisor_pid() if directory.exit() is None and directory.is_locked() else None
+        if directory.exit() is None and directory.is_locked():
+            pid = directory.supervisor_pid()
+        else:
+            pid = None
         return set() if pid is None else {pid}
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:

@@ -76,9 +76,13 @@ def ensure_compiled(program: Program, cache: Path, works: Callable[[Path], bool]
     binary = cache / program.file_name()
     prebuilt = PREBUILT_DIRECTORY / binary.name
     if prebuilt.exists() and works(prebuilt):
-        return prebuilt if prebuilt == binary or is_public(prebuilt) else _copy_to_cache(prebuilt, binary)
+        if prebuilt == binary or is_public(prebuilt):
+            return prebuilt
+        return _copy_to_cache(prebuilt, binary)
     tries = ((compiler, flags) for compiler in filter(shutil.which, program.compilers) for flags in program.flag_sets)
-    return binary if works(binary) or any(_compile(program, *attempt, binary, works) for attempt in tries) else None
+    if works(binary) or any(_compile(program, *attempt, binary, works) for attempt in tries):
+        return binary
+    return None
 
 
 def _copy_to_cache(prebuilt: Path, binary: Path) -> Path:

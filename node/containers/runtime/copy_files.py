@@ -80,7 +80,9 @@ def _filter_entry(entry: tarfile.TarInfo, source: str) -> tarfile.TarInfo | None
     """Keep files, directories and links, and the named pipes of a directory's contents. Omit devices."""
     if entry.isfifo() and source.endswith("/."):
         return entry
-    return entry if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk() else None
+    if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk():
+        return entry
+    return None
 
 
 def put(path: str) -> None:

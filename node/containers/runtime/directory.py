@@ -163,7 +163,9 @@ class ContainerDirectory:
         The pid refers to a live supervisor only while `is_locked` is true.
         """
         fields = self._fields("supervisor")
-        return int(fields["pid"]) if fields.get("boot") == boot_id() and "pid" in fields else None
+        if fields.get("boot") == boot_id() and "pid" in fields:
+            return int(fields["pid"])
+        return None
 
     def had_supervisor(self) -> bool:
         return (self.path / "supervisor").exists()

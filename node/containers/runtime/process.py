@@ -66,7 +66,10 @@ class ProcessRuntime(Runtime):
             _script_path(directory).chmod(0o700)
 
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
-        program = str(_script_path(directory)) if spec.script and spec.argv[0] == launcher.SCRIPT else spec.argv[0]
+        if spec.script and spec.argv[0] == launcher.SCRIPT:
+            program = str(_script_path(directory))
+        else:
+            program = spec.argv[0]
         return [program, *spec.argv[1:]], _environment(spec)
 
     def _clean(self, name: str) -> None:

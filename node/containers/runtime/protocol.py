@@ -77,7 +77,9 @@ class Exit:
 
     @property
     def ran_s(self) -> float:
-        return max(0.0, self.ended_unix_s - self.started_unix_s) if self.started_unix_s is not None else 0.0
+        if self.started_unix_s is None:
+            return 0.0
+        return max(0.0, self.ended_unix_s - self.started_unix_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -328,11 +328,10 @@ class Runtime(ABC):
                 directory.name, running=True, spec=spec, started_unix_s=directory.started_unix_s()
             )
         exit_ = directory.exit()
-        exit_ = (
-            self._explain(directory, exit_)
-            if exit_ is not None
-            else self._record_lost(directory, self._last_seen_unix_s)
-        )
+        if exit_ is not None:
+            exit_ = self._explain(directory, exit_)
+        else:
+            exit_ = self._record_lost(directory, self._last_seen_unix_s)
         return RecoveredContainer(directory.name, running=False, exit=exit_, spec=spec)
 
     async def remove(self, name: str) -> None:
@@ -344,7 +343,8 @@ class Runtime(ABC):
         self._index.prepared.pop(name, None)
         await self._run_blocking(name, self._clean_and_discard, directory)
         self._forget(name)
-        if (child := self._children.pop(name, None)) is not None:
+        child = self._children.pop(name, None)
+        if child is not None:
             child.close()
 
     def _clean_and_discard(self, directory: ContainerDirectory) -> None:

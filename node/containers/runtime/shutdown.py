@@ -18,9 +18,9 @@ from node.containers.runtime.directory import ContainerDirectory, all_directorie
 
 
 def running_containers(containers: Path) -> list[ContainerDirectory]:
-    return (
-        [directory for directory in all_directories(containers) if directory.is_locked()] if containers.is_dir() else []
-    )
+    if not containers.is_dir():
+        return []
+    return [directory for directory in all_directories(containers) if directory.is_locked()]
 
 
 async def stop_all(containers: Iterable[ContainerDirectory]) -> None:

@@ -66,9 +66,15 @@ async def _run(directory: Path, user_base: int) -> str:
     """
     runtime = await open_runtime("lxc", directory, f"fofoca-trial-{os.getpid()}")
     spec = ContainerSpec(
-        name="trial", argv=("/nothing",), rootfs=directory / "image", user_base=user_base,
-        memory_bytes=64 << 20, cpu_milli=100, pids_max=64, time_limit_s=30,
-    )  # fmt: skip
+        name="trial",
+        argv=("/nothing",),
+        rootfs=directory / "image",
+        user_base=user_base,
+        memory_bytes=64 << 20,
+        cpu_milli=100,
+        pids_max=64,
+        time_limit_s=30,
+    )
     try:
         await runtime.prepare(spec)
         await runtime.start(spec)
@@ -76,4 +82,6 @@ async def _run(directory: Path, user_base: int) -> str:
     finally:
         with trio.CancelScope(shield=True):
             await runtime.purge()
-    return "" if exit_.exit_code == NOT_FOUND else exit_.error or f"it exited with code {exit_.exit_code}"
+    if exit_.exit_code == NOT_FOUND:
+        return ""
+    return exit_.error or f"it exited with code {exit_.exit_code}"

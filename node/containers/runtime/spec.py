@@ -278,7 +278,9 @@ class ContainerSpec:
 
     @property
     def command_ids(self) -> tuple[int, int]:
-        return self.user if self.session is None else (self.session.uid, self.session.gid)
+        if self.session is None:
+            return self.user
+        return (self.session.uid, self.session.gid)
 
     @property
     def command_host_ids(self) -> tuple[int, int]:

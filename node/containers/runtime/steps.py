@@ -69,13 +69,13 @@ def _steps(content: bytes) -> Iterator[JobStep]:
         if started_ms <= 0:
             continue
         yield JobStep(
-            id_,
-            name.split(b"\0")[0].decode("utf-8", "replace"),
-            tasks,
-            tuple(index for index in range(8 * len(nodes)) if nodes[index // 8] >> index % 8 & 1),
-            code,
-            started_ms / 1000,
-            0.0 if is_running else ended_ms / 1000,
-            max(0, cpu_ms) / 1000,
-            max(0, peak_kb) << 10,
+            id=id_,
+            name=name.split(b"\0")[0].decode("utf-8", "replace"),
+            tasks=tasks,
+            nodes=tuple(index for index in range(8 * len(nodes)) if nodes[index // 8] >> index % 8 & 1),
+            code=code,
+            started_unix_s=started_ms / 1000,
+            ended_unix_s=0.0 if is_running else ended_ms / 1000,
+            cpu_s=max(0, cpu_ms) / 1000,
+            peak_bytes=max(0, peak_kb) << 10,
         )

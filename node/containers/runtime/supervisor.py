@@ -47,7 +47,9 @@ def build(cache: Path) -> tuple[str, ...]:
 def denied_calls(program: Sequence[str]) -> frozenset[str]:
     """Return the system calls that the supervisor itself blocks for native code in its container."""
     result = subprocess.run([*program, "--closed"], capture_output=True, text=True, timeout=10, check=False)
-    return frozenset(result.stdout.split()) if result.returncode == 0 else frozenset()
+    if result.returncode != 0:
+        return frozenset()
+    return frozenset(result.stdout.split())
 
 
 class SpawnedSupervisor:

@@ -63,11 +63,10 @@ class LimitUpdates:
             accepted = await send_directive(directory, "time_limit", str(time_limit_ms(spec)))
         except OSError as error:
             return str(error)
+        if accepted:
+            return ""
         return (
-            ""
-            if accepted
-            else "the new time limit was not accepted, because the container is exiting or was started by an earlier "
-            "release"
+            "the new time limit was not accepted, because the container is exiting or was started by an earlier release"
         )
 
     def _update(self, directory: ContainerDirectory, old: ContainerSpec, new: ContainerSpec) -> None:

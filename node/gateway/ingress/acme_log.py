@@ -39,7 +39,10 @@ async def read_errors(log: AsyncIterable[bytes | bytearray], hosts: Sequence[str
                         scope.deadline = min(scope.deadline, trio.current_time() + AFTER_FAILURE_S)
             if len(outcomes) == len(hosts):
                 break
-    unfinished = "the ACME server did not finish in time" if scope.cancelled_caught else f"Caddy exited: {last_text}"
+    if scope.cancelled_caught:
+        unfinished = "the ACME server did not finish in time"
+    else:
+        unfinished = f"Caddy exited: {last_text}"
     return {host: printable(outcomes.get(host, unfinished)[:400]) for host in hosts}
 
 

@@ -78,7 +78,9 @@ class CaddyProcess:
 
     def _program(self) -> str:
         """Return the running program, which is older than the installed one after an upgrade, or else that one."""
-        return f"/proc/{self._pid}/exe" if self.is_running() else _installed_program()
+        if self.is_running():
+            return f"/proc/{self._pid}/exe"
+        return _installed_program()
 
     def preserves_websockets(self) -> bool:
         """Return whether Caddy can reload without closing WebSockets. Raises Conflict or OSError."""
@@ -137,9 +139,15 @@ class CaddyProcess:
     def _run(self, command: list[str], content: bytes, pass_fds: Sequence[int] = ()) -> None:
         try:
             result = subprocess.run(
-                [*_unprivileged(self._directory), *command], input=content, capture_output=True, check=False,
-                cwd=self._directory, env=self._environment(), pass_fds=pass_fds, timeout=TIMEOUT_S,
-            )  # fmt: skip
+                [*_unprivileged(self._directory), *command],
+                input=content,
+                capture_output=True,
+                check=False,
+                cwd=self._directory,
+                env=self._environment(),
+                pass_fds=pass_fds,
+                timeout=TIMEOUT_S,
+            )
         except subprocess.TimeoutExpired:
             raise Conflict(f"Caddy did not accept its configuration within {TIMEOUT_S:g} s") from None
         if result.returncode:
@@ -152,9 +160,14 @@ class CaddyProcess:
         command = [*_unprivileged(self._directory), *self._arguments()]
         with (log := self._directory / "start.log").open("wb") as output:
             self._child = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                cwd=self._directory, env=self._environment(), start_new_session=True,
-            )  # fmt: skip
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd=self._directory,
+                env=self._environment(),
+                start_new_session=True,
+            )
         deadline_s = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline_s and not self._has_loaded():
             if self._child.poll() is not None:

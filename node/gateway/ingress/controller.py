@@ -39,9 +39,15 @@ class IngressController:
     """
 
     def __init__(
-        self, caddy: CaddyProcess, directory: IngressDirectory, machine: Scheduler, peers: Peers,
-        address_of: Callable[[str], str], gateway: str | None, address: str,
-    ) -> None:  # fmt: skip
+        self,
+        caddy: CaddyProcess,
+        directory: IngressDirectory,
+        machine: Scheduler,
+        peers: Peers,
+        address_of: Callable[[str], str],
+        gateway: str | None,
+        address: str,
+    ) -> None:
         self._directory = directory
         self._machine = machine
         self._peers = peers
@@ -74,7 +80,8 @@ class IngressController:
                 elif not is_selected and self._caddy.was_started:
                     await trio.to_thread.run_sync(self._caddy.remove)
             except (NodeError, OSError) as error:
-                if (problem := str(error)) != self._directory.problems.get(me):
+                problem = str(error)
+                if problem != self._directory.problems.get(me):
                     log.error("cannot run the ingress", why=problem)
             if not is_selected or (problem and not await trio.to_thread.run_sync(self._caddy.is_running)):
                 self._directory.reports.offer_soon(me, None, announce=True)

@@ -144,10 +144,12 @@ class IngressDirectory:
 
     async def release(self, host: str, user: str, *, operator: bool) -> str:
         """Release a host name, delete its uploaded certificate, and return its former owner."""
-        if (owner := self.names.get(host)) is None or not (operator or owner == user):
+        owner = self.names.get(host)
+        if owner is None or not (operator or owner == user):
             raise NotFound(f"You have no host name {host[:253]}. Run `fofoca ingress ls`.")
         users = [route.service for route in self.requested_routes() if (route.host, route.owner) == (host, owner)]
-        if (users := [service for service in users if service != SITES]) and owner == user:
+        users = [service for service in users if service != SITES]
+        if users and owner == user:
             raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
         removals = [
             self.names.change(host, lambda _: None),

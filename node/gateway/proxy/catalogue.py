@@ -99,7 +99,10 @@ class ChosenApp(NamedTuple):
     @property
     def cron_s(self) -> float:
         """The interval between runs of `cron` in seconds, or 0 if it never runs."""
-        seconds = parse_duration(self.fill(self.app.cron_every), "cron_every") if self.app.cron else 0.0
+        if self.app.cron:
+            seconds = parse_duration(self.fill(self.app.cron_every), "cron_every")
+        else:
+            seconds = 0.0
         return max(seconds, CRON_S_MIN) if seconds else 0.0
 
 
@@ -138,7 +141,9 @@ class Catalogue:
     def response_timeout_s(self, application: str, default_s: float) -> float:
         """Return the response timeout in seconds for an application name, which may include options."""
         app = self._apps.get(application.partition(";")[0])
-        return parse_duration(app.answer_timeout) if app is not None and app.answer_timeout else default_s
+        if app is not None and app.answer_timeout:
+            return parse_duration(app.answer_timeout)
+        return default_s
 
     def names(self) -> list[str]:
         return sorted(self._apps)
@@ -244,28 +249,44 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
                     "Give the option a lowercase name and a list of values, with the default first.",
                 )
             )
-        errors += [(f"options.{option}", value, "Use letters, digits, '.', '_', '+' and '-'.") for value in values
-                  if value != ANY_NUMBER and _VALUE.fullmatch(value) is None]  # fmt: skip
-    for field, text in (("image", app.image), *(("command", word) for word in app.command),
-                        *(("cron", word) for word in app.cron), ("cron_every", app.cron_every),
-                        *((f"env.{key}", value) for key, value in app.env.items())):  # fmt: skip
+        errors += [
+            (f"options.{option}", value, "Use letters, digits, '.', '_', '+' and '-'.")
+            for value in values
+            if value != ANY_NUMBER and _VALUE.fullmatch(value) is None
+        ]
+    for field, text in (
+        ("image", app.image),
+        *(("command", word) for word in app.command),
+        *(("cron", word) for word in app.cron),
+        ("cron_every", app.cron_every),
+        *((f"env.{key}", value) for key, value in app.env.items()),
+    ):
         errors += [
             (field, text, f"The placeholder {{{placeholder}}} is not an option of this application.")
             for placeholder in _FIELD.findall(text)
             if placeholder not in app.options
         ]
-    for field, parse in (("memory", parse_size), ("cpu", parse_cpu), ("idle", parse_duration),
-                         ("frozen", parse_duration), ("ready_timeout", parse_duration),
-                         ("health_interval", parse_duration), ("answer_timeout", parse_duration),
-                         ("tmp", parse_size)):  # fmt: skip
+    for field, parse in (
+        ("memory", parse_size),
+        ("cpu", parse_cpu),
+        ("idle", parse_duration),
+        ("frozen", parse_duration),
+        ("ready_timeout", parse_duration),
+        ("health_interval", parse_duration),
+        ("answer_timeout", parse_duration),
+        ("tmp", parse_size),
+    ):
         try:
-            if (text := getattr(app, field)) or field not in ("answer_timeout", "tmp"):
+            text = getattr(app, field)
+            if text or field not in ("answer_timeout", "tmp"):
                 parse(text, field)
         except InvalidValue as error:
             errors.append((field, error.value, error.expected))
-    errors += [(field, path, "Use a path without spaces, such as /health.")
-              for field, path in (("ready_path", app.ready_path), ("health_path", app.health_path))
-              if path and _PATH.fullmatch(path) is None]  # fmt: skip
+    errors += [
+        (field, path, "Use a path without spaces, such as /health.")
+        for field, path in (("ready_path", app.ready_path), ("health_path", app.health_path))
+        if path and _PATH.fullmatch(path) is None
+    ]
     errors += _check_cron_interval(_fill_defaults(app, app.cron_every))
     port = _fill_defaults(app, str(app.port))
     if not port.isdigit() or not 1 <= int(port) <= PORT_MAX:
@@ -283,9 +304,9 @@ def _check_cron_interval(every: str) -> list[tuple[str, Any, str]]:
         seconds = parse_duration(every, "cron_every")
     except InvalidValue as error:
         return [("cron_every", error.value, error.expected)]
-    return (
-        [("cron_every", every, f"Use {CRON_S_MIN:g}s or more, or 0 to disable it.")] if 0 < seconds < CRON_S_MIN else []
-    )
+    if 0 < seconds < CRON_S_MIN:
+        return [("cron_every", every, f"Use {CRON_S_MIN:g}s or more, or 0 to disable it.")]
+    return []
 
 
 async def reload_on_change(catalogue: Catalogue, path: str | None) -> None:

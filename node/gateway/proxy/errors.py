@@ -56,7 +56,9 @@ class Refused(Exception):
     @property
     def retry_after(self) -> str:
         """The value of the Retry-After header in seconds, or an empty string if retrying is useless."""
-        return str(min(RETRY_S_MAX, max(RETRY_S_MIN, math.ceil(self.retry_s)))) if self.retry_s else ""
+        if not self.retry_s:
+            return ""
+        return str(min(RETRY_S_MAX, max(RETRY_S_MIN, math.ceil(self.retry_s))))
 
 
 def malformed(detail: str) -> Refused:
@@ -65,7 +67,9 @@ def malformed(detail: str) -> Refused:
 
 
 def refused_head(error: Malformed) -> Refused:
-    return Refused(431, "too-large", str(error)) if isinstance(error, HeadTooLarge) else malformed(str(error))
+    if isinstance(error, HeadTooLarge):
+        return Refused(431, "too-large", str(error))
+    return malformed(str(error))
 
 
 _STATUS: list[tuple[type[Exception], int, str, float]] = [

@@ -54,12 +54,16 @@ def _first(text: str) -> str:
 
 def _address(node: str) -> str:
     """Convert a `Forwarded` node to the `X-Forwarded-For` form, without port and brackets."""
-    return node[1:].partition("]")[0] if node.startswith("[") else node.partition(":")[0]
+    if node.startswith("["):
+        return node[1:].partition("]")[0]
+    return node.partition(":")[0]
 
 
 def _node(address: str) -> str:
     """Convert an address, which may include a port, to the `Forwarded` form."""
-    return f"[{address}]" if address.count(":") > 1 and not address.startswith("[") else address
+    if address.count(":") > 1 and not address.startswith("["):
+        return f"[{address}]"
+    return address
 
 
 def _value(text: str) -> str:

@@ -180,7 +180,9 @@ class Forwarding:
             now = await self._state.sites.wake(view.key, 0.0)
         except (NodeError, SchedulerError):
             return None  # The exchange continues, and reports its own failure.
-        return now if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view) else None
+        if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view):
+            return now
+        return None
 
     async def _connect(
         self, view: SiteView, request_site: RequestSite, *, fresh: bool

@@ -62,7 +62,8 @@ def request_head(request: Request, sender: Sender) -> bytes:
         lines.append(f"Content-Length: {request.length}")
     if request.expects_continue:
         lines.append("Expect: 100-continue")
-    lines += ["Connection: Upgrade", "Upgrade: websocket"] if request.websocket else []
+    if request.websocket:
+        lines += ["Connection: Upgrade", "Upgrade: websocket"]
     return _joined(lines)
 
 
@@ -77,7 +78,8 @@ def response_head(request: Request, response: Response, marks: list[str], keep: 
     if response.status < 200:
         return _joined(lines)
     if response.length in (CHUNKED, UNTIL_CLOSE):
-        lines += ["Transfer-Encoding: chunked"] if request.minor else []
+        if request.minor:
+            lines.append("Transfer-Encoding: chunked")
     elif request.method == "HEAD" or response.status == 304:
         lines += [f"Content-Length: {length}" for length in response.fields.values("content-length")]
     elif response.status != 204:
@@ -86,7 +88,9 @@ def response_head(request: Request, response: Response, marks: list[str], keep: 
 
 
 def connection_line(request: Request | None, keep: bool) -> str:
-    return "Connection: keep-alive" if keep and request is not None else "Connection: close"
+    if keep and request is not None:
+        return "Connection: keep-alive"
+    return "Connection: close"
 
 
 def _forwardable_lines(fields: Fields, dropped: Collection[str]) -> list[str]:

@@ -82,10 +82,14 @@ def refusal_response(refusal: Refused, request: Request | None, *, explained: bo
     With `explained`, the response includes the cause instead of a generic message for visitors.
     """
     retry = [f"Retry-After: {refusal.retry_after}"] if refusal.retry_after else []
-    line = refusal.detail if explained or refusal.kind == "malformed" else _visitor_message(refusal)
+    if explained or refusal.kind == "malformed":
+        line = refusal.detail
+    else:
+        line = _visitor_message(refusal)
     if request is not None and _accepts_html(request):
         # A reverse proxy that omits X-Forwarded-For also forwards visitors who have mistyped a host name.
-        line = _visitor_message(refusal) if refusal.kind == "unknown-host" else line
+        if refusal.kind == "unknown-host":
+            line = _visitor_message(refusal)
         return _page(refusal, line, retry, refreshes=bool(retry) and request.method == "GET")
     document = {
         "type": TYPE_PREFIX + refusal.kind,
@@ -152,7 +156,9 @@ def host_and_port(view: SiteView) -> str:
 
 def cold_start_headers(cold_ms: float | None) -> list[str]:
     """Return the headers that report a cold start and its duration, or no headers if `cold_ms` is None."""
-    return [] if cold_ms is None else ["X-Fofoca-Cold-Start: 1", f"X-Fofoca-Start-Ms: {round(cold_ms)}"]
+    if cold_ms is None:
+        return []
+    return ["X-Fofoca-Cold-Start: 1", f"X-Fofoca-Start-Ms: {round(cold_ms)}"]
 
 
 def from_browser(request: Request) -> bool:

@@ -42,7 +42,10 @@ def build_site(request: SiteRequest, catalogue: Catalogue, *, host: str = "", fi
     app = chosen.app
     declared = tuple(dict.fromkeys((*request.domains, *([request.realhost] if request.realhost else []))))
     min_instances = _min_instances(request, chosen)
-    idle_s = parse_duration(app.idle) if request.idle_minutes is None else request.idle_minutes * 60
+    if request.idle_minutes is None:
+        idle_s = parse_duration(app.idle)
+    else:
+        idle_s = request.idle_minutes * 60
     return Site(
         key=request.backend,
         owner=request.user,
@@ -132,7 +135,9 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
 
 
 def _min_instances(request: SiteRequest, chosen: ChosenApp) -> int:
-    return chosen.app.min_instances if request.min_instances is None else request.min_instances
+    if request.min_instances is None:
+        return chosen.app.min_instances
+    return request.min_instances
 
 
 def _placement(request: SiteRequest, chosen: ChosenApp) -> Placement:
@@ -165,7 +170,10 @@ def _life(chosen: ChosenApp) -> Life:
 
 
 def _files(request: SiteRequest, chosen: ChosenApp) -> Files:
-    home = (Volume(name=HOMES, target=_home(request, chosen), folder=request.home),) if request.home else ()
+    if request.home:
+        home = (Volume(name=HOMES, target=_home(request, chosen), folder=request.home),)
+    else:
+        home = ()
     tmp = Scratch(parse_size(chosen.app.tmp), TMP) if chosen.app.tmp else None
     return Files(volumes=home, scratch=tmp)
 

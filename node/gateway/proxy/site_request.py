@@ -150,7 +150,10 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
 
     With `by_header`, the error names the header instead of the field.
     """
-    names = {field: _title(header) for header, field in reversed(HEADERS.items())} if by_header else {}
+    if by_header:
+        names = {field: _title(header) for header, field in reversed(HEADERS.items())}
+    else:
+        names = {}
 
     def require(valid: object, field: str, value: object, expected: str) -> None:
         if not valid:

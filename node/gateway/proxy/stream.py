@@ -65,7 +65,8 @@ class GatewayStream(BufferedStream):
         Raises Refused for invalid framing, BackendFailed for a truncated body, and trio.TooSlowError after `stall_s`.
         """
         while not body.done:
-            if (content := body.take(self.buffer)) is not None:
+            content = body.take(self.buffer)
+            if content is not None:
                 return content
             with trio.fail_after(stall_s):
                 received = await self.receive_more()

@@ -61,7 +61,9 @@ class SiteCache:
 
     def awake(self, key: str) -> SiteView | None:
         cached = self._fresh(key)
-        return cached.view if cached is not None and cached.view.phase is SitePhase.AWAKE else None
+        if cached is not None and cached.view.phase is SitePhase.AWAKE:
+            return cached.view
+        return None
 
     def as_requested(self, site: Site) -> SiteView | None:
         """Return the cached site if it is awake and already matches the request, otherwise None."""
@@ -71,7 +73,9 @@ class SiteCache:
 
     def controller_of(self, key: str) -> str | None:
         cached = self._sites.get(key)
-        return cached.view.keeper if cached is not None and cached.view.keeper in self._controllers() else None
+        if cached is not None and cached.view.keeper in self._controllers():
+            return cached.view.keeper
+        return None
 
     def store(self, view: SiteView, site: Site | None = None) -> SiteView:
         """Store a site's state, and return the newest known state.
@@ -82,7 +86,8 @@ class SiteCache:
         requests = (site,) if site is not None else ()
         if cached is not None:
             if cached.view.keeper == view.keeper and cached.view.revision > view.revision and self._fresh(view.key):
-                requests = requests if view.fingerprint == cached.view.fingerprint else ()
+                if view.fingerprint != cached.view.fingerprint:
+                    requests = ()
                 view = cached.view
             if view.fingerprint == cached.view.fingerprint:  # Otherwise a request has changed the site.
                 requests = (*(request for request in cached.requests if request not in requests), *requests)[
@@ -122,7 +127,9 @@ class SiteCache:
 
     def _fresh(self, key: str) -> _CachedSite | None:
         cached = self._sites.get(key)
-        return cached if cached is not None and cached.until_s > trio.current_time() else None
+        if cached is not None and cached.until_s > trio.current_time():
+            return cached
+        return None
 
     # --- Host names
 
@@ -138,7 +145,10 @@ class SiteCache:
         for view in views:
             self.store(view)
         views = views + self._orphans(host)
-        ttl_s = PARTIAL_TTL_S if not complete else HOST_TTL_S if views else NEGATIVE_TTL_S
+        if not complete:
+            ttl_s = PARTIAL_TTL_S
+        else:
+            ttl_s = HOST_TTL_S if views else NEGATIVE_TTL_S
         self._hosts[host] = _CachedHost({view.key for view in views}, trio.current_time() + ttl_s)
         self._hosts.move_to_end(host)
         if len(self._hosts) > HOSTS_MAX:
@@ -156,7 +166,10 @@ class SiteCache:
         """Return a host name's awake sites whose controller is unreachable. Their containers still serve requests."""
         entry = self._hosts.get(host)
         controllers = set(self._controllers())
-        views = [self._sites[key].view for key in entry.keys if key in self._sites] if entry is not None else []
+        if entry is not None:
+            views = [self._sites[key].view for key in entry.keys if key in self._sites]
+        else:
+            views = []
         return [view for view in views if view.keeper not in controllers and view.phase is SitePhase.AWAKE]
 
     def _remove_from_hosts(self, view: SiteView) -> None:

@@ -144,7 +144,10 @@ class SiteCallHandlers:
         The image is resolved only when a container must start, not on every request. If a new image is not available
         anywhere, the site keeps its previous definition.
         """
-        known = self._scheduler.site_spec(site.key) if self._scheduler.controls_site(site.key) else None
+        if self._scheduler.controls_site(site.key):
+            known = self._scheduler.site_spec(site.key)
+        else:
+            known = None
         if known is not None:
             spec = msgspec.structs.replace(site.spec, image_digest=known.spec.image_digest)
             if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == known.spec:
@@ -222,7 +225,9 @@ class SiteCallHandlers:
         return views
 
     async def _on_who(self, node: str, key: str) -> SiteClaim:
-        return SiteClaim.KEPT if self._scheduler.controls_site(key) else self._claims.on_query(key, node)
+        if self._scheduler.controls_site(key):
+            return SiteClaim.KEPT
+        return self._claims.on_query(key, node)
 
     async def _on_list(self, node: str, owner: str) -> list[SiteView]:
         return [view for view in self._scheduler.sites(trio.current_time()) if owner in ("", view.owner)]
@@ -231,7 +236,17 @@ class SiteCallHandlers:
         self._local_sites.subscribe(gateway, [use.key for use in uses if self._scheduler.controls_site(use.key)])
         for use in uses:
             source = "" if use.busy_s else gateway
-            self._driver.post(SiteUsed(use.key, source, use.open, use.age_s, use.busy_s, use.jobs, use.unseen))
+            self._driver.post(
+                SiteUsed(
+                    key=use.key,
+                    gateway=source,
+                    open=use.open,
+                    age_s=use.age_s,
+                    busy_s=use.busy_s,
+                    jobs=use.jobs,
+                    unseen=use.unseen,
+                )
+            )
 
     async def _on_unready(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.key])

@@ -85,12 +85,14 @@ class SiteDirectory:
         `wait_s`.
         """
         site = self._reachable(site)
-        if (known := self._cache.as_requested(site)) is not None:
+        known = self._cache.as_requested(site)
+        if known is not None:
             return known
         deadline_s = trio.current_time() + wait_s
         await self._require_free(site)
         async with self._locks.acquire(site.key, deadline_s):
-            if (known := self._cache.as_requested(site)) is not None:
+            known = self._cache.as_requested(site)
+            if known is not None:
                 return known
             view = await self._until_settled(site.key, deadline_s, calls.WANT, partial(EnsureRequest, site))
             self._cache.store(view, site)
@@ -99,7 +101,8 @@ class SiteDirectory:
     async def wake(self, key: str, wait_s: float) -> SiteView:
         deadline_s = trio.current_time() + wait_s
         async with self._locks.acquire(key, deadline_s):
-            if (known := self._cache.awake(key)) is not None:
+            known = self._cache.awake(key)
+            if known is not None:
                 return known
             return await self._until_settled(key, deadline_s, calls.WAKE, partial(SiteKeyRequest, key))
 
@@ -228,7 +231,9 @@ class SiteDirectory:
             target = view.keeper
 
     async def _choose_controller(self, key: str, method: Method[Request, SiteResponse]) -> str:
-        return controller_of(key, self._candidates()) if method.name == calls.WANT.name else await self._locate(key)
+        if method.name == calls.WANT.name:
+            return controller_of(key, self._candidates())
+        return await self._locate(key)
 
     async def _call_controller(self, key: str, method: Method[SiteKeyRequest, SiteResponse]) -> SiteView:
         """Call a site's controller. If the cached controller is missing or outdated, locate it first."""
@@ -309,7 +314,8 @@ class SiteDirectory:
 
         Returns the responses by node, and the nodes that did not respond.
         """
-        nodes = self._controllers() if nodes is None else nodes
+        if nodes is None:
+            nodes = self._controllers()
 
         async def call_one(node: str) -> Response | None:
             try:

@@ -141,7 +141,10 @@ class LocalSites:
         view = self._view(change.key)
         if view is not None and view.phase is SitePhase.AWAKE:
             self.on_awake(self._scheduler.site_spec(change.key).spec)
-        responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
+        if change.everywhere or view is None or not view.settled:
+            responded_to = set()
+        else:
+            responded_to = set(waiters.values())
         recipients: list[str] = []
         for gateway in self._scheduler.alive_nodes() if change.everywhere else list(self._subscriptions):
             if gateway in responded_to:  # The response to its waiting request carries the current state.
@@ -190,7 +193,9 @@ class LocalSites:
         del self._unsent[gateway]
 
     def _view(self, key: str) -> SiteView | None:
-        return self._scheduler.site(key, trio.current_time()) if self._scheduler.controls_site(key) else None
+        if not self._scheduler.controls_site(key):
+            return None
+        return self._scheduler.site(key, trio.current_time())
 
     def subscribe(self, gateway: str, keys: Iterable[str]) -> None:
         """Subscribe a gateway to changes of these sites for a limited time."""
@@ -207,7 +212,9 @@ class LocalSites:
             while not view.settled:
                 await self._next_change(key, gateway)
                 view = self._scheduler.site(key, trio.current_time())
-        return view if view.settled else self._scheduler.site(key, trio.current_time())
+        if view.settled:
+            return view
+        return self._scheduler.site(key, trio.current_time())
 
     async def _next_change(self, key: str, gateway: str) -> None:
         changed = trio.Event()

@@ -111,7 +111,11 @@ class UseReporter:
             use = self._uses[key, controller]
             use.sent_s = now
             age_s = 0.0 if use.open else now - use.used_s
-            reports.append(UseReport(key, use.open.total(), age_s, 0.0, tuple(use.open), use.unseen))
+            reports.append(
+                UseReport(
+                    key=key, open=use.open.total(), age_s=age_s, busy_s=0.0, jobs=tuple(use.open), unseen=use.unseen
+                )
+            )
         try:
             await self._call(controller, calls.USED, reports, CALL_TIMEOUT_S)
         except NodeError as error:

@@ -27,7 +27,8 @@ def docker_config(digest: str, config: ImageConfig, stop_signal: str, volumes: S
         "StopSignal": stop_signal and f"SIG{stop_signal}",
         "Volumes": {path: {} for path in volumes},
     }
-    if (health := config.health) is not None:
+    health = config.health
+    if health is not None:
         times_s = {"Interval": health.interval_s, "Timeout": health.timeout_s, "StartPeriod": health.start_period_s}
         run["Healthcheck"] = {"Test": ["CMD", *health.command], "Retries": health.failures_max}
         run["Healthcheck"] |= {name: int(seconds * NS_PER_S) for name, seconds in times_s.items()}

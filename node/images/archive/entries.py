@@ -96,7 +96,8 @@ def check_attributes(member: ArchiveMember) -> None:
         raise ArchiveError(f"The owner {member.uid}:{member.gid} of {format_name(member.name)} is out of range.")
     if abs(member.mtime_s) > MTIME_S_MAX:
         raise ArchiveError(f"The modification time {member.mtime_s} of {format_name(member.name)} is out of range.")
-    if (size_bytes := len(member.xattrs.get(CAPABILITY, b""))) > CAPABILITY_BYTES_MAX:
+    size_bytes = len(member.xattrs.get(CAPABILITY, b""))
+    if size_bytes > CAPABILITY_BYTES_MAX:
         raise ArchiveError(
             f"The security.capability attribute of {format_name(member.name)} is too large ({size_bytes} bytes)."
         )

@@ -76,7 +76,8 @@ class ArchiveFiles:
     def get(self, *names: str) -> ArchiveFile:
         """Return the first file that has one of `names`, following links. Raises ArchiveError if there is none."""
         for name in names:
-            if (file := self._find(name)) is not None:
+            file = self._find(name)
+            if file is not None:
                 return file
         raise ArchiveError(f"The image's manifest references {names[0][:200]!r}, which is missing from the archive.")
 

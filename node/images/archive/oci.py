@@ -378,7 +378,9 @@ def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:
 
 
 def _seconds(nanoseconds: int, default_s: float) -> float:
-    return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX) if nanoseconds > 0 else default_s
+    if nanoseconds > 0:
+        return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX)
+    return default_s
 
 
 def _user(text: str) -> str:
@@ -388,12 +390,16 @@ def _user(text: str) -> str:
 
 
 def _workdir(text: str) -> str:
-    return posixpath.normpath("/" + text.lstrip("/")) if text.startswith("/") else text
+    if not text.startswith("/"):
+        return text
+    return posixpath.normpath("/" + text.lstrip("/"))
 
 
 def _as_arguments(command: list[str] | str | None) -> tuple[str, ...]:
     """Return a command as a tuple. Old tools write a one-word command as a string instead of a list."""
-    return (command,) if isinstance(command, str) and command else tuple(command or ())
+    if isinstance(command, str) and command:
+        return (command,)
+    return tuple(command or ())
 
 
 def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:

@@ -123,7 +123,15 @@ class Inode(msgspec.Struct):
                 path, EntryKind.HARD_LINK, self.mode, self.uid, self.gid, self.mtime_s, target=first_path
             )
         return RootfsEntry(
-            path, self.kind, self.mode, self.uid, self.gid, self.mtime_s, self.size_bytes, self.target, self.capability
+            path=path,
+            kind=self.kind,
+            mode=self.mode,
+            uid=self.uid,
+            gid=self.gid,
+            mtime_s=self.mtime_s,
+            size_bytes=self.size_bytes,
+            target=self.target,
+            capability=self.capability,
         )
 
 
@@ -132,7 +140,16 @@ def _node_of(member: ArchiveMember) -> Inode:
     mode = 0o777 if member.kind is EntryKind.SYMLINK else member.mode & 0o7777
     target = member.target if member.kind is EntryKind.SYMLINK else b""
     capability = member.xattrs.get(CAPABILITY, b"") if member.kind is EntryKind.FILE else b""
-    return Inode(member.kind, mode, member.uid, member.gid, member.mtime_s, 0, target, capability)
+    return Inode(
+        kind=member.kind,
+        mode=mode,
+        uid=member.uid,
+        gid=member.gid,
+        mtime_s=member.mtime_s,
+        size_bytes=0,
+        target=target,
+        capability=capability,
+    )
 
 
 class RootfsBuilder:
@@ -232,7 +249,9 @@ class RootfsBuilder:
 
     def _target_at(self, path: bytes) -> bytes | None:
         node = self._nodes.get(path)
-        return node.target if node is not None and node.kind is EntryKind.SYMLINK else None
+        if node is not None and node.kind is EntryKind.SYMLINK:
+            return node.target
+        return None
 
     def _is_directory(self, path: bytes) -> bool:
         node = self._nodes.get(path)

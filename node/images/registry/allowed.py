@@ -144,7 +144,10 @@ class AllowedRegistries(Table[Registry]):
 
     def password(self, registry: Registry) -> str | None:
         """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
-        content = self.box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
+        if registry.sealed:
+            content = self.box.decrypt(registry.sealed, _encryption_context(registry))
+        else:
+            content = None
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:

@@ -51,7 +51,9 @@ def retry_after_s(value: str, date: str = "") -> float | None:
         return float(value[:9])
     until_s = _unix_s(value)
     now_s = _unix_s(date)
-    return None if until_s is None else max(0.0, until_s - (time.time() if now_s is None else now_s))
+    if until_s is None:
+        return None
+    return max(0.0, until_s - (time.time() if now_s is None else now_s))
 
 
 def _unix_s(date: str) -> float | None:

@@ -162,7 +162,10 @@ class RegistryClient:
         pauses = 0
         for _ in range(STEPS_MAX):
             is_same_host = url.netloc == endpoint.url("").netloc
-            sent = {**headers, "authorization": authorization} if authorization and is_same_host else dict(headers)
+            if authorization and is_same_host:
+                sent = {**headers, "authorization": authorization}
+            else:
+                sent = dict(headers)
             response = await self._send(endpoint.registry, method, url, sent)
             if response.is_success:
                 return response
@@ -254,7 +257,9 @@ class RegistryClient:
 
     def _helper(self, endpoint: _RegistryEndpoint) -> str:
         """Return the credential helper for a request, or "". `check` has no repository, and tests the stored login."""
-        return self.credential_helpers.get(endpoint.registry.host, "") if endpoint.repository else ""
+        if not endpoint.repository:
+            return ""
+        return self.credential_helpers.get(endpoint.registry.host, "")
 
     async def _credentials(self, endpoint: _RegistryEndpoint) -> Credentials | None:
         """Return the credentials from this node's helper, or else the cluster's stored login."""
@@ -264,7 +269,8 @@ class RegistryClient:
             return credentials
         if not registry.user:
             return None
-        if (password := self._allowed.password(registry)) is None:
+        password = self._allowed.password(registry)
+        if password is None:
             raise RegistryRefused(
                 f"Cannot decrypt the password of {registry.user} for registry {registry.host}: its key is no "
                 f"longer available. Run `fofoca registry login {registry.host}` again."
@@ -292,7 +298,10 @@ class RegistryClient:
             form |= {"grant_type": "refresh_token", "refresh_token": credentials.secret, "client_id": "fofoca"}
             response = await self._send(endpoint.registry, "POST", realm, {}, form)
         else:
-            headers = {"authorization": basic(credentials.username, credentials.secret)} if credentials else {}
+            if credentials:
+                headers = {"authorization": basic(credentials.username, credentials.secret)}
+            else:
+                headers = {}
             response = await self._send(endpoint.registry, "GET", realm.copy_merge_params(parameters), headers)
         try:
             if response.status_code in RETRYABLE_STATUSES:
@@ -360,7 +369,10 @@ async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: in
     """Wait for Retry-After, or back off exponentially. Raises RegistryUnavailable if the wait would pass `until_s`."""
     requested_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
     pause_s = PAUSE_S * 2**step if requested_s is None else requested_s
-    reason = "too many requests" if response.status_code == TOO_MANY_REQUESTS else f"status {response.status_code}"
+    if response.status_code == TOO_MANY_REQUESTS:
+        reason = "too many requests"
+    else:
+        reason = f"status {response.status_code}"
     if trio.current_time() + pause_s > until_s:
         raise RegistryUnavailable(
             f"Registry {endpoint.address} is unavailable: {reason}. Try again in {pause_s:.0f} s."

@@ -189,7 +189,8 @@ class ClusterPulls:
     async def _poll(self, reference: str) -> PullState:
         """Start a local pull if necessary, wait up to `POLL_S`, and return its state."""
         key = pull_key(reference)
-        if (local_image := self._store.pulled(key)) is not None:
+        local_image = self._store.pulled(key)
+        if local_image is not None:
             await trio.lowlevel.checkpoint()
             return PullState(local_image.digest, local_image.size_bytes, local_image.stop_signal)
         pull = self._pulls.get(key)

@@ -89,7 +89,8 @@ class ImageDownload:
         path = self._directory / _hex(digest)
         if not path.exists():
             content = await self._client.manifest(self._origin, digest, RETRY_FOR_S)
-            if (actual_digest := "sha256:" + hashlib.sha256(content).hexdigest()) != digest:
+            actual_digest = "sha256:" + hashlib.sha256(content).hexdigest()
+            if actual_digest != digest:
                 raise ArchiveError(
                     f"Registry {self._origin.host} returned a manifest with the digest {actual_digest}, but {digest} "
                     "was "

@@ -45,7 +45,14 @@ def _version(version: str) -> Finding:
     numbers = tuple(map(int, re.findall(r"\d+", version)[:3]))
     meaning = "its JSON gateway rejects responses above 4 MiB, such as a large ledger"
     fix = "use etcd 3.4.17 or newer (on Debian: apt-get install etcd-server)"
-    return finding("etcd version", version, numbers >= VERSION_MIN, Severity.ERROR, meaning, fix)
+    return finding(
+        name="etcd version",
+        state=version,
+        passed=numbers >= VERSION_MIN,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _transport(url: str) -> Finding:
@@ -53,7 +60,9 @@ def _transport(url: str) -> Finding:
     good = parts.scheme == "https" or parts.hostname in ("127.0.0.1", "::1", "localhost")
     meaning = "anyone on the network path can read every job's command and environment"
     fix = "configure TLS certificates for etcd, and set ledger.etcd_ca_file"
-    return finding("etcd transport", parts.scheme, good, Severity.WARNING, meaning, fix)
+    return finding(
+        name="etcd transport", state=parts.scheme, passed=good, severity=Severity.WARNING, meaning=meaning, fix=fix
+    )
 
 
 async def _members(etcd: EtcdClient) -> Finding:
@@ -61,14 +70,15 @@ async def _members(etcd: EtcdClient) -> Finding:
         count = len((await etcd.call("/v3/cluster/member/list", {})).get("members", ()))
     except EtcdError as error:
         return Finding("etcd members", Severity.NOTE, str(error))
-    meaning = (
-        "losing a member makes the ledgers unavailable"
-        if count < MEMBERS_MIN
-        else "an even member count tolerates no additional failures"
-    )
+    if count < MEMBERS_MIN:
+        meaning = "losing a member makes the ledgers unavailable"
+    else:
+        meaning = "an even member count tolerates no additional failures"
     good = count >= MEMBERS_MIN and count % 2 == 1
     fix = "run three or five members on separate hosts"
-    return finding("etcd members", str(count), good, Severity.WARNING, meaning, fix)
+    return finding(
+        name="etcd members", state=str(count), passed=good, severity=Severity.WARNING, meaning=meaning, fix=fix
+    )
 
 
 async def _alarms(etcd: EtcdClient) -> Finding:
@@ -79,7 +89,14 @@ async def _alarms(etcd: EtcdClient) -> Finding:
     names = sorted({str(alarm.get("alarm", "")) for alarm in response.get("alarms", ())})
     meaning = "etcd rejects writes until the cause is fixed and the alarm is disarmed"
     fix = "etcdctl compact REVISION, etcdctl defrag, etcdctl alarm disarm"
-    return finding("etcd alarms", ", ".join(names) or "none", not names, Severity.ERROR, meaning, fix)
+    return finding(
+        name="etcd alarms",
+        state=", ".join(names) or "none",
+        passed=not names,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 async def _history(etcd: EtcdClient, key: bytes, revision: int, size_bytes: int) -> Finding:
@@ -88,7 +105,12 @@ async def _history(etcd: EtcdClient, key: bytes, revision: int, size_bytes: int)
     state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if uncompacted else "")
     meaning = "etcd retains every version of every row until it runs out of space and rejects writes"
     return finding(
-        "etcd history", state, not uncompacted and size_bytes < SPACE_BYTES, Severity.WARNING, meaning, COMPACTION
+        name="etcd history",
+        state=state,
+        passed=not uncompacted and size_bytes < SPACE_BYTES,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=COMPACTION,
     )
 
 
@@ -112,4 +134,11 @@ async def _round_trip(etcd: EtcdClient, key: bytes) -> Finding:
         return Finding("etcd round trip", Severity.ERROR, str(error), "nodes cannot read their ledgers")
     meaning = "every submission and task start waits for several round trips"
     fix = "run etcd closer to the nodes, on disks with fast fsync"
-    return finding("etcd round trip", f"{best_s * 1000:.1f} ms", best_s < ROUND_TRIP_S, Severity.NOTE, meaning, fix)
+    return finding(
+        name="etcd round trip",
+        state=f"{best_s * 1000:.1f} ms",
+        passed=best_s < ROUND_TRIP_S,
+        severity=Severity.NOTE,
+        meaning=meaning,
+        fix=fix,
+    )

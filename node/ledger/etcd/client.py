@@ -165,7 +165,10 @@ class EtcdClient:
             advice = FULL_ADVICE if "space exceeded" in str(error) else ""
             raise EtcdError(f"etcd at {url}: {error}{advice}", error.code) from error
         except (OSError, ValueError, trio.TooSlowError) as error:
-            reason = "timed out" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
+            if isinstance(error, trio.TooSlowError):
+                reason = "timed out"
+            else:
+                reason = str(error) or type(error).__name__
             raise EtcdError(f"etcd at {url}: {reason}") from error
         if status != 200 or not isinstance(document, dict) or "error" in document:
             raise _error_of(url, status, document)

@@ -62,7 +62,8 @@ class Message:
             start = offset
             if tag & 7 == BYTES:
                 offset += value
-            if (field := self._by_number.get(tag >> 3)) is None:
+            field = self._by_number.get(tag >> 3)
+            if field is None:
                 continue
             name, kind, is_repeated = field
             content = value if kind is int else message[start:offset]

@@ -50,7 +50,9 @@ async def read_record(etcd: EtcdClient, prefix: str) -> Content | None:
     May raise EtcdError or LedgerCorrupt.
     """
     _, (stored,) = await transact(etcd, [], [get(f"{prefix}tail".encode())])
-    return None if stored is None or read_tail(stored).copy else (await read_rows(etcd, prefix))[0]
+    if stored is None or read_tail(stored).copy:
+        return None
+    return (await read_rows(etcd, prefix))[0]
 
 
 async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[str, str]]]:

@@ -29,9 +29,10 @@ def committed_rows(pairs: Sequence[tuple[bytes, bytes]]) -> Content | None:
     stored = next((value for name, value in pairs if name == b"tail"), None)
     if stored is None or (tail := read_tail(stored)).copy:
         return None
-    staged = (
-        unpack([value for name, value in pairs if name.startswith(b"pending/")][: tail.pending]) if tail.pending else []
-    )
+    if tail.pending:
+        staged = unpack([value for name, value in pairs if name.startswith(b"pending/")][: tail.pending])
+    else:
+        staged = []
     rows, _ = assemble_rows(pairs, skip={(change.table, change.key) for change in staged})
     for change in staged:
         if isinstance(change, Put):

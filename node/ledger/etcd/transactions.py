@@ -99,8 +99,14 @@ def _writes(change: Change, split_rows: set[tuple[str, str]]) -> list[list[Write
     """Return the writes for one change. The writes in each inner list must be in the same transaction."""
     row = (change.table, change.key)
     name = row_key(*row)
-    pieces = _pieces(change.value) if isinstance(change, Put) and len(change.value) > PART_BYTES else []
-    clear = [Write(part_key(*row, len(pieces)), end=parts_end(*row))] if row in split_rows else []
+    if isinstance(change, Put) and len(change.value) > PART_BYTES:
+        pieces = _pieces(change.value)
+    else:
+        pieces = []
+    if row in split_rows:
+        clear = [Write(part_key(*row, len(pieces)), end=parts_end(*row))]
+    else:
+        clear = []
     split_rows.discard(row)
     if isinstance(change, Delete):
         return [[Write(name), *clear]]

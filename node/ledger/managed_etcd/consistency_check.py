@@ -59,9 +59,10 @@ class ConsistencyCheck:
             log.error("the etcd members have different data, and no majority agrees")
             text = "found that the etcd members have different data, and no majority agrees"
             self._emit([Notice(NoticeKind.ETCD_BROKEN, text, node=_name(voters, leader.id))])
-        for alarm in corrupt if verdict is Verdict.CONSISTENT else ():
-            log.warning("clearing etcd's CORRUPT alarm, because all members have the same data")
-            await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
+        if verdict is Verdict.CONSISTENT:
+            for alarm in corrupt:
+                log.warning("clearing etcd's CORRUPT alarm, because all members have the same data")
+                await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
         return False
 
     async def _hashes(self, voters: Sequence[ListedMember]) -> dict[str, DataHash]:

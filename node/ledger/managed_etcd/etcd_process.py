@@ -90,7 +90,8 @@ class EtcdProcess:
     def record_id(self, member_id: str) -> None:
         """Store the ID that the running member has reported. Raises OSError."""
         with self._lock:
-            if (membership := self.membership()) is not None:
+            membership = self.membership()
+            if membership is not None:
                 started = msgspec.structs.replace(membership, started_as=member_id)
                 write_durably(self._membership_file, msgspec.json.encode(started), 0o600)
 
@@ -143,7 +144,8 @@ class EtcdProcess:
 
     def is_outdated(self) -> bool:
         """Return whether the address, port, quota or authorities have changed since the process was started."""
-        if (membership := self.membership()) is None:
+        membership = self.membership()
+        if membership is None:
             return False
         wanted = {*self._arguments(membership)[:4], self._quota_argument}
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):  # The process is exiting.
@@ -207,9 +209,11 @@ class EtcdProcess:
         trusted = self._directory / AUTHORITIES
         certificate = self._directory / NODE_CERTIFICATE
         listen = [f"https://{join_address(self._listen, port)}" for port in (self._port, self._port + 1)]
-        certificates = [f"--{peer}{option}={path}" for peer in ("", "peer-") for option, path in
-                        (("trusted-ca-file", trusted), ("cert-file", certificate), ("key-file",
-                            certificate))]  # fmt: skip
+        certificates = [
+            f"--{peer}{option}={path}"
+            for peer in ("", "peer-")
+            for option, path in (("trusted-ca-file", trusted), ("cert-file", certificate), ("key-file", certificate))
+        ]
         return [
             self._data_dir_argument,
             f"--name={self._node}",

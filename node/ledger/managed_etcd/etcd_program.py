@@ -61,7 +61,9 @@ def installed_version() -> tuple[int, ...]:
 
 def _version_or_empty(program: str | None) -> tuple[int, ...]:
     try:
-        return () if program is None else _version_of(program, os.stat(program).st_ctime_ns)
+        if program is None:
+            return ()
+        return _version_of(program, os.stat(program).st_ctime_ns)
     except (OSError, subprocess.SubprocessError):
         return ()
 

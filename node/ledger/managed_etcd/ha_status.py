@@ -177,11 +177,10 @@ class HaStatusTable:
             for name in alive
             if (node_status := statuses[name]) and node_status.record not in (location.etcd, EXTERNAL_ETCD)
         ]
-        tolerance = (
-            failure_tolerance(len(members), sum(member.well for member in members))
-            if members and not unprotected and None not in statuses.values()
-            else 0
-        )
+        if members and not unprotected and None not in statuses.values():
+            tolerance = failure_tolerance(len(members), sum(member.well for member in members))
+        else:
+            tolerance = 0
         present = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
         own_etcd = [
             name for name, node_status in statuses.items() if node_status and node_status.record == EXTERNAL_ETCD
@@ -202,5 +201,8 @@ class HaStatusTable:
 def _member_status(name: str, status: HaNodeStatus | None, *, is_alive: bool) -> MemberStatus:
     if not is_alive or status is None:
         return MemberStatus(name, well=False, away=not is_alive)
-    problem = describe_fault(status.fault) if status.fault else "" if status.member_of else "has lost its etcd data"
+    if status.fault:
+        problem = describe_fault(status.fault)
+    else:
+        problem = "" if status.member_of else "has lost its etcd data"
     return MemberStatus(name, status.serves, away=False, problem=problem, lacks_space=status.lacks_space)

@@ -110,7 +110,9 @@ class HighAvailability:
         state = self._local.supervisor.state
         if changed or state is State.STARTING:
             return CHANGING_INTERVAL_S
-        return RECONCILE_INTERVAL_S if self.place.now.etcd or state is not State.NONE else IDLE_INTERVAL_S
+        if self.place.now.etcd or state is not State.NONE:
+            return RECONCILE_INTERVAL_S
+        return IDLE_INTERVAL_S
 
     async def _follow_own_location(self) -> None:
         """Start a round after every change of the location, including one that happens during a round."""
@@ -128,7 +130,9 @@ class HighAvailability:
 
     def _storage_problem(self) -> str:
         is_diskless = DISKLESS_KEY in self._gossip.state_of(self._me)
-        return DISKLESS if is_diskless and self._me in self._unfit_for_storage() else ""
+        if is_diskless and self._me in self._unfit_for_storage():
+            return DISKLESS
+        return ""
 
     async def _follow_location(self) -> None:
         """Adopt the newest ledger location that any node gossips, until cancelled."""

@@ -66,7 +66,9 @@ class LocalMember:
         from node.ledger.managed_etcd.certificates import write_certificates  # slow to import and rarely needed
 
         keys = self._config.cluster_keys()
-        return write_certificates(self._directory, keys.keys, self._address) if keys else False
+        if not keys:
+            return False
+        return write_certificates(self._directory, keys.keys, self._address)
 
     def repair(self) -> None:
         """Rebuild a damaged or missing membership file. This call blocks. Raises OSError."""

@@ -72,7 +72,8 @@ class MembershipManager:
         change = self._reconciler.step(trio.current_time(), view)
         if change is not None:
             response = await etcd.call(*_request(change, hosts))
-            members = member_calls.read_members(response) if "members" in response else members
+            if "members" in response:
+                members = member_calls.read_members(response)
             host, text = describe_change(change, hosts)
             warning = etcd_program.promotion_warning(probe.version for probe in probes.values())
             if warning and isinstance(change, Promote):

@@ -112,7 +112,9 @@ def check_before_opening(path: Path, watermark: Watermark | None, used: bool) ->
     finally:
         reader.close()
     if changes < watermark.changes:
-        return FileStatus.OLDER_BESIDE_LOG if position.salts == watermark.log.salts != NO_SALTS else FileStatus.OLDER
+        if position.salts == watermark.log.salts != NO_SALTS:
+            return FileStatus.OLDER_BESIDE_LOG
+        return FileStatus.OLDER
     if (
         not watermark.log.frames
         or position == watermark.log

@@ -35,7 +35,10 @@ class FileWatch:
         """Raise LedgerError if a file has changed since the last `renew`."""
         for path, before, now in zip(self._paths, self._expected, self._stat_all(), strict=True):
             if now != before:
-                how = "removed" if not now.inode else "replaced" if now.inode != before.inode else "modified"
+                if not now.inode:
+                    how = "removed"
+                else:
+                    how = "replaced" if now.inode != before.inode else "modified"
                 raise LedgerError(
                     f"{path} was {how} while the agent was running, so the ledger accepts no more writes. "
                     "Stop the agent before you change its files."

@@ -230,7 +230,10 @@ def _open_checked(path: Path, lock: LedgerLock, used: bool, reserve: SpaceReserv
         database_file.mark_origin(connection, origin("older file"))
     if lock.watermark is None:
         database_file.update_checksums(connection)
-    watermark = lock.watermark if lock.watermark is not None and files is FileStatus.AS_LEFT else Watermark(0)
+    if lock.watermark is not None and files is FileStatus.AS_LEFT:
+        watermark = lock.watermark
+    else:
+        watermark = Watermark(0)
     lock.save_watermark(watermark._replace(changes=changes))
     return connection
 

@@ -78,7 +78,9 @@ def _rows_until_error(connection: sqlite3.Connection, query: str, *values: int) 
 
 
 def _text(value: object) -> str:
-    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else repr(value)
+    if not isinstance(value, bytes):
+        return repr(value)
+    return value.decode(errors="backslashreplace")
 
 
 def _replace_first_page(path: Path) -> None:

@@ -57,11 +57,9 @@ class Requester(msgspec.Struct, frozen=True):
         if rest != f"job-{self.job}.{DOMAIN}":
             return None
         node_index = next((at for at, gang_node in enumerate(self.gang_nodes) if gang_node.lower() == node), None)
-        return (
-            NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))
-            if node_index is not None
-            else None
-        )
+        if node_index is None:
+            return None
+        return NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))
 
     def is_gang_member(self, query: NameQuery) -> bool:
         """Return whether the query names a member of this task's gang, whether it is starting, running or finished."""
@@ -96,7 +94,9 @@ def parse(name: str) -> NameQuery | None:
     if match := _HOST_NAME.fullmatch(name):
         return NameQuery(int(match[1]), int(match[2]))
     match = _NAME.fullmatch(name)
-    return NameQuery(int(match[2]), int(match[1]) if match[1] else None) if match else None
+    if not match:
+        return None
+    return NameQuery(int(match[2]), int(match[1]) if match[1] else None)
 
 
 def parse_service(name: str) -> ServiceQuery | None:

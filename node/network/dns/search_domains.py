@@ -23,4 +23,6 @@ def search_domains(cluster_domains: tuple[str, ...], path: Path = RESOLV_CONF) -
 def _host_domains(text: str) -> list[str]:
     """Return the domains of the last `search` or `domain` line in a resolv.conf, which overrides earlier ones."""
     directives = [words for words in map(str.split, text.splitlines()) if words[:1] in (["search"], ["domain"])]
-    return [domain for domain in directives[-1][1:] if domain != "."] if directives else []
+    if not directives:
+        return []
+    return [domain for domain in directives[-1][1:] if domain != "."]

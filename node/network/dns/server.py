@@ -209,7 +209,9 @@ class Resolver(DnsServer):
         previous = self._previous
         if query is None or previous is None or self._services.is_ready:
             return self._services
-        return previous if previous.exists(previous.qualify(query, requester), requester.owner) else self._services
+        if previous.exists(previous.qualify(query, requester), requester.owner):
+            return previous
+        return self._services
 
     async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
         query = parse_service(question.name)
@@ -250,7 +252,10 @@ class Resolver(DnsServer):
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         requester = self._requester_at(source)
         scope = trio.CancelScope()
-        slot = self._streams.acquire(requester.owner, source, scope.cancel) if requester is not None else None
+        if requester is not None:
+            slot = self._streams.acquire(requester.owner, source, scope.cancel)
+        else:
+            slot = None
         if slot is None:
             return
         try:

@@ -122,7 +122,10 @@ class ServiceNames:
         networks.
         """
         is_remote = node != self._me
-        addresses = [port.address for port in instance.ports] if is_remote and not self._routed else instance.addresses
+        if is_remote and not self._routed:
+            addresses = [port.address for port in instance.ports]
+        else:
+            addresses = instance.addresses
         for six in (False, True):
             usable = (
                 address

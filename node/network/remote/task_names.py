@@ -92,7 +92,9 @@ class TaskNames:
         if not tasks or len(pools) == 1:
             return tasks
         routed = tuple(filter(self._has_route_to, pools))
-        return tasks if routed == pools else [_restricted(task, routed) for task in tasks]
+        if routed == pools:
+            return tasks
+        return [_restricted(task, routed) for task in tasks]
 
     def _has_route_to(self, pool: str) -> bool:
         if trio.current_time() >= self._routes_expire_s:

@@ -95,16 +95,16 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
     ]
     container_ports: dict[PortKey, set[Backend]] = {}
     published: dict[PortKey, set[Backend]] = {}
-    for node, instance in served if not routed else ():
-        for port in (port for port in instance.ports if node == me or not port.loopback):
-            targets = (
-                [(instance_address, port.container_port) for instance_address in instance.addresses]
-                if node == me
-                else [(port.address, port.target_port)]
-            )
-            at = {target for target in targets if (":" in target[0]) == six}
-            container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
-            published.setdefault((port.protocol, port.port), set()).update(at)
+    if not routed:
+        for node, instance in served:
+            for port in (port for port in instance.ports if node == me or not port.loopback):
+                if node == me:
+                    targets = [(instance_address, port.container_port) for instance_address in instance.addresses]
+                else:
+                    targets = [(port.address, port.target_port)]
+                at = {target for target in targets if (":" in target[0]) == six}
+                container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
+                published.setdefault((port.protocol, port.port), set()).update(at)
     ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}
     return AddressRoute(
         tuple(sorted({instance_address for instance_address in instances if instance_address})),

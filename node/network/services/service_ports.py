@@ -78,11 +78,10 @@ def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey
     """
     seen = set()
     for port in instance.ports:
-        targets = (
-            [(address, port.container_port) for address in instance.addresses]
-            if is_local
-            else [(port.address, port.target_port)]
-        )
+        if is_local:
+            targets = [(address, port.container_port) for address in instance.addresses]
+        else:
+            targets = [(port.address, port.target_port)]
         for address, target_port in targets:
             key = (port.protocol, port.port, ":" in address)
             if address and key not in seen:

@@ -56,7 +56,8 @@ class EventFeed:
                 polled: set[str] = set()
                 last_follower_s = trio.current_time()
                 while self._followers or trio.current_time() - last_follower_s < LINGER_S:
-                    last_follower_s = trio.current_time() if self._followers else last_follower_s
+                    if self._followers:
+                        last_follower_s = trio.current_time()
                     for node in set(self._nodes()) - polled:
                         polled.add(node)
                         nursery.start_soon(self._poll, node, polled)
@@ -69,7 +70,10 @@ class EventFeed:
     async def _poll(self, node: str, polled: set[str]) -> None:
         while node in self._nodes():
             after = self._until.get(node)
-            query = EventQuery(limit=0) if after is None else EventQuery(after=after, limit=PAGE, wait_s=WAIT_S)
+            if after is None:
+                query = EventQuery(limit=0)
+            else:
+                query = EventQuery(after=after, limit=PAGE, wait_s=WAIT_S)
             sent_s = trio.current_time()
             page = await self._fetch_page(node, query)
             if page is None:

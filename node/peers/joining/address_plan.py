@@ -44,7 +44,9 @@ def _first_free(searched: IPv4Network, prefix: int, others: list[IPv4Network]) -
     for first, last in sorted((int(other.network_address), int(other.broadcast_address)) for other in others):
         if first < start + size and last >= start:
             start = (last // size + 1) * size
-    return IPv4Network((start, prefix)) if start < int(searched.broadcast_address) else None
+    if start < int(searched.broadcast_address):
+        return IPv4Network((start, prefix))
+    return None
 
 
 def _networks(texts: Iterable[str]) -> Iterator[IPv4Network]:

@@ -60,7 +60,8 @@ def split_commands(arguments: Sequence[str]) -> list[list[str]]:
             groups[-1].append(word)
     command: list[str] = []
     for words in reversed(groups):
-        if not (own := SRUN.parse(words).words):
+        own = SRUN.parse(words).words
+        if not own:
             words += command
         command = own or command
     return groups

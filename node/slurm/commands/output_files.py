@@ -38,10 +38,14 @@ def truncate_output_files(
 
     job = variables.get("SLURM_JOB_ID", "0")
     values = {
-        "j": job, "J": f"{job}.{step}", "A": variables.get("SLURM_ARRAY_JOB_ID", job), "s": str(step),
-        "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"), "u": variables.get("USER", ""),
+        "j": job,
+        "J": f"{job}.{step}",
+        "A": variables.get("SLURM_ARRAY_JOB_ID", job),
+        "s": str(step),
+        "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"),
+        "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
-    }  # fmt: skip
+    }
     of_tasks = os.path.join(directory, parsed.get("chdir"))
     tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
     files = {

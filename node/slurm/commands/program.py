@@ -71,7 +71,8 @@ def run(name: str, arguments: Sequence[str]) -> int:
         try:
             return _run(name, arguments)
         except (MemoryError, RuntimeError) as error:
-            if not (limits := _tight_limits()):
+            limits = _tight_limits()
+            if not limits:
                 raise
             reason = str(error) or "out of memory"
             print(f"{name}: error: {reason}. Raise the limit of `ulimit {limits}`.", file=sys.stderr)

@@ -88,7 +88,10 @@ def main(arguments: Sequence[str]) -> int:
 
 def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     named = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
-    default_format = BRIEF if "brief" in parsed else LONG if "long" in parsed else DEFAULT
+    if "brief" in parsed:
+        default_format = BRIEF
+    else:
+        default_format = LONG if "long" in parsed else DEFAULT
     unit = parsed.get("units").upper()
     if unit not in ("", *UNITS):
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")

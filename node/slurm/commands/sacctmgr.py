@@ -71,7 +71,8 @@ def main(arguments: Sequence[str]) -> int:
     if len(verbs) != 1:
         print(f"sacctmgr: Unknown command {typed!r}. Use show, add, modify, delete, load or dump.", file=sys.stderr)
         return 1
-    if (verb := verbs.pop()) == "dump":
+    verb = verbs.pop()
+    if verb == "dump":
         return dump(words)
     if verb == "show":
         return _show(_kind(words[0] if words else ""), words[1:], parsed)
@@ -80,7 +81,10 @@ def main(arguments: Sequence[str]) -> int:
     if verb == "load":
         return load(words, quiet="quiet" in parsed)
     is_coordinator = words and len(words[0]) > 1 and "coordinators".startswith(words[0].lower())
-    kind = "coordinator" if is_coordinator else _kind(words[0] if words else "")
+    if is_coordinator:
+        kind = "coordinator"
+    else:
+        kind = _kind(words[0] if words else "")
     return change(verb, kind, words[1:], quiet="quiet" in parsed)
 
 
@@ -107,7 +111,8 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     if named := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         given["name"] = ",".join(named)
     default_format = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind in ("account", "user") else "")
-    default_format += ",coordinators" if flags & {"withcoordinator", "withcoord"} else ""
+    if flags & {"withcoordinator", "withcoord"}:
+        default_format += ",coordinators"
     columns = by_widths(given.pop("format", "") or default_format, COLUMNS)
     if unknown := [name for name in given if name not in COLUMNS and name.removesuffix("s") not in COLUMNS]:
         raise OptionError(f"error: Unknown condition: {unknown[0]}={given[unknown[0]]}")
@@ -128,7 +133,8 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
 
 def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
     """Return whether a row matches a filter. A filter on a field that the row lacks always matches."""
-    name = name if name in row else name.removesuffix("s")
+    if name not in row:
+        name = name.removesuffix("s")
     row_value = row.get("path" if name == "account" and "withsubaccounts" in flags else name)
     return row_value is None or not set(row_value.lower().split(",")).isdisjoint(value.lower().split(","))
 
@@ -181,6 +187,7 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
             | {"cluster": cluster_name(), "account": account, "path": ",".join(path)}
         )
         row["partition"] = ",".join(fields.get("partitions", ()))
-        row |= {} if user else {"coordinators": ",".join(of_account.get("coordinators", ()))}
+        if not user:
+            row |= {"coordinators": ",".join(of_account.get("coordinators", ()))}
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
             yield row | {"name": row[named_by], "indent": " " * (len(path) + bool(user))}

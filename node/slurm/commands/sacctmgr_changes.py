@@ -76,7 +76,8 @@ class Command:
             self.assignments.append((name, operator, text))
 
     def _names(self, kind: str, text: str) -> list[str]:
-        kind = "user" if kind == "coordinator" else kind
+        if kind == "coordinator":
+            kind = "user"
         names = [self.tree.canonical(kind, name.strip()) for name in text.split(",") if name.strip()]
         for name in names:
             if kind == "user" and name != "*" and not USER_NAME.fullmatch(name):
@@ -118,7 +119,10 @@ def _change_once(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> 
     if not command.names and not (command.accounts and verb != "add"):
         raise OptionError(f"error: Specify the name of the {kind} to {verb}.")
     try:
-        compute = _coordinators if kind == "coordinator" else _deletions if verb == "delete" else _writes
+        if kind == "coordinator":
+            compute = _coordinators
+        else:
+            compute = _deletions if verb == "delete" else _writes
         changes = list(compute(command))
     except InvalidValue as error:
         raise OptionError(f"error: Unknown option: {error}") from None
@@ -206,7 +210,8 @@ def _coordinators(command: Command) -> Iterator[Change]:
             raise OptionError(f"error: This account '{account}' doesn't exist.")
         fields = command.tree.fields("account", account)
         old = set(fields.get("coordinators", ()))
-        if (new := old | {*command.names} if command.verb == "add" else old - {*command.names}) != old:
+        new = old | {*command.names} if command.verb == "add" else old - {*command.names}
+        if new != old:
             yield Change("account", account, fields | {"coordinators": sorted(new), "members_only": True})
 
 
@@ -226,9 +231,10 @@ def _writes(command: Command) -> Iterator[Change]:
         if kind == "account" and not is_root and tree.has(kind, ROOT) and not fields.get("parent"):
             fields["parent"] = ROOT
         yield Change(kind, name, fields | ({"members_only": True} if is_root and not tree.has(kind, name) else {}))
-        for top in tree.names(kind) if is_root else ():  # Its limits apply to the accounts below it.
-            if top != ROOT and not tree.fields(kind, top).get("parent"):
-                yield Change(kind, top, tree.fields(kind, top) | {"parent": ROOT})
+        if is_root:
+            for top in tree.names(kind):  # Its limits apply to the accounts below it.
+                if top != ROOT and not tree.fields(kind, top).get("parent"):
+                    yield Change(kind, top, tree.fields(kind, top) | {"parent": ROOT})
 
 
 def _add_users(command: Command) -> Iterator[Change]:
@@ -245,10 +251,14 @@ def _add_users(command: Command) -> Iterator[Change]:
             if not tree.has("association", name) or (partitions and not partitions >= {*(command.partitions or [""])}):
                 added = command.apply("association", name, tree.effective(account, "")["qos"]).fields or {}
                 added.pop("partitions", None)
-                limited = {"partitions": sorted({*partitions, *command.partitions})} if command.partitions else {}
+                if command.partitions:
+                    limited = {"partitions": sorted({*partitions, *command.partitions})}
+                else:
+                    limited = {}
                 yield Change("association", name, added | limited)
         fields = tree.fields("user", user)
-        if (default := command.default_account or fields.get("account") or accounts[0]) != fields.get("account"):
+        default = command.default_account or fields.get("account") or accounts[0]
+        if default != fields.get("account"):
             yield Change("user", user, fields | {"account": default}, is_optional=not command.default_account)
 
 
@@ -268,8 +278,9 @@ def _modify_users(command: Command) -> Iterator[Change]:
     for user, accounts in _selected(command).items():
         fields = tree.fields("user", user)
         if command.accounts or sets_qos or any(tree.has("association", f"{account}:{user}") for account in accounts):
-            for account in accounts if command.assignments else ():
-                yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
+            if command.assignments:
+                for account in accounts:
+                    yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
         else:
             fields = command.apply("user", user).fields or {}
         if default := command.default_account:

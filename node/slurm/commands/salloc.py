@@ -77,7 +77,10 @@ def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
 
     If the allocation is revoked, the command receives the `--kill-command` signal, or SIGHUP if stdin is a terminal.
     """
-    kill_signal = parse_signal(parsed.get("kill-command") or "TERM") if "kill-command" in parsed else 0
+    if "kill-command" in parsed:
+        kill_signal = parse_signal(parsed.get("kill-command") or "TERM")
+    else:
+        kill_signal = 0
     kill_signal = kill_signal or (signal.SIGHUP if sys.stdin.isatty() else 0)
     try:
         with ignore_ctrl_c():

@@ -130,7 +130,10 @@ def _read(words: Sequence[str]) -> str:
 
 
 def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> Submission:
-    name = os.path.basename(words[0]) if words and words[0] not in ("-", "/dev/stdin") else "sbatch"
+    if words and words[0] not in ("-", "/dev/stdin"):
+        name = os.path.basename(words[0])
+    else:
+        name = "sbatch"
     return Submission(
         text=text,
         file=os.path.abspath(words[0]) if name != "sbatch" else "",

@@ -122,7 +122,10 @@ def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobS
         rows = list(lines(job))
         chosen_rows = [line for line in rows if line.state in in_states and is_selected(line, given, selectors)]
         if chosen_rows:
-            chosen = () if len(chosen_rows) == len(rows) else union_ranges(*(line.elements for line in chosen_rows))
+            if len(chosen_rows) == len(rows):
+                chosen = ()
+            else:
+                chosen = union_ranges(*(line.elements for line in chosen_rows))
             selections = [ranges for _, ranges in selectors.get(job["id"], ())]
             named = union_ranges(*selections) if all(selections) else ()
             selected.append((job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named))
@@ -176,7 +179,10 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
     code = 0
     for batch in ([job] for job in jobs if _confirmed(f"job_id={job[0]}")) if "interactive" in parsed else [jobs]:
         ids = {api_selector(job, tasks): job for job, tasks in batch}
-        results = _signal_each(agent, parsed, ids) if name else agent.change_each("cancel", list(ids), reruns=reruns)
+        if name:
+            results = _signal_each(agent, parsed, ids)
+        else:
+            results = agent.change_each("cancel", list(ids), reruns=reruns)
         for selector, result in results:
             if isinstance(result, ApiProblem):
                 code |= _failed(parsed, ids[selector], result)

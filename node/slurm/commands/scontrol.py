@@ -123,7 +123,8 @@ def _parse_jobs(words: Sequence[str]) -> dict[str, JobSelector] | None:
 
 def _change_jobs(words: Sequence[str], action: Literal["hold", "release"]) -> int:
     """Hold or release jobs and their unfinished reruns, which are the same jobs in Slurm."""
-    if (jobs := _parse_jobs(words)) is None:
+    jobs = _parse_jobs(words)
+    if jobs is None:
         return 1
     names = {api_selector(*job): word for word, job in jobs.items()}
     code = 0
@@ -136,7 +137,8 @@ def _change_jobs(words: Sequence[str], action: Literal["hold", "release"]) -> in
 
 def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) -> int:
     """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
-    if (jobs := _parse_jobs(words)) is None:
+    jobs = _parse_jobs(words)
+    if jobs is None:
         return 1
     if action == "requeue":  # a job that requeues itself is signalled during this call
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):

@@ -71,7 +71,8 @@ def _config(_: str) -> str:
         elif setting["kind"] == "partition" and setting["default"] and not setting.get("requeue", True):
             values["JobRequeue"] = "0"
     grace_s = next((setting.get("stop_grace_max_s") for setting in settings if setting["kind"] == "policy"), None)
-    values |= {} if grace_s is None else {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
+    if grace_s is not None:
+        values |= {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
     values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 

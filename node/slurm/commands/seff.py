@@ -59,7 +59,8 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     line = next((row for row in shown if row.state in FAILURES), shown[0])
     use = summarize_usage(listed)
     code, _, signal = line.exit_code.partition(":")
-    code = code if signal == "0" else line.exit_code
+    if signal != "0":
+        code = line.exit_code
     report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
     report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
     if use is None or line.state == "RUNNING":

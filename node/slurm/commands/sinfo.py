@@ -153,6 +153,9 @@ def _fields(parsed: ParsedOptions, widths: tuple[int, int]) -> Sequence[Field[No
     elif "Node" in parsed:
         default_format = BY_NODE_LONG if long else BY_NODE
     else:
-        default_format = SUMMARY if "summarize" in parsed else LONG if long else DEFAULT
+        if "summarize" in parsed:
+            default_format = SUMMARY
+        else:
+            default_format = LONG if long else DEFAULT
     node, partition = widths
     return by_letters(default_format.replace("#N", f"{node}N").replace("#P", f"{partition}P"), BY_LETTER)

@@ -40,7 +40,10 @@ class Factors(NamedTuple):
     weights: Mapping[str, float]
 
     def value(self, letter: str) -> float:
-        parts = self.parts if letter.isupper() else {k: v / (self.weights[k] or 1) for k, v in self.parts.items()}
+        if letter.isupper():
+            parts = self.parts
+        else:
+            parts = {k: v / (self.weights[k] or 1) for k, v in self.parts.items()}
         if letter == "y":
             return self.value("Y") / sum(self.weights.values())
         total = sum(parts.values()) - 2 * parts["N"]
@@ -88,7 +91,10 @@ def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, we
         for key in (("partition", line.asked.get("partition", "")), ("qos", line.qos))
     )
     points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
-    age_s = queued["waiting_s"] if queued else max(0.0, time.time() - line.job["submitted_unix_s"])
+    if queued:
+        age_s = queued["waiting_s"]
+    else:
+        age_s = max(0.0, time.time() - line.job["submitted_unix_s"])
     share_s = queued.get("share_s", 0.0) if queued else 0.0
     parts = {"A": age_s, "F": share_s, **{letter: n * weights["N"] for letter, n in points.items()}}
     return Factors(line, parts, weights)
@@ -98,7 +104,10 @@ def main(arguments: Sequence[str]) -> int:
     """Print each pending job's priority and its factors, in the order of the queue."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     wanted = [parse_job(word) for word in parsed.each("jobs") + parsed.words]
-    default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
+    if "long" in parsed:
+        default_format = LONG
+    else:
+        default_format = NORMAL if "norm" in parsed else DEFAULT
     fields = by_letters(parsed.get("format") or default_format, COLUMNS)
     agent = AgentClient()
     tree = AccountTree(agent.list_settings())

@@ -118,9 +118,16 @@ def main(arguments: Sequence[str]) -> int:
     agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
-    rows = _totals(agent, used, min(end_s, now_s) - start_s) if is_total else _rows(report, tree, used)
-    default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
-    default_format = "cluster,tresname,allocated,idle,reported" if is_total and "tres" in parsed else default_format
+    if is_total:
+        rows = _totals(agent, used, min(end_s, now_s) - start_s)
+    else:
+        rows = _rows(report, tree, used)
+    if "tres" in parsed:
+        default_format = report.columns.replace("used,energy", "tresname,used")
+    else:
+        default_format = report.columns
+    if is_total and "tres" in parsed:
+        default_format = "cluster,tresname,allocated,idle,reported"
     if "noheader" not in parsed:
         line = "-" * 80
         span = f"{_day(start_s)}T00:00:00 - {_day(end_s - 1)}T23:59:59 ({end_s - start_s:.0f} secs)"

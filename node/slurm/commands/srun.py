@@ -44,7 +44,8 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     if not parsed.words or parsed.words[-1] == ":":
         raise OptionError("fatal: No command given to execute.")
-    if (code := run_on_components(arguments, parsed)) is not None:
+    code = run_on_components(arguments, parsed)
+    if code is not None:
         return code
     if not job:
         return _in_new_job(parsed, arguments if ":" in parsed.words else ())
@@ -130,7 +131,10 @@ def multi_prog_command(words: Sequence[str]) -> list[str]:
         with open(words[0], encoding="utf-8", errors="surrogateescape") as file:
             return programs(file.read(), words[1:])
     except OSError as error:
-        detail = "" if isinstance(error, FileNotFoundError) else f"error: {words[0]}: {error.strerror}\n"
+        if isinstance(error, FileNotFoundError):
+            detail = ""
+        else:
+            detail = f"error: {words[0]}: {error.strerror}\n"
         raise OptionError(f"{detail}error: Could not open multi_prog config file {words[0]}") from None
 
 

@@ -108,20 +108,20 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
         used_s = used.get(pair, 0)
         above = parents.get(pair, "")
         yield Share(
-            account,
-            user,
-            len(tree.path(account)) + bool(user) - (ROOT in tree.path(account) and has_root),
-            shares[pair],
-            shares[pair] / siblings[above] if pair in parents else 1.0,
-            used_s,
-            used_s / (used.get((above, "")) or 1),
-            used_s / (used["", ""] or 1),
-            known[pair].get("factor") if pair in known else None,
-            format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
-            format_tres(
+            account=account,
+            user=user,
+            depth=len(tree.path(account)) + bool(user) - (ROOT in tree.path(account) and has_root),
+            shares=shares[pair],
+            norm=shares[pair] / siblings[above] if pair in parents else 1.0,
+            used_s=used_s,
+            part=used_s / (used.get((above, "")) or 1),
+            part_of_cluster=used_s / (used["", ""] or 1),
+            factor=known[pair].get("factor") if pair in known else None,
+            budget=format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
+            spent=format_tres(
                 spent.get(f"association/{account}:{user}" if user else f"account/{account}", {}), memory_unit=False
             ),
-            pair not in hidden,
+            is_visible=pair not in hidden,
         )
 
 

@@ -48,8 +48,9 @@ def submit_line() -> str:
 
 def print_warnings(program: str, warnings: Iterable[str], options: Mapping[str, str]) -> None:
     """Print each warning about ignored options once, unless the options include --quiet."""
-    for warning in () if "quiet" in options else dict.fromkeys(warnings):
-        print(f"{program}: {warning}", file=sys.stderr)
+    if "quiet" not in options:
+        for warning in dict.fromkeys(warnings):
+            print(f"{program}: {warning}", file=sys.stderr)
 
 
 class _FunctionApi(DocumentApi):
@@ -74,7 +75,9 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
 def _partition_of(send_request: SendRequest, options: Mapping[str, str]) -> PartitionDocument | None:
     settings = _FunctionApi(send_request).list_settings_of_kind("partition")
     name = options.get("partition", "").partition(",")[0]
-    name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
+    # It stands for no choice.
+    if name == DEFAULT_PARTITION:
+        name = ""
     for partition in cast("list[PartitionDocument]", settings):
         if partition["name"] == name or (not name and partition.get("default")):
             return partition
@@ -108,8 +111,14 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
     if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)
     if partition := _partition_of(send_request, options):
-        per_cpu = partition.get("memory_per_cpu_bytes_max") if wants_all else partition.get("memory_per_cpu_bytes")
-        per_node = partition.get("memory_per_node_bytes_max") if wants_all else partition.get("memory_per_node_bytes")
+        if wants_all:
+            per_cpu = partition.get("memory_per_cpu_bytes_max")
+        else:
+            per_cpu = partition.get("memory_per_cpu_bytes")
+        if wants_all:
+            per_node = partition.get("memory_per_node_bytes_max")
+        else:
+            per_node = partition.get("memory_per_node_bytes")
         for option, size in (("mem-per-cpu", per_cpu), ("mem", per_node)):
             if size:
                 return {key: text for key, text in options.items() if key != "mem"} | {option: f"{max(1, size >> 20)}M"}

@@ -64,8 +64,12 @@ def check_script(content: bytes) -> str:
         raise OptionError(f"Batch script is larger than {SCRIPT_BYTES_MAX >> 20} MiB")
     if not content.strip():
         raise OptionError(f"Batch script {'contains only whitespace' if content else 'is empty'}!")
-    if (encoding := detect_encoding(content[:SAMPLE_BYTES])) != "utf-8":
-        fault = "begins with a byte order mark" if encoding == "utf-8-sig" else f"is encoded in {encoding[:6].upper()}"
+    encoding = detect_encoding(content[:SAMPLE_BYTES])
+    if encoding != "utf-8":
+        if encoding == "utf-8-sig":
+            fault = "begins with a byte order mark"
+        else:
+            fault = f"is encoded in {encoding[:6].upper()}"
         raise OptionError(
             f"Batch script {fault}, so the kernel cannot read its #! line. Save it as UTF-8 without a byte order mark."
         )

@@ -38,7 +38,8 @@ def _divisors(script: str) -> Iterator[tuple[int, int]]:
         line = whole[:LINE_LENGTH_MAX].lstrip()
         if line.startswith("#") or not re.search(r"(?<![a-z])port", line, re.IGNORECASE):
             continue
-        if (remainder := _REMAINDER.search(line)) and remainder[1].endswith("0"):
+        remainder = _REMAINDER.search(line)
+        if remainder and remainder[1].endswith("0"):
             yield number, int(remainder[1])
         elif digits := _DIGITS.search(line):
             yield number, 10 ** int(digits[1])

@@ -170,7 +170,9 @@ def api_selector(job: int, elements: Ranges) -> str:
 
 def only_owner(users: Sequence[str]) -> dict[str, str]:
     """Return the query with which the server applies a filter by users. It accepts one name, and no numeric ID."""
-    return {"owner": users[0]} if len(users) == 1 and _USER_NAME.fullmatch(users[0]) else {}
+    if len(users) == 1 and _USER_NAME.fullmatch(users[0]):
+        return {"owner": users[0]}
+    return {}
 
 
 def one_row_per_element(line: JobRow) -> Iterable[JobRow]:

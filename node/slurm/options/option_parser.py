@@ -145,16 +145,12 @@ class OptionTable:
         rows = []
         for definition in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
             short = f"-{definition.short}, " if definition.short else "    "
-            explanation = (
-                definition.why
-                if definition.meaning is OptionSupport.USED
-                else f"{definition.meaning.value}: {definition.why}"
-            )
-            explanation = (
-                f"same as --{definition.same_as}"
-                if definition.same_as and not definition.implied_value
-                else explanation
-            )
+            if definition.meaning is OptionSupport.USED:
+                explanation = definition.why
+            else:
+                explanation = f"{definition.meaning.value}: {definition.why}"
+            if definition.same_as and not definition.implied_value:
+                explanation = f"same as --{definition.same_as}"
             rows += [*["", "Help options:"] * (definition.name == HELP[0])]
             rows.append(f"  {short}--{definition.name}{_shown_value(definition)}".ljust(40) + explanation)
         return "\n".join(map(str.rstrip, rows))

@@ -125,12 +125,16 @@ def _memory(options: Mapping[str, str], cpus: int, gpus: int) -> dict[str, Any]:
     default = {"memory_bytes": cpus * MEMORY_PER_CORE_BYTES}
     if "mem" in options:
         size = parse_memory(options["mem"])
-        return {"memory_bytes": size} if size else {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}}
+        if size:
+            return {"memory_bytes": size}
+        return {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}}
     if "mem-per-cpu" in options:
         return {"memory_bytes": cpus * parse_memory(options["mem-per-cpu"], "mem-per-cpu")}
     if "mem-per-gpu" in options and gpus:
         return {"memory_bytes": gpus * parse_memory(options["mem-per-gpu"], "mem-per-gpu")}
-    return {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}} if "exclusive" in options else default
+    if "exclusive" not in options:
+        return default
+    return {**default, "limit": {"memory_bytes": NO_LIMIT_BYTES}}
 
 
 def requested_extras(options: Mapping[str, str], nodes: int, tasks: int) -> Counter[str]:

@@ -167,7 +167,8 @@ def node_variables(
     parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation, nodes: Sequence[int]
 ) -> list[dict[str, str]]:
     """Return the variables that differ between the nodes of a step."""
-    if not (node_cpus := allocation.unequal_cpus()):
+    node_cpus = allocation.unequal_cpus()
+    if not node_cpus:
         return [{} for _ in nodes]
     counts = [node_cpus[index] for index in nodes]
     if any(name in parsed for name in EXACT_OPTIONS):

@@ -82,7 +82,9 @@ class SubmissionRejected(NodeError):
         self.failed = failed
 
     def with_detail(self, detail: str) -> SubmissionRejected:
-        return SubmissionRejected(self.sentence, self.failed, detail) if detail else self
+        if not detail:
+            return self
+        return SubmissionRejected(self.sentence, self.failed, detail)
 
 
 class NoSuitableNodes(SubmissionRejected):
@@ -137,7 +139,9 @@ def lasting_cause(body: Mapping[str, Any], nodes: Sequence[NodeDocument], foreca
         return cause + _describe_even_spread(body)
     # The forecast has no cause if all nodes are drained, although a missing feature still rejects the job.
     missing = _missing_features(body, nodes)
-    return f"--constraint: no node has the feature {missing[0]}" if missing else ""
+    if not missing:
+        return ""
+    return f"--constraint: no node has the feature {missing[0]}"
 
 
 def _describe_even_spread(body: Mapping[str, Any]) -> str:
@@ -180,7 +184,10 @@ def unschedulable_rejection(
     if never:
         return SubmissionRejected(NEVER_MET, failed, "; ".join(never))
     for text, code, subject in zip_longest(warnings, codes, subjects):
-        is_licence = subject.startswith("licence/") if subject else released_reasons.is_licence_shortage(text)
+        if subject:
+            is_licence = subject.startswith("licence/")
+        else:
+            is_licence = released_reasons.is_licence_shortage(text)
         if code == "beyond-limit" and is_licence:
             return SubmissionRejected(MESSAGES_BY_FIELD["queueing.licences"], failed, text)
     shortages = node_shortages(warnings, codes)
@@ -210,7 +217,9 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocum
     if _missing_features(body, nodes):
         return MESSAGES_BY_FIELD["constraints"]
     offered = {name for node in nodes for name in node["allocatable"].get("extra", {})}
-    return "" if {name.partition("/")[0] for name in body.get("extra", ())} <= offered else NO_GRES
+    if {name.partition("/")[0] for name in body.get("extra", ())} <= offered:
+        return ""
+    return NO_GRES
 
 
 def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:

@@ -56,9 +56,10 @@ def records(
             continue
         by_task = {report["task"]: report for report in steps_of(job)} if steps_of is not None else {}
         for line in lines(job):
-            for attempt in earlier_attempts(line) if duplicates else ():
-                yield AccountingRecord(attempt)
-                yield from _steps(attempt, ()) if steps_of is not None else ()
+            if duplicates:
+                for attempt in earlier_attempts(line):
+                    yield AccountingRecord(attempt)
+                    yield from _steps(attempt, ()) if steps_of is not None else ()
             task_report = by_task.get(line.index or 0)
             steps = task_report["steps"] if task_report else []
             yield AccountingRecord(line, worst_code=max((step["code"] for step in steps), default=0))
@@ -114,7 +115,10 @@ def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
     """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
-    state = "CANCELLED" if code - 128 in (signal.SIGKILL, signal.SIGTERM) else "FAILED" if code else "COMPLETED"
+    if code - 128 in (signal.SIGKILL, signal.SIGTERM):
+        state = "CANCELLED"
+    else:
+        state = "FAILED" if code else "COMPLETED"
     if code == 128 + signal.SIGKILL and line.result.get("oom_killed"):
         state = "OUT_OF_MEMORY"
     if not step_report["ended_unix_s"]:
@@ -204,7 +208,9 @@ def _layout(record: AccountingRecord) -> str:
 
 
 def _raw_id(record: AccountingRecord) -> str:
-    return f"{record.line.number}.{record.step}" if record.step else str(record.line.number)
+    if record.step:
+        return f"{record.line.number}.{record.step}"
+    return str(record.line.number)
 
 
 _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
@@ -294,7 +300,9 @@ def in_unit(text: str, unit: str) -> str:
     if not text:
         return ""
     count = float(text[:-1]) * 1024.0 ** (UNITS.index(text[-1]) - UNITS.index(unit))
-    return f"{int(count)}{unit}" if count == int(count) else f"{count:.2f}{unit}"
+    if count == int(count):
+        return f"{int(count)}{unit}"
+    return f"{count:.2f}{unit}"
 
 
 def _in_unit_of(value: Callable[[AccountingRecord], str], unit: str, record: AccountingRecord) -> str:
@@ -311,9 +319,13 @@ def fields(text: str, unit: str = "") -> list[Field[AccountingRecord]]:
     """
     named = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
     chosen = by_widths(",".join(named), COLUMNS)
-    return [field._replace(column=_with_unit(field.column, unit)) for field in chosen] if unit else chosen
+    if not unit:
+        return chosen
+    return [field._replace(column=_with_unit(field.column, unit)) for field in chosen]
 
 
 def _with_unit(column: Column[AccountingRecord], unit: str) -> Column[AccountingRecord]:
     value = partial(_in_unit_of, column.value, unit)
-    return Column(column.header, value) if column.header in IN_UNITS else column
+    if column.header not in IN_UNITS:
+        return column
+    return Column(column.header, value)

@@ -40,7 +40,9 @@ class Column(NamedTuple, Generic[Item]):
 
     def of_all(self, items: Iterable[Item]) -> list[str]:
         values = list(map(self.value, items))
-        return values if "".join(values).isprintable() else list(map(printable, values))
+        if "".join(values).isprintable():
+            return values
+        return list(map(printable, values))
 
 
 class Field(NamedTuple, Generic[Item]):
@@ -58,7 +60,10 @@ class Field(NamedTuple, Generic[Item]):
     def text(self, value: str) -> str:
         """Pad or truncate a value to the field's width."""
         if self.width:
-            value = value if self.column.is_whole and value != self.column.header else value[: self.width]
+            if self.column.is_whole and value != self.column.header:
+                value = value
+            else:
+                value = value[: self.width]
             value = value.rjust(self.width) if self.right else value.ljust(self.width)
         return f"{self.prefix}{value}{self.suffix}"
 
@@ -197,7 +202,8 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
         column, width = columns.get(normalize_name(name)) or columns.get(known) or (None, 0)
         if column is None or not re.fullmatch(r"-?\d{0,4}", size):
             raise OptionError(f'error: Invalid field requested: "{name}"')
-        width = int(size) if size not in ("", "-") else width
+        if size not in ("", "-"):
+            width = int(size)
         fields.append(Field(column, abs(width), width > 0))
     return fields
 

@@ -90,9 +90,13 @@ def job_document(line: JobRow) -> dict[str, Any]:
 
 def _exit_code(line: JobRow) -> dict[str, Any]:
     signal = line.result.get("signal") or 0
-    status = (
-        "SUCCESS" if line.state == "COMPLETED" else "SIGNALED" if signal else "ERROR" if line.end_unix_s else "PENDING"
-    )
+    if line.state == "COMPLETED":
+        status = "SUCCESS"
+    else:
+        if signal:
+            status = "SIGNALED"
+        else:
+            status = "ERROR" if line.end_unix_s else "PENDING"
     return {
         "status": [status],
         "return_code": number(line.result.get("exit_code") or 0),

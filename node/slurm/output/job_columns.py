@@ -33,7 +33,9 @@ def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
     form = os.environ.get("SLURM_TIME_FORMAT", ISO)
     if form == "relative" and unix_s:
         form = _relative(unix_s)
-    return time.strftime(form if "%" in form else ISO, time.localtime(unix_s)) if unix_s else missing
+    if not unix_s:
+        return missing
+    return time.strftime(form if "%" in form else ISO, time.localtime(unix_s))
 
 
 def group_name(gid: int) -> str:
@@ -67,7 +69,10 @@ def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
 
     spec = line.asked
     index = "" if line.index is None else str(line.index)
-    default_pattern = "" if field == "stdin" else "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
+    if field == "stdin":
+        default_pattern = ""
+    else:
+        default_pattern = "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
     pattern = spec.get(field) or (spec.get("stdout") if field == "stderr" else "") or default_pattern
     if not pattern or not spec.get("directory"):
         return "/dev/null"
@@ -93,7 +98,9 @@ def _time_left(line: JobRow) -> str:
 def _nodes_or_reason(line: JobRow) -> str:
     """Return the job's nodes, or the reason if it is pending or has failed."""
     has_failed = line.state in ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
-    return f"({line.reason})" if line.state == "PENDING" or has_failed else line.node_list
+    if line.state == "PENDING" or has_failed:
+        return f"({line.reason})"
+    return line.node_list
 
 
 def dependencies(line: JobRow) -> str:
@@ -125,16 +132,16 @@ def command(line: JobRow) -> str:
 
 
 def _end(line: JobRow) -> str:
-    return (
-        "NONE"
-        if not line.end_unix_s and line.asked.get("time_limit_s") is None
-        else format_timestamp(expected_end(line))
-    )
+    if not line.end_unix_s and line.asked.get("time_limit_s") is None:
+        return "NONE"
+    return format_timestamp(expected_end(line))
 
 
 def _min_memory(line: JobRow) -> str:
     """Format the requested memory. 0 means all of a node's memory."""
-    return "0" if line.asked.get("whole_node") in ("memory", "all") else memory(line.asked.get("memory_bytes", 0))
+    if line.asked.get("whole_node") in ("memory", "all"):
+        return "0"
+    return memory(line.asked.get("memory_bytes", 0))
 
 
 def _shared(line: JobRow) -> str:

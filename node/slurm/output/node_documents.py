@@ -109,7 +109,9 @@ def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
 
 def partition_document(partition: Partition) -> dict[str, Any]:
     def minutes(limit_s: float | None) -> dict[str, Any]:
-        return number(limit_s / 60) if limit_s else {"set": False, "infinite": True, "number": 0}
+        if limit_s:
+            return number(limit_s / 60)
+        return {"set": False, "infinite": True, "number": 0}
 
     return {
         "name": partition.name,
@@ -141,5 +143,8 @@ def reservation_document(reservation: ReservationDocument) -> dict[str, Any]:
 
 
 def licence_document(licence: UsedLicence) -> dict[str, Any]:
-    use = {"Used": licence["used"], "Free": max(0, licence["count"] - licence["used"])} if "used" in licence else {}
+    if "used" in licence:
+        use = {"Used": licence["used"], "Free": max(0, licence["count"] - licence["used"])}
+    else:
+        use = {}
     return {"LicenseName": licence["name"], "Total": licence["count"], **use, "Remote": False}

@@ -58,7 +58,14 @@ def outages(events: Sequence[EventDocument]) -> list[Outage]:
         state = "DOWN" if is_set_down(reason) else _BEGINS[event["kind"]]
         if (node, state) not in ongoing:
             periods.append(
-                Outage(node, state, without_down_tag(reason), event.get("by", ""), event["source"], event["unix_s"])
+                Outage(
+                    node=node,
+                    state=state,
+                    reason=without_down_tag(reason),
+                    user=event.get("by", ""),
+                    observer=event["source"],
+                    start_unix_s=event["unix_s"],
+                )
             )
             ongoing[node, state] = periods[-1]
     return periods

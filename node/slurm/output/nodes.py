@@ -83,14 +83,14 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
     declared = [
         Partition(
-            partition["name"],
-            tuple(node for node in nodes if meets_all(node, partition["constraints"])),
-            partition["default"],
-            partition["open"],
-            partition["time_limit_max_s"],
-            partition["time_limit_default_s"],
-            tuple(partition.get("accounts", ())),
-            partition.get("tier", 0),
+            name=partition["name"],
+            nodes=tuple(node for node in nodes if meets_all(node, partition["constraints"])),
+            default=partition["default"],
+            up=partition["open"],
+            time_limit_s=partition["time_limit_max_s"],
+            default_time_s=partition["time_limit_default_s"],
+            accounts=tuple(partition.get("accounts", ())),
+            tier=partition.get("tier", 0),
             grace_s=partition.get("preempt_notice_s", 0.0),
         )
         for partition in settings
@@ -138,7 +138,9 @@ def state_of(node: PartialNodeDocument) -> str:
         return "draining" if busy or node["containers"] else "drained"
     if not busy:
         return "idle"
-    return "allocated" if busy >= node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"] else "mixed"
+    if busy >= node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"]:
+        return "allocated"
+    return "mixed"
 
 
 def shown_state(node: PartialNodeDocument) -> str:
@@ -150,7 +152,9 @@ def sinfo_rank(node: PartialNodeDocument) -> int:
     """Return a node's sort rank in sinfo: unavailable nodes first, then busy ones, then idle ones."""
     state = shown_state(node)
     order = ("draining", "drained", "mixed", "allocated", "idle", "down")
-    return -1 if state.endswith("*") else order.index(state) if state in order else len(order)
+    if state.endswith("*"):
+        return -1
+    return order.index(state) if state in order else len(order)
 
 
 def _compact(node: PartialNodeDocument) -> str:
@@ -158,7 +162,9 @@ def _compact(node: PartialNodeDocument) -> str:
 
 
 def _limit(partition: Partition) -> str:
-    return "infinite" if partition.time_limit_s is None else format_time(partition.time_limit_s)
+    if partition.time_limit_s is None:
+        return "infinite"
+    return format_time(partition.time_limit_s)
 
 
 def cores(node: PartialNodeDocument) -> int:

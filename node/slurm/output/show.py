@@ -192,7 +192,10 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     used = -(-node["committed"]["cpu_milli"] // 1000)
     state = shown_state(node).upper()
     taken = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used else ""
-    attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]" if node.get("closed_for") else ""
+    if node.get("closed_for"):
+        attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]"
+    else:
+        attribution = ""
     values = _Columns(
         nodes.BY_NAME,
         NodeGroup(Partition("", (node,)), (node,)),
@@ -248,9 +251,8 @@ class UsedLicence(LicenceDocument):
 
 
 def licence_entry(licence: UsedLicence) -> Entry:
-    use = (
-        f" Used={licence['used']} Free={max(0, licence['count'] - licence['used'])} Reserved=0"
-        if "used" in licence
-        else ""
-    )
+    if "used" in licence:
+        use = f" Used={licence['used']} Free={max(0, licence['count'] - licence['used'])} Reserved=0"
+    else:
+        use = ""
     return [f"LicenseName={licence['name']}", f"Total={licence['count']}{use} Remote=no"]

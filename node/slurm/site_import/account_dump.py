@@ -142,7 +142,8 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue
-        if (match := _LINE.fullmatch(line)) is None:
+        match = _LINE.fullmatch(line)
+        if match is None:
             raise InvalidValue(
                 f"line {number}", line, "Begin it with Cluster, Parent, Account, User or QOS, and a dash."
             )
@@ -163,7 +164,10 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
     reader.finish()
     notes = []
     for text, count in reader.skipped.items():
-        where = f"line {first_lines[text]}{f' and {count - 1} more' * (count > 1)}" if text in first_lines else ""
+        if text in first_lines:
+            where = f"line {first_lines[text]}{f' and {count - 1} more' * (count > 1)}"
+        else:
+            where = ""
         notes.append(f"{text} ({where})" if where else text)
     return reader.settings, notes
 
@@ -175,7 +179,9 @@ def _split(text: str) -> list[str]:
 
 def _unquoted(text: str) -> str:
     text = text.strip()
-    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
+        return text[1:-1]
+    return text
 
 
 def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
@@ -220,7 +226,8 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
 def _user_lines(tree: AccountTree, account: str, user: str, default_account: str) -> Iterator[str]:
     fields = tree.own(account, user)
     own = f":DefaultAccount='{default_account}'"
-    own += f":Coordinator='{','.join(accounts)}'" if (accounts := tree.coordinated_by(user)) else ""
+    if accounts := tree.coordinated_by(user):
+        own += f":Coordinator='{','.join(accounts)}'"
     for partition in fields.get("partitions") or [""]:
         yield _line("User", user, "association", fields) + own + (f":Partition='{partition}'" if partition else "")
 

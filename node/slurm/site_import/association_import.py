@@ -103,10 +103,11 @@ def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> 
             continue
         if syntax not in ("tres", "flags"):
             set_word(kind, fields, name, "=", text)
-        for part in text.split(",") if syntax in ("tres", "flags") else ():
-            try:
-                set_word(kind, fields, name, "+=" if syntax == "flags" else "=", part)
-            except InvalidValue:
-                skipped[f"{part.partition('=')[0]} of {column}"] += 1
+        if syntax in ("tres", "flags"):
+            for part in text.split(","):
+                try:
+                    set_word(kind, fields, name, "+=" if syntax == "flags" else "=", part)
+                except InvalidValue:
+                    skipped[f"{part.partition('=')[0]} of {column}"] += 1
     skipped += Counter()  # Drops the zero counts.
     return {field: value for field, value in fields.items() if value != ""}

@@ -82,14 +82,16 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
         if "gracetime" in pairs:
             settings["partition", name]["preempt_notice_s"] = _seconds(pairs, "gracetime", 0)
-        if (limits := _propagated_limits(site.rules)) is not None:
+        limits = _propagated_limits(site.rules)
+        if limits is not None:
             settings["partition", name]["propagate"] = limits
         zeros = [f"{key}=0" for key in ("MaxNodes", "MaxTime") if re.fullmatch("[0:-]+", pairs.get(key.lower(), ""))]
         zeros += ["an empty AllowGroups="] * (pairs.get("allowgroups") == "")
         for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
             settings["partition", name]["open"] = False
             yield Hazard(f"partition {name}: {reason} (it admits no job, so it is closed)")
-        if (state := pairs.get("state", "").upper()) in ("DRAIN", "INACTIVE"):
+        state = pairs.get("state", "").upper()
+        if state in ("DRAIN", "INACTIVE"):
             yield Hazard(
                 f"partition {name}: State={state} (it is closed, so submitted jobs wait instead of being rejected)"
             )
@@ -115,7 +117,9 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
 
 
 def _seconds(pairs: Mapping[str, str], key: str, default_s: int) -> int:
-    return UNLIMITED_S if pairs.get(key, "").lower() in UNLIMITED else parse_number(pairs, key, default_s)
+    if pairs.get(key, "").lower() in UNLIMITED:
+        return UNLIMITED_S
+    return parse_number(pairs, key, default_s)
 
 
 def _propagated_limits(rules: Mapping[str, str]) -> str | None:
@@ -167,7 +171,8 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
     amounts = {key: parse_number(pairs, key, 0) for key in ("maxnodes", "minnodes", *_MEMORY) if _is_set(pairs, key)}
     if nodes := amounts.get("maxnodes"):
         partition["job_resources_max"] = {"nodes": nodes}
-    if (nodes := amounts.get("minnodes", 0)) > 1:
+    nodes = amounts.get("minnodes", 0)
+    if nodes > 1:
         partition["job_resources_min"] = {"nodes": nodes}
     for key, field in (("maxmempercpu", "memory_per_cpu_bytes_max"), ("maxmempernode", "memory_per_node_bytes_max")):
         if key in amounts:
@@ -211,7 +216,8 @@ def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]
         for account in (*fields.get("accounts", ()), *{ROOT}.intersection(fields.get("denied_accounts", ()))):
             settings.setdefault(("account", account), dict(existing.get(("account", account), {})))
             settings["account", account]["members_only"] = True
-        if (qos := fields.get("qos")) and ("qos", qos) not in settings and ("qos", qos) not in existing:
+        qos = fields.get("qos")
+        if qos and ("qos", qos) not in settings and ("qos", qos) not in existing:
             fields["open"] = False
             yield Hazard(f"partition {name}: the limits of its QOS {qos} (it is closed until you add --qos FILE)")
         elif qos and settings.get(("qos", qos), existing.get(("qos", qos), {})).get("minutes_max"):

@@ -78,7 +78,9 @@ def _setting(rules: Mapping[str, str], *, freezes: bool) -> dict[str, Any]:
 
 def _exempt_s(text: str) -> float:
     """Parse PreemptExemptTime. In Slurm, an unlimited time disables the exemption."""
-    return 0.0 if text.lower() == "none" else parse_time(text, "PreemptExemptTime") or 0.0
+    if text.lower() == "none":
+        return 0.0
+    return parse_time(text, "PreemptExemptTime") or 0.0
 
 
 def _mode(text: str) -> str:

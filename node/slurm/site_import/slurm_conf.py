@@ -172,7 +172,8 @@ def _merge_repeated(site: SlurmSite) -> list[dict[str, str]]:
     """Combine the lines that define the same partition, so that none loses its restrictions."""
     merged: dict[str, dict[str, str]] = {}
     for pairs in site.partitions:
-        if (name := pairs["partitionname"]) in merged:
+        name = pairs["partitionname"]
+        if name in merged:
             site.skip(f"partition {name}: a second definition (the lines are combined, and later values apply)")
         merged[name] = merged.get(name, {}) | pairs
     return list(merged.values())
@@ -274,7 +275,8 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
             Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca node drain`)")
         )
     groups = (group._replace(names=tuple(name for name in group.names if name not in names)) for group in site.nodes)
-    if not (available := [group for group in groups if group.names]):
+    available = [group for group in groups if group.names]
+    if not available:
         raise InvalidValue("slurm.conf", "", "At least one node must not be down, drained or future.")
     return available
 
@@ -307,7 +309,13 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     model = models.pop() if len(models) == 1 else ""
     types = tuple((match[1], int(match[2] or 1)) for match in matches if match[1])
     return SlurmNodes(
-        names, processors, parse_number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model, types
+        names=names,
+        processors=processors,
+        memory_mib=parse_number(pairs, "realmemory", 1),
+        gpus=gpus,
+        features=tuple(filter(None, features)),
+        gpu_model=model,
+        gpu_types=types,
     )
 
 
@@ -403,7 +411,9 @@ def _worth_s(rules: Mapping[str, str], name: str) -> float:
     age = parse_number(rules, "priorityweightage", 0)
     weight = parse_number(rules, name, 0)
     max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
-    return min(1e9, max_age_s * weight / age) if age else 1e9 * bool(weight)
+    if age:
+        return min(1e9, max_age_s * weight / age)
+    return 1e9 * bool(weight)
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> list[dict[str, Any]]:

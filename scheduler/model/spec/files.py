@@ -83,7 +83,9 @@ class Secret(Part, frozen=True):
 
     @property
     def mode(self) -> int:
-        return 0o444 if self.world_readable else 0o400 if self.group_id is None else 0o440
+        if self.world_readable:
+            return 0o444
+        return 0o400 if self.group_id is None else 0o440
 
     @property
     def path(self) -> str:
@@ -311,10 +313,12 @@ def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) 
 def _targets(files: Files) -> list[tuple[str, str]]:
     """Return the (field, target) of every mount."""
     targets = [("files.secrets", SECRETS_TARGET)] if files.secrets else []
-    targets += [("files.uploads", transfers.WORK_TARGET)] if files.has_work_directory else []
+    if files.has_work_directory:
+        targets.append(("files.uploads", transfers.WORK_TARGET))
     targets += [("files.volumes.target", volume.target) for volume in files.volumes if volume.target != ROOT_TARGET]
     targets += [("files.tmpfs.target", tmpfs.target) for tmpfs in files.tmpfs]
-    targets += [("files.scratch.target", files.scratch.target)] if files.scratch else []
+    if files.scratch:
+        targets.append(("files.scratch.target", files.scratch.target))
     targets += [("files.contents.target", content.target) for content in files.contents]
     return targets + [("files.configs.target", config.target) for config in files.configs]
 

@@ -137,9 +137,10 @@ def check_partitions(queueing: Queueing) -> None:
     names = queueing.listed_partitions
     expected = f"List at most {PARTITIONS_MAX} partitions."
     require(len(names) <= PARTITIONS_MAX, "queueing.partition", len(names), expected)
-    for name in names if names != ("",) else ():
-        expected = "Use a name of 1 to 63 letters, digits, '.', '_' or '-'."
-        require(_NAME.fullmatch(name), "queueing.partition", name, expected)
+    if names != ("",):
+        for name in names:
+            expected = "Use a name of 1 to 63 letters, digits, '.', '_' or '-'."
+            require(_NAME.fullmatch(name), "queueing.partition", name, expected)
 
 
 def _check_after(queueing: Queueing) -> None:
@@ -172,7 +173,8 @@ def _check_dependency(dependency: Dependency) -> None:
     require(dependency.job > 0, "queueing.after.job", dependency.job, "Use a job ID.")
     valid = math.isfinite(dependency.delay_s) and 0 <= dependency.delay_s <= DELAY_MAX_S
     require(valid, "queueing.after.delay_s", dependency.delay_s, "Use a duration from 0 seconds to one year.")
-    if (task := dependency.task) is not None:
+    task = dependency.task
+    if task is not None:
         require(0 <= task < 1 << 32, "queueing.after.task", task, "Use the index of an array element.")
         expected = "An aftercorr dependency must refer to a whole array."
         require(dependency.kind is not After.CORRESPONDING, "queueing.after.task", task, expected)

@@ -97,7 +97,10 @@ def needs(security: Security) -> Iterator[Need]:
 
 def capabilities(security: Security) -> tuple[str, ...]:
     """Return the sorted capabilities that the container's processes can have."""
-    retained = set() if ALL in security.capabilities_drop else CAPABILITIES_DEFAULT - set(security.capabilities_drop)
+    if ALL in security.capabilities_drop:
+        retained = set()
+    else:
+        retained = CAPABILITIES_DEFAULT - set(security.capabilities_drop)
     return tuple(sorted(retained | set(security.capabilities_add)))
 
 

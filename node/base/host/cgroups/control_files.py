@@ -143,7 +143,9 @@ def _memory_v1(limits: Limits) -> int:
 
 
 def _memory_and_swap(limits: Limits) -> int:
-    return _memory_v1(limits) + _round_to_pages(limits.swap_bytes) if limits.memory_bytes else 0
+    if not limits.memory_bytes:
+        return 0
+    return _memory_v1(limits) + _round_to_pages(limits.swap_bytes)
 
 
 def _add_margin(value: str) -> str:
@@ -158,12 +160,16 @@ def _weight(limits: Limits) -> int:
 def _shares(limits: Limits) -> int:
     """Return the v1 CPU shares. 1024 shares correspond to one core, which is finer than v2's weight."""
     if limits.cpu_weight is None:
-        return min(262_144, max(2, limits.cpu_milli * 1024 // 1000)) if limits.cpu_milli else 0
+        if not limits.cpu_milli:
+            return 0
+        return min(262_144, max(2, limits.cpu_milli * 1024 // 1000))
     return max(2, limits.cpu_weight * 1024 // 100)
 
 
 def _quota_us(limits: Limits) -> int:
-    return limits.cpu_limit_milli * limits.cpu_period_us // 1000 if limits.cpu_limit_milli is not None else 0
+    if limits.cpu_limit_milli is None:
+        return 0
+    return limits.cpu_limit_milli * limits.cpu_period_us // 1000
 
 
 def _period_us(limits: Limits) -> int:
@@ -171,7 +177,9 @@ def _period_us(limits: Limits) -> int:
 
 
 def _bandwidth(limits: Limits) -> str:
-    return f"{_quota_us(limits)} {limits.cpu_period_us}" if limits.cpu_limit_milli is not None else ""
+    if limits.cpu_limit_milli is None:
+        return ""
+    return f"{_quota_us(limits)} {limits.cpu_period_us}"
 
 
 def _list(numbers: tuple[int, ...]) -> Values:
@@ -210,7 +218,9 @@ def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
 
     def values(limits: Limits) -> Values:
         requested = next((limit.bytes for limit in limits.huge_pages if limit.page == page), None)
-        return {} if requested is None else {"": str(requested // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
+        if requested is None:
+            return {}
+        return {"": str(requested // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
 
     return ControlFile(
         "hugetlb", (f"hugetlb.{page}.rsvd.{suffix}", f"hugetlb.{page}.{suffix}"), values, unlimited=unlimited

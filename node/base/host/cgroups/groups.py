@@ -91,7 +91,9 @@ class Cgroups:
     def directory(self, controller: str, name: str) -> Path | None:
         """Return the container's payload directory for a controller, or None if the host lacks the controller."""
         hierarchy = self._hierarchy_for(controller)
-        return None if hierarchy is None else Path(f"{hierarchy.mount}/{self.root}/{name}/{PAYLOAD}")
+        if hierarchy is None:
+            return None
+        return Path(f"{hierarchy.mount}/{self.root}/{name}/{PAYLOAD}")
 
     def supervisor_directives(self, name: str) -> list[tuple[str, str]]:
         """Return the supervisor directives that list a container's groups and the locations of its counters."""
@@ -209,7 +211,9 @@ class Cgroups:
         group below the payload. Returns None if a controller is on v2 or the limits need more than plain writes.
         """
         plan = self._plan(limits, group)
-        return None if plan is None else [(file.replace(NAME_PLACEHOLDER, name), text) for file, text in plan]
+        if plan is None:
+            return None
+        return [(file.replace(NAME_PLACEHOLDER, name), text) for file, text in plan]
 
     def _compute_plan(self, limits: Limits, group: str) -> list[tuple[str, str]] | None:
         name = NAME_PLACEHOLDER
@@ -224,7 +228,10 @@ class Cgroups:
                 if change.optional:
                     continue
                 return None
-            directory = self._group(controller, name) if change.file.weight else self._payload(controller, name)
+            if change.file.weight:
+                directory = self._group(controller, name)
+            else:
+                directory = self._payload(controller, name)
             plan_writes.append((f"{directory}/{file}", change.text))
             if change.child_text is not None:
                 plan_writes.append((f"{self._payload(controller, name)}/{group}/{file}", change.child_text))
@@ -293,13 +300,12 @@ class Cgroups:
     def find_mismatch(self, name: str, limits: Limits) -> str | None:
         """Describe a value from `inner_writes` that is not in effect below the payload, or return None."""
         for change in self._writes(Limits(), limits):
-            for group in (
-                child_groups(Path(self._payload(change.file.controller, name))) if change.file.copy_to_children else ()
-            ):
-                file = group / change.file.names[0]
-                with suppress(FileNotFoundError):
-                    if not change.is_applied(read(file)):
-                        return f"{file.name} is {read(file).strip()} instead of {change.text}"
+            if change.file.copy_to_children:
+                for group in child_groups(Path(self._payload(change.file.controller, name))):
+                    file = group / change.file.names[0]
+                    with suppress(FileNotFoundError):
+                        if not change.is_applied(read(file)):
+                            return f"{file.name} is {read(file).strip()} instead of {change.text}"
         return None
 
     def _filters_devices(self) -> bool:
@@ -346,14 +352,15 @@ class Cgroups:
             v1 = list(diff_writes(setting.v1, old, new))
             v2 = list(diff_writes(setting.v2, old, new))
             applicable = self._filter_by_version(v1, False) or self._filter_by_version(v2, True)
-            for unsupported in () if applicable else (*v2, *v1):
-                if not unsupported.optional:
-                    file = unsupported.file
-                    raise CgroupError(
-                        f"cannot set {file.names[0]} to {unsupported.text}: the host has no {file.controller} "
-                        "controller "
-                        "with that file"
-                    )
+            if not applicable:
+                for unsupported in (*v2, *v1):
+                    if not unsupported.optional:
+                        file = unsupported.file
+                        raise CgroupError(
+                            f"cannot set {file.names[0]} to {unsupported.text}: the host has no {file.controller} "
+                            "controller "
+                            "with that file"
+                        )
             chosen += applicable
         return chosen
 
@@ -363,7 +370,9 @@ class Cgroups:
         All files of a setting have the same controller.
         """
         hierarchy = self.layout.hierarchy_for(changes[0].file.controller) if changes else None
-        return changes if hierarchy is not None and hierarchy.unified == unified else []
+        if hierarchy is not None and hierarchy.unified == unified:
+            return changes
+        return []
 
     def _memsw_limit_bytes(self, name: str) -> int:
         """Return the current v1 limit on memory plus swap, or the largest possible number if there is no limit."""

@@ -43,8 +43,10 @@ class Layout(msgspec.Struct, frozen=True):
 
 def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout:
     """Detect the layout from /proc/self/mounts and /proc/1/cgroup. Tests pass the contents as arguments."""
-    mounts = Path("/proc/self/mounts").read_text(errors="surrogateescape") if mounts is None else mounts
-    init_cgroups = Path("/proc/1/cgroup").read_text(errors="surrogateescape") if init_cgroups is None else init_cgroups
+    if mounts is None:
+        mounts = Path("/proc/self/mounts").read_text(errors="surrogateescape")
+    if init_cgroups is None:
+        init_cgroups = Path("/proc/1/cgroup").read_text(errors="surrogateescape")
     bases = groups_by_controller(init_cgroups)
     hierarchies: dict[frozenset[str], Hierarchy] = {}
     for line in filter(None, mounts.split("\n")):
@@ -52,7 +54,10 @@ def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout
         if kind not in ("cgroup", "cgroup2") or not mount.startswith("/sys/fs/cgroup"):
             continue
         unified = kind == "cgroup2"
-        keys = {"unified"} if unified else {w for w in options.split(",") if w in CONTROLLERS_V1 or _is_name(w)}
+        if unified:
+            keys = {"unified"}
+        else:
+            keys = {w for w in options.split(",") if w in CONTROLLERS_V1 or _is_name(w)}
         base = next((bases[key] for key in keys if key in bases), "")
         root = Path(mount + base)
         controllers = _controllers_v2(root) if unified else keys

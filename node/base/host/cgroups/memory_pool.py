@@ -43,12 +43,13 @@ class Swap(NamedTuple):
 
 def read_swap(swaps: Path = SWAPS, disks: Path = DISKS) -> Swap:
     free = used = in_memory = 0
-    for line in swaps.read_text(errors="replace").splitlines()[1:] if swaps.exists() else ():
-        path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
-        free = free + (int(size_kib) - int(used_kib) << 10)
-        used = used + (int(used_kib) << 10)
-        if path.startswith("/dev/zram"):
-            in_memory += int((disks / Path(path).name / "mm_stat").read_text().split()[2])  # mem_used_total
+    if swaps.exists():
+        for line in swaps.read_text(errors="replace").splitlines()[1:]:
+            path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
+            free = free + (int(size_kib) - int(used_kib) << 10)
+            used = used + (int(used_kib) << 10)
+            if path.startswith("/dev/zram"):
+                in_memory += int((disks / Path(path).name / "mm_stat").read_text().split()[2])  # mem_used_total
     return Swap(free, min(1.0, in_memory / used) if used else 0.0)
 
 

@@ -76,7 +76,9 @@ class Counters:
         return 0
 
     def pids(self, group: str) -> int:
-        return 0 if self._pids is None else int(self._read(self._pids.mount, group, "pids.current"))
+        if self._pids is None:
+            return 0
+        return int(self._read(self._pids.mount, group, "pids.current"))
 
     def waited_ns(self, group: str) -> int | None:
         """Return the time in which a process waited for a core, or None without pressure stall information (PSI)."""

@@ -266,7 +266,10 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
         status = os.stat(path)
     except OSError:
         return None
-    letter = "b" if stat.S_ISBLK(status.st_mode) else "c" if stat.S_ISCHR(status.st_mode) else ""
+    if stat.S_ISBLK(status.st_mode):
+        letter = "b"
+    else:
+        letter = "c" if stat.S_ISCHR(status.st_mode) else ""
     if not letter:
         return None
     ordered = "".join(permission for permission in "rwm" if permission in access)

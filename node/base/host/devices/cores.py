@@ -118,6 +118,9 @@ def _pick(free: dict[int, tuple[int, ...]], count: int) -> tuple[int, ...]:
         needed = count - len(picked)
         enough = [(len(cores), node) for node, cores in free.items() if len(cores) >= needed]
         # If no node has enough cores, use the node with the most, so that the fewest nodes are involved.
-        node = min(enough)[1] if enough else max(free, key=lambda numa_node: (len(free[numa_node]), -numa_node))
+        if enough:
+            node = min(enough)[1]
+        else:
+            node = max(free, key=lambda numa_node: (len(free[numa_node]), -numa_node))
         picked += free.pop(node)[:needed]
     return tuple(sorted(picked))

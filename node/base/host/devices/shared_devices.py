@@ -44,5 +44,8 @@ def _accessible_devices(path: Path, user: HostUser) -> Iterator[Device]:
 
 def access_of(status: os.stat_result, uid: int, groups: Iterable[int]) -> str:
     """Return "r", "w", "rw" or "", according to the file's mode."""
-    shift = 6 if status.st_uid == uid else 3 if status.st_gid in groups else 0
+    if status.st_uid == uid:
+        shift = 6
+    else:
+        shift = 3 if status.st_gid in groups else 0
     return "".join(name for name, bit in (("r", stat.S_IROTH), ("w", stat.S_IWOTH)) if status.st_mode & bit << shift)

@@ -126,7 +126,8 @@ def _outermost(types: Mapping[str, str], hidden: tuple[str, ...]) -> Iterator[tu
     for path in sorted(types, key=lambda path: (path.count("/"), path)):
         if path != "/" and not _is_in(path, hidden):
             yield path, types[path]
-            hidden += (path,) if remote_mounts.is_remote(types[path]) else ()
+            if remote_mounts.is_remote(types[path]):
+                hidden += (path,)
 
 
 def _is_in(path: str, directories: Iterable[str]) -> bool:

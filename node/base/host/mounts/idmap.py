@@ -92,7 +92,9 @@ def _maps_with_identity_ids(first_id: int, width: int, identity_ids: tuple[int, 
             maps.append(IdMap(next_id, first_id + next_id, min(low, width) - next_id))
         maps.append(IdMap(low, low, high - low + 1))
         next_id = high + 1
-    return (*maps, IdMap(next_id, first_id + next_id, width - next_id)) if next_id < width else tuple(maps)
+    if next_id < width:
+        return (*maps, IdMap(next_id, first_id + next_id, width - next_id))
+    return tuple(maps)
 
 
 def _runs(ids: list[int], avoided: int) -> list[tuple[int, int]]:

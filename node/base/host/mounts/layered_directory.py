@@ -41,7 +41,9 @@ def mount_layers(directory: Path, layers: Sequence[Path]) -> Path:
 
 def visible_path(directory: Path) -> Path:
     """Return the path at which the files of a plain or layered directory appear."""
-    return directory / MERGED if os.path.ismount(directory / MERGED) else directory
+    if os.path.ismount(directory / MERGED):
+        return directory / MERGED
+    return directory
 
 
 def unsupported_reason(parent: Path) -> str:

@@ -68,14 +68,16 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
         if descriptor >= 0:
             return descriptor
         # EAGAIN means that a concurrent rename prevented the kernel from verifying the path.
-        if (number := ctypes.get_errno()) != errno.EAGAIN:
+        number = ctypes.get_errno()
+        if number != errno.EAGAIN:
             raise OSError(number, os.strerror(number), path)
 
 
 def is_cached(path: str) -> bool:
     """Return whether the kernel can resolve `path` from memory, without waiting for a disk, server or automounter."""
     how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_CACHED), 24)
-    if (descriptor := _syscall(_OPENAT2, _AT_FDCWD, os.fsencode(path), how, 24)) >= 0:
+    descriptor = _syscall(_OPENAT2, _AT_FDCWD, os.fsencode(path), how, 24)
+    if descriptor >= 0:
         os.close(descriptor)
     return descriptor >= 0
 
@@ -146,7 +148,8 @@ def detach(target: Path) -> None:
         _syscall(_MOUNT_SETATTR, _AT_FDCWD, path, _AT_RECURSIVE | _AT_SYMLINK_NOFOLLOW | _AT_NO_AUTOMOUNT, private, 32)
         if _libc.umount2(path, _MNT_DETACH | _UMOUNT_NOFOLLOW) != 0:
             break
-    if (number := ctypes.get_errno()) not in (errno.EINVAL, errno.ENOENT):  # not mounted
+    number = ctypes.get_errno()
+    if number not in (errno.EINVAL, errno.ENOENT):  # not mounted
         raise MountError(f"cannot unmount {target}: {os.strerror(number)}")
 
 

@@ -59,19 +59,20 @@ def make_points(root: VolumeRoot, owner: str, directory: str, points: Mapping[st
     Tasks can write to the volume concurrently, so each step starts from a descriptor and never follows a symlink.
     Raises HostError on failure.
     """
-    for path, is_directory in points.items() if root.name == PERSONAL_VOLUMES_ROOT else ():
-        names = path.strip("/").split("/")
-        try:
-            with ExitStack() as opened:
-                parent = opened.enter_context(closing_fd(open_directory(root, owner, directory)))
-                for depth, name in enumerate(names, 1):
-                    parent = opened.enter_context(
-                        closing_fd(_ensure_mount_point(parent, name, is_directory or depth < len(names)))
-                    )
-        except OSError as error:
-            raise MountPointError(
-                f"Cannot create mount point {path[1:]} in volume {directory}: {error.strerror}."
-            ) from None
+    if root.name == PERSONAL_VOLUMES_ROOT:
+        for path, is_directory in points.items():
+            names = path.strip("/").split("/")
+            try:
+                with ExitStack() as opened:
+                    parent = opened.enter_context(closing_fd(open_directory(root, owner, directory)))
+                    for depth, name in enumerate(names, 1):
+                        parent = opened.enter_context(
+                            closing_fd(_ensure_mount_point(parent, name, is_directory or depth < len(names)))
+                        )
+            except OSError as error:
+                raise MountPointError(
+                    f"Cannot create mount point {path[1:]} in volume {directory}: {error.strerror}."
+                ) from None
 
 
 def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:
@@ -79,7 +80,10 @@ def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:
     kind = stat.S_IFDIR if is_directory else stat.S_IFREG
     created = False
     with suppress(FileExistsError):
-        os.mkdir(name, dir_fd=parent) if is_directory else os.mknod(name, kind | 0o600, dir_fd=parent)
+        if is_directory:
+            os.mkdir(name, dir_fd=parent)
+        else:
+            os.mknod(name, kind | 0o600, dir_fd=parent)
         created = True
     with closing_fd(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)) as point:
         status = os.fstat(point)

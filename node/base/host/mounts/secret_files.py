@@ -24,8 +24,15 @@ class SecretFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def write(self, container: str, contents: Mapping[str, bytes], owners: Mapping[str, int], first_id: int,
-              modes: Mapping[str, int] = _NO_MODES, groups: Mapping[str, int] = _NO_MODES) -> Path:  # fmt: skip
+    def write(
+        self,
+        container: str,
+        contents: Mapping[str, bytes],
+        owners: Mapping[str, int],
+        first_id: int,
+        modes: Mapping[str, int] = _NO_MODES,
+        groups: Mapping[str, int] = _NO_MODES,
+    ) -> Path:
         """Write a container's files and return their directory.
 
         `owners` gives the host id that owns each file. Only the owner can read a file, unless `modes` sets another

@@ -196,7 +196,10 @@ class StagedMounts:
             return
         for mount_point in directory.glob("*"):
             mount_calls.detach(mount_point)
-            mount_point.rmdir() if mount_point.is_dir() else mount_point.unlink()
+            if mount_point.is_dir():
+                mount_point.rmdir()
+            else:
+                mount_point.unlink()
         with self._lock:
             with suppress(FileNotFoundError):
                 directory.rmdir()
@@ -236,7 +239,10 @@ class StagedMounts:
         for path in (self._directory, directory):
             path.chmod(0o711)  # override the umask: containers' root users must traverse it
         mount_point = directory / str(len(list(directory.iterdir())))
-        mount_point.touch(0o600, exist_ok=False) if is_file else mount_point.mkdir(mode=0o700)
+        if is_file:
+            mount_point.touch(0o600, exist_ok=False)
+        else:
+            mount_point.mkdir(mode=0o700)
         return mount_point
 
 

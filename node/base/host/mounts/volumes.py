@@ -163,11 +163,12 @@ def _read_root(name: str, text: str) -> VolumeRoot:
     path, _, rest = text.partition(":")
     flags = dict.fromkeys(("rw", "create", "by-owner"), False)
     options: dict[str, str] = {}
-    for option in rest.split(",") if rest else []:
-        key, equals, value = option.partition("=")
-        if (key in flags) == bool(equals) or (equals and key not in ("owners", "ids", "owner-at")):
-            raise InvalidConfig(field, text, EXPECTED)
-        options[key] = value
+    if rest:
+        for option in rest.split(","):
+            key, equals, value = option.partition("=")
+            if (key in flags) == bool(equals) or (equals and key not in ("owners", "ids", "owner-at")):
+                raise InvalidConfig(field, text, EXPECTED)
+            options[key] = value
     if not path.startswith("/") or ".." in path.split("/") or ("owners" in options and not all(_owners(options))):
         raise InvalidConfig(field, text, EXPECTED)
     owner_at = options.get("owner-at", "0")

@@ -50,7 +50,9 @@ class Finding:
 
 
 def finding(name: str, state: str, passed: object, severity: Severity, meaning: str, fix: str) -> Finding:
-    return Finding(name, Severity.OK, state) if passed else Finding(name, severity, state, meaning, fix)
+    if passed:
+        return Finding(name, Severity.OK, state)
+    return Finding(name, severity, state, meaning, fix)
 
 
 def check_host(host: HostView) -> Iterator[Finding]:
@@ -80,12 +82,19 @@ def _programs(host: HostView) -> Iterator[Finding]:
         fix = _install(host, package)
         present = host.has_program(program)
         yield finding(
-            program, _presence(present), present, Severity.ERROR, "containers cannot start without this program", fix
+            name=program,
+            state=_presence(present),
+            passed=present,
+            severity=Severity.ERROR,
+            meaning="containers cannot start without this program",
+            fix=fix,
         )
     compiler = host.can_compile()
     fix = _install(host, "gcc", "libc6-dev")
     meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
-    yield finding("C compiler", _presence(compiler), compiler, Severity.ERROR, meaning, fix)
+    yield finding(
+        name="C compiler", state=_presence(compiler), passed=compiler, severity=Severity.ERROR, meaning=meaning, fix=fix
+    )
     if host.has_program("lxc-execute"):
         yield _lxc(host)
 
@@ -104,23 +113,46 @@ def _lxc(host: HostView) -> Finding:
     version = host.lxc_version()
     error = lxc_release.incompatibility(version, v1=_layout(host)[0].startswith("v1"))
     problem, fix = error or ("", "")
-    return finding("LXC", version or "unknown", error is None, Severity.ERROR, problem, fix)
+    return finding(
+        name="LXC", state=version or "unknown", passed=error is None, severity=Severity.ERROR, meaning=problem, fix=fix
+    )
 
 
 def _kernel(host: HostView) -> Iterator[Finding]:
     meaning = "mounting secrets and volumes in containers requires mount_setattr(2), which was added in Linux 5.12"
-    yield finding("Linux", host.release, host.has_mount_setattr, Severity.ERROR, meaning, "install a newer kernel")
+    yield finding(
+        name="Linux",
+        state=host.release,
+        passed=host.has_mount_setattr,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix="install a newer kernel",
+    )
     for name, path, fix in (
         ("user namespaces", "/proc/self/ns/user", "use a kernel with CONFIG_USER_NS"),
         ("seccomp filters", "/proc/sys/kernel/seccomp/actions_avail", "use a kernel with CONFIG_SECCOMP_FILTER"),
     ):
         present = host.exists(path)
-        yield finding(name, _presence(present), present, Severity.ERROR, "containers cannot be isolated", fix)
+        yield finding(
+            name,
+            state=_presence(present),
+            passed=present,
+            severity=Severity.ERROR,
+            meaning="containers cannot be isolated",
+            fix=fix,
+        )
     registered = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
     overlay = registered or host.has_module("overlay")
     meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
-    yield finding("overlay file system", _presence(overlay), overlay, Severity.ERROR, meaning, fix)
+    yield finding(
+        name="overlay file system",
+        state=_presence(overlay),
+        passed=overlay,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix=fix,
+    )
     if overlay and not host.privileges.can_isolate:
         for name in ("image layers", "image directories"):
             yield Finding(name, Severity.NOTE, "not checked", host.privileges.restriction, host.privileges.fix)
@@ -135,7 +167,14 @@ def _directory_changes(host: HostView) -> Finding:
     error = host.directory_changes_error()
     meaning = "containers cannot remove or rename an image's directories, so `rm -r` and package managers fail"
     fix = f"use Linux 5.11 or newer, and put {host.data_directory} on ext4, xfs or btrfs with user.* attributes enabled"
-    return finding("image directories", error or "can be changed", error is None, Severity.WARNING, meaning, fix)
+    return finding(
+        name="image directories",
+        state=error or "can be changed",
+        passed=error is None,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _layers(host: HostView) -> Finding:
@@ -157,13 +196,27 @@ def _layers(host: HostView) -> Finding:
         "and system containers need another node"
     )
     fix = f"install Linux 5.19 or newer, and put {data_directory} on ext4, xfs or btrfs"
-    return finding(name, error or "shared by all owners", error is None, Severity.WARNING, meaning, fix)
+    return finding(
+        name,
+        state=error or "shared by all owners",
+        passed=error is None,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _control_groups(host: HostView) -> Iterator[Finding]:
     layout, controllers = _layout(host)
     fix = "mount -t cgroup2 none /sys/fs/cgroup"
-    yield finding("cgroup layout", layout, layout != "none", Severity.ERROR, "limits cannot be enforced", fix)
+    yield finding(
+        name="cgroup layout",
+        state=layout,
+        passed=layout != "none",
+        severity=Severity.ERROR,
+        meaning="limits cannot be enforced",
+        fix=fix,
+    )
     for name in (*CONTROLLERS, *MORE_CONTROLLERS):
         present = name in controllers
         severity = Severity.ERROR if name in CONTROLLERS else Severity.NOTE
@@ -171,7 +224,12 @@ def _control_groups(host: HostView) -> Iterator[Finding]:
             "" if name in CONTROLLERS else ", so jobs that request them are rejected"
         )
         yield finding(
-            f"cgroup {name}", _presence(present), present, severity, meaning, _controller_fix(host, name, layout)
+            name=f"cgroup {name}",
+            state=_presence(present),
+            passed=present,
+            severity=severity,
+            meaning=meaning,
+            fix=_controller_fix(host, name, layout),
         )
 
 
@@ -186,7 +244,8 @@ def _controller_fix(host: HostView, name: str, layout: str) -> str:
             "(cd /sys/fs/cgroup && mount -o remount,rw . && rm cpu cpuacct && mkdir cpu cpuacct"
             " && mount -t cgroup -o cpu none cpu && mount -t cgroup -o cpuacct none cpuacct)"
         )
-    name = "blkio" if name == "io" else name
+    if name == "io":
+        name = "blkio"
     return f"mkdir -p /sys/fs/cgroup/{name} && mount -t cgroup -o {name} none /sys/fs/cgroup/{name}"
 
 
@@ -209,13 +268,25 @@ def _confinement(host: HostView) -> Iterator[Finding]:
         present = host.has_program("apparmor_parser")
         meaning = "the agent cannot load its profile, so AppArmor does not confine containers"
         yield finding(
-            "apparmor_parser", _presence(present), present, Severity.WARNING, meaning, _install(host, "apparmor")
+            name="apparmor_parser",
+            state=_presence(present),
+            passed=present,
+            severity=Severity.WARNING,
+            meaning=meaning,
+            fix=_install(host, "apparmor"),
         )
         if host.text("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
             has_rule = present and host.exists("/etc/apparmor.d/abi/4.0")
             meaning = "only an AppArmor 4 profile can allow them, so nested containers and Dockerfile builds fail"
             fix = "install AppArmor 4, or run sysctl kernel.apparmor_restrict_unprivileged_userns=0"
-            yield finding("nested user namespaces", "restricted by AppArmor", has_rule, Severity.WARNING, meaning, fix)
+            yield finding(
+                name="nested user namespaces",
+                state="restricted by AppArmor",
+                passed=has_rule,
+                severity=Severity.WARNING,
+                meaning=meaning,
+                fix=fix,
+            )
 
 
 def _access_control(host: HostView, *, apparmor: bool) -> Finding:
@@ -260,8 +331,18 @@ def _sub_ids(host: HostView) -> Finding:
         "before the first job, set runtime.first_user_id above those ranges (such as 1900000000), or edit /etc/subuid "
         "and /etc/subgid"
     )
-    state = f"ids of {names} overlap container ids" if names else "no overlap with container ids"
-    return finding("sub-ids of local users", state, not names, Severity.WARNING, meaning, fix)
+    if names:
+        state = f"ids of {names} overlap container ids"
+    else:
+        state = "no overlap with container ids"
+    return finding(
+        name="sub-ids of local users",
+        state=state,
+        passed=not names,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _overlaps(host: HostView, first: str, count: str) -> bool:
@@ -291,14 +372,33 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
             _install(host, "e2fsprogs"),
         ),
     ):
-        yield finding(name, _presence(present), present, Severity.WARNING, meaning, fix)
+        yield finding(
+            name, state=_presence(present), passed=present, severity=Severity.WARNING, meaning=meaning, fix=fix
+        )
     loops = host.exists("/dev/loop-control")
     meaning = "jobs that request scratch space are rejected"
-    yield finding("loop devices", _presence(loops), loops, Severity.WARNING, meaning, "modprobe loop")
+    yield finding(
+        name="loop devices",
+        state=_presence(loops),
+        passed=loops,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix="modprobe loop",
+    )
     lxcfs = host.is_mount("/var/lib/lxcfs")
     meaning = "free and top show the host's memory inside containers (the JVM, Go and Node still detect their limits)"
-    fix = "systemctl enable --now lxcfs" if host.has_program("lxcfs") else _install(host, "lxcfs")
-    yield finding("lxcfs", "running" if lxcfs else "not running", lxcfs, Severity.NOTE, meaning, fix)
+    if host.has_program("lxcfs"):
+        fix = "systemctl enable --now lxcfs"
+    else:
+        fix = _install(host, "lxcfs")
+    yield finding(
+        name="lxcfs",
+        state="running" if lxcfs else "not running",
+        passed=lxcfs,
+        severity=Severity.NOTE,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _disk(host: HostView) -> Iterator[Finding]:
@@ -306,24 +406,38 @@ def _disk(host: HostView) -> Iterator[Finding]:
     meaning = "images, container files and logs need disk space, and a node with a full disk rejects jobs"
     state = f"{free / (1 << 30):.1f}G free for {host.data_directory}"
     fix = "free some space, or set node.data_dir (and host.socket) to a larger disk"
-    yield finding("disk space", state, free >= DISK_FREE_BYTES_MIN, Severity.WARNING, meaning, fix)
+    yield finding(
+        name="disk space",
+        state=state,
+        passed=free >= DISK_FREE_BYTES_MIN,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )
     files = host.free_inodes(host.data_directory)
     meaning = (
         "each image needs thousands of inodes and each container about twenty, so inodes can run out before space does"
     )
     state = "not counted" if files is None else f"{files} free for {host.data_directory}"
     enough = files is None or files >= FREE_FILES_MIN
-    yield finding("inodes", state, enough, Severity.WARNING, meaning, fix)
+    yield finding(name="inodes", state=state, passed=enough, severity=Severity.WARNING, meaning=meaning, fix=fix)
     closed = host.untraversable_parent(host.data_directory)
     meaning = "container users are unprivileged on this host and must traverse this directory to reach their files"
     state = f"{closed} is not traversable" if closed else "traversable"
     fix = f"chmod o+x {closed}, or set node.data_dir (and host.socket) to another directory"
-    yield finding("data directory access", state, closed is None, Severity.ERROR, meaning, fix)
+    yield finding(
+        name="data directory access",
+        state=state,
+        passed=closed is None,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix=fix,
+    )
     discards = "discard" in host.mount_options(host.data_directory)
     meaning = "every file deletion waits for a discard, so cleaning up short tasks takes several times as long"
     fix = "mount the file system without the discard option, and run systemctl enable --now fstrim.timer"
     state = "on every deletion" if discards else "not on every deletion"
-    yield finding("discards", state, not discards, Severity.NOTE, meaning, fix)
+    yield finding(name="discards", state=state, passed=not discards, severity=Severity.NOTE, meaning=meaning, fix=fix)
 
 
 def _memory(host: HostView) -> Iterator[Finding]:
@@ -331,22 +445,42 @@ def _memory(host: HostView) -> Iterator[Finding]:
     accounted = host.exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes") or _layout(host)[0] == "v2"
     meaning = "containers can use unlimited swap, because the kernel does not account for it"
     fix = "add swapaccount=1 to the kernel command line, or run swapoff -a"
-    yield finding("swap", "yes" if swap else "none", not swap or accounted, Severity.WARNING, meaning, fix)
+    yield finding(
+        name="swap",
+        state="yes" if swap else "none",
+        passed=not swap or accounted,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
+    )
     pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
-        "pressure (PSI)", _presence(pressure), pressure, Severity.NOTE, meaning, "add psi=1 to the kernel command line"
+        name="pressure (PSI)",
+        state=_presence(pressure),
+        passed=pressure,
+        severity=Severity.NOTE,
+        meaning=meaning,
+        fix="add psi=1 to the kernel command line",
     )
 
 
 def _locked_memory(host: HostView) -> Iterator[Finding]:
-    if not (limit := host.agent_locked_memory()):
+    limit = host.agent_locked_memory()
+    if not limit:
         return
     unlimited = limit in ("infinity", "unlimited")
     severity = Severity.WARNING if host.exists("/dev/infiniband") else Severity.NOTE
     meaning = "jobs cannot lock more memory than the agent can, so RDMA and `--rlimit memlock=unlimited` do not work"
     fix = "set LimitMEMLOCK=infinity with `systemctl edit fofoca`, or run `ulimit -l unlimited` before the agent starts"
-    yield finding("locked memory", "unlimited" if unlimited else f"{limit} bytes", unlimited, severity, meaning, fix)
+    yield finding(
+        name="locked memory",
+        state="unlimited" if unlimited else f"{limit} bytes",
+        passed=unlimited,
+        severity=severity,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _crash_dumps(host: HostView) -> Finding:
@@ -358,7 +492,14 @@ def _crash_dumps(host: HostView) -> Finding:
     )
     if _uses_dnf(host):
         fix = "dnf install /usr/bin/kdumpctl; kdumpctl reset-crashkernel; systemctl enable kdump; reboot"
-    return finding("kernel crash dumps", "ready" if loaded else "none", loaded, Severity.NOTE, meaning, fix)
+    return finding(
+        name="kernel crash dumps",
+        state="ready" if loaded else "none",
+        passed=loaded,
+        severity=Severity.NOTE,
+        meaning=meaning,
+        fix=fix,
+    )
 
 
 def _uses_dnf(host: HostView) -> bool:

@@ -114,7 +114,8 @@ def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
                 numbers = f"{ports[0]}-{ports[-1]}" if len(ports) > 1 else str(ports[0])
                 missing[f"{numbers}/{protocol}"] = None
                 blocking[deny.chain] = None
-                meaning = _NODES_BLOCKED if ports == gossip else meaning
+                if ports == gossip:
+                    meaning = _NODES_BLOCKED
     if not blocking:
         return Finding(name, Severity.OK, f"open to {network}")
     state = f"{', '.join(blocking)}: drops by default, with no rule for {network} or for the ports {', '.join(missing)}"
@@ -158,13 +159,17 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
         matches = [allow[traffic]] if traffic in allow else [f"in on {bridge}", f"out on {bridge}"]
         yield from (f"ufw {'route ' * (traffic == 'forward')}allow {match}" for match in matches)
     elif chain.startswith(_LEGACY):
-        matches = (
-            [f"-s {host.nodes_network}"] if nodes else [f"-i {bridge}", f"-o {bridge}"][: 1 + (traffic == "forward")]
-        )
+        if nodes:
+            matches = [f"-s {host.nodes_network}"]
+        else:
+            matches = [f"-i {bridge}", f"-o {bridge}"][: 1 + (traffic == "forward")]
         yield from (f"{_LEGACY} -I {chain.split()[1]} {match} -j ACCEPT" for match in matches)
     else:
         family = "ip6" if ":" in host.nodes_network else "ip"
-        matches = [f"{family} saddr {host.nodes_network}"] if nodes else [f"iifname {bridge}", f"oifname {bridge}"]
+        if nodes:
+            matches = [f"{family} saddr {host.nodes_network}"]
+        else:
+            matches = [f"iifname {bridge}", f"oifname {bridge}"]
         yield from (f"nft insert rule {chain} {match} accept" for match in matches[: 1 + (traffic == "forward")])
 
 
@@ -197,7 +202,8 @@ def _all_rules(name: str, chains: Mapping[str, str]) -> str:
     reached = dict[str, str]()
     pending = [name]
     while pending:
-        if (chain := pending.pop()) not in reached and chain in chains:
+        chain = pending.pop()
+        if chain not in reached and chain in chains:
             reached[chain] = chains[chain]
             pending += _JUMP.findall(chains[chain])
     return "\n".join(reached.values()) + "\n" + " ".join(reached)

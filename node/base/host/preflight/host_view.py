@@ -144,7 +144,9 @@ class HostView:
         """Return the iptables-legacy rules, which the kernel applies in addition to nftables, or "" if there are
         none.
         """
-        return self._output("iptables-legacy-save") if self.text("/proc/net/ip_tables_names") else ""
+        if not self.text("/proc/net/ip_tables_names"):
+            return ""
+        return self._output("iptables-legacy-save")
 
     def agent_locked_memory(self) -> str:
         """Return the agent's hard limit on locked memory as systemd or Linux prints it, or "" if it is unknown.

@@ -202,7 +202,14 @@ class MemoryWatch:
                 continue  # it has just exited
         swap_free = self._throttler.swap_free_bytes()
         killed = await self._poll_kills()
-        return MemoryMeasured(max(0, free), tuple(tasks), _stall_fraction(), swap_free, self._swapping > 0, killed)
+        return MemoryMeasured(
+            free_bytes=max(0, free),
+            tasks=tuple(tasks),
+            stalled=_stall_fraction(),
+            swap_free_bytes=swap_free,
+            swapping=self._swapping > 0,
+            killed=killed,
+        )
 
     async def _pause(self) -> None:
         paused_s = time.thread_time()

@@ -65,11 +65,10 @@ async def _probe_port(
         while isinstance(reason, BaseExceptionGroup):  # several connection attempts may have failed
             reason = reason.exceptions[0]
         number = getattr(reason, "errno", None)
-        hint = (
-            unreachable_port_hint(port, Path(f"/proc/{init_pid}/net"))
-            if init_pid and number == errno.ECONNREFUSED
-            else ""
-        )
+        if init_pid and number == errno.ECONNREFUSED:
+            hint = unreachable_port_hint(port, Path(f"/proc/{init_pid}/net"))
+        else:
+            hint = ""
         return f"{address}:{port}: {os.strerror(number) if number else reason}{hint and f': {hint}'}"
 
 

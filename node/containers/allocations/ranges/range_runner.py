@@ -160,8 +160,9 @@ class RangeRunner:
 
     def remove(self, id_: RangeId) -> None:
         run = self._runs.pop(id_, None)
-        for digest in run.images if run is not None else ():
-            self._services.images.store.release(digest, str(id_))
+        if run is not None:
+            for digest in run.images:
+                self._services.images.store.release(digest, str(id_))
         try:
             self._workers.directory(str(id_)).discard()
         except OSError as error:

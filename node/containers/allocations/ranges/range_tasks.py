@@ -52,7 +52,8 @@ def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
     yield f"n{allocation.id}"
     for name, value in _task_variables(allocation).items():
         yield f"V{name}={value}"
-    if (session := host.session(allocation)) is not None:
+    session = host.session(allocation)
+    if session is not None:
         yield from (f"i{session.stdin}", f"o{session.stdout}", f"e{session.stderr}", f"l{session.label}")
 
 
@@ -62,7 +63,8 @@ def task_spec(common: ContainerSpec, allocation: Allocation, network: NetworkSpe
     hostname = common.hostname
     if _has_own_hostname(common):
         hostname = hostname_of(allocation)
-        variables |= {} if HOSTNAME in dict(common.env) else {HOSTNAME: hostname}
+        if HOSTNAME not in dict(common.env):
+            variables |= {HOSTNAME: hostname}
     env = (*common.env, *variables.items())
     return replace(common, name=str(allocation.id), hostname=hostname, env=env, network=network)
 
@@ -83,7 +85,9 @@ def _task_variables(allocation: Allocation) -> dict[str, str]:
     spec = allocation.spec
     index = str(allocation.id.index)
     if spec.script is None or spec.array is None:
-        return {} if any(name == INDEX for name, _ in spec.env) else {INDEX: index}
+        if any(name == INDEX for name, _ in spec.env):
+            return {}
+        return {INDEX: index}
     number = str(slurm_job_id(allocation))
     variables = {INDEX: index, "SLURM_ARRAY_TASK_ID": index, "SLURM_JOB_ID": number, "SLURM_JOBID": number}
     if restarts := restart_count(allocation):

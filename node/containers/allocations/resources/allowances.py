@@ -61,12 +61,12 @@ class Allowances(msgspec.Struct, frozen=True):
         return FileMounts(
             volumes=tuple(
                 VolumeMount(
-                    self._root(volume.name, owner, not volume.read_only),
-                    owner,
-                    volume.folder,
-                    ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target,
-                    not volume.read_only,
-                    volume.target in requested.volume_files,
+                    root=self._root(volume.name, owner, not volume.read_only),
+                    owner=owner,
+                    folder=volume.folder,
+                    target=ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target,
+                    writable=not volume.read_only,
+                    is_file=volume.target in requested.volume_files,
                 )
                 for volume in requested.volumes
             ),
@@ -81,7 +81,8 @@ class Allowances(msgspec.Struct, frozen=True):
     def check_free(self, requested_bytes: int) -> None:
         """Raise DiskFull unless the containers' disk currently has this many bytes free."""
         disk = os.statvfs(self.disk)
-        if (free := disk.f_bavail * disk.f_frsize) < requested_bytes:
+        free = disk.f_bavail * disk.f_frsize
+        if free < requested_bytes:
             raise DiskFull(
                 f"the node's disk has {format_size(free)} free, but the job requests {format_size(requested_bytes)}"
             )
@@ -107,7 +108,10 @@ class Allowances(msgspec.Struct, frozen=True):
 
     def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:
         """Return the labels to advertise, each a comma-separated list. Empty labels are omitted."""
-        hidden = PERSONAL_VOLUMES_ROOT if self.own_by_settings and not has_user_volume_quota else ""
+        if self.own_by_settings and not has_user_volume_quota:
+            hidden = PERSONAL_VOLUMES_ROOT
+        else:
+            hidden = ""
         roots = {name: root for name, root in self.volumes.items() if name != hidden and "volumes" in features}
         supported: dict[str, Iterator[str]] = {
             "volumes": chain(roots, (SHARED_HOMES for root in roots.values() if root.shares_homes)),
@@ -161,7 +165,8 @@ def read_allowances(
         }
     usable = {}
     for name, root in roots.items():
-        if (reason := root.unavailable_reason()) is None:
+        reason = root.unavailable_reason()
+        if reason is None:
             usable[name] = root
         elif not (name == PERSONAL_VOLUMES_ROOT and unconfigured):
             log.warning("ignoring a configured volume", volume=name, why=reason)
@@ -172,12 +177,12 @@ def read_allowances(
             "SELinux is not active on this host. Remove the setting.",
         )
     return Allowances(
-        usable,
-        _profiles(security.seccomp_directory),
-        CAPABILITIES_DEFAULT | frozenset(security.capabilities),
-        security.selinux_context,
-        files.root_bytes,
-        disk,
+        volumes=usable,
+        seccomp=_profiles(security.seccomp_directory),
+        capabilities=CAPABILITIES_DEFAULT | frozenset(security.capabilities),
+        selinux_context=security.selinux_context,
+        root_bytes=files.root_bytes,
+        disk=disk,
         own_by_settings=unconfigured,
     )
 

@@ -31,4 +31,6 @@ def visible_core_count(container: ContainerSpec, node_cpu_milli: int) -> int:
     """Return the number of cores for a system container with a CPU limit, or 0 for any other container."""
     if container.cpu_limit_milli is None or container.cpu_limit_milli >= node_cpu_milli:
         return 0
-    return -(-container.cpu_limit_milli // 1000) if container.files.root_volume else 0
+    if not container.files.root_volume:
+        return 0
+    return -(-container.cpu_limit_milli // 1000)

@@ -69,7 +69,10 @@ class HostGrants(msgspec.Struct, frozen=True):
         user = allocation.spec.user
         script = allocation.spec.script or Script()
         system = allocation.spec.image == HOST_IMAGE
-        text = await self.fetch(allocation.home, allocation.id.job) if script.text_at_home else script.text
+        if script.text_at_home:
+            text = await self.fetch(allocation.home, allocation.id.job)
+        else:
+            text = script.text
         if user is None:
             if system:
                 raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
@@ -103,7 +106,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         )
 
     async def _local_account(self, user: HostUser) -> HostUser:
-        if (account := self.accounts.recently_verified(user)) is not None:
+        account = self.accounts.recently_verified(user)
+        if account is not None:
             return account
         return await trio.to_thread.run_sync(self.accounts.verify, user)
 
@@ -122,7 +126,10 @@ class HostGrants(msgspec.Struct, frozen=True):
         if job.security.sandbox or not (is_own_account and has_plain_network and login_profile.is_eligible(spec)):
             return spec
         account = with_primary_group(await self._local_account(user), user.gid)
-        rules = await trio.to_thread.run_sync(rules_without, assignable) if assignable else EVERY_DEVICE
+        if assignable:
+            rules = await trio.to_thread.run_sync(rules_without, assignable)
+        else:
+            rules = EVERY_DEVICE
         self.allow_devices(rules)
         return replace(
             spec,
@@ -161,7 +168,9 @@ class HostGrants(msgspec.Struct, frozen=True):
         values = file_values(allocation, self.node)
 
         def path(pattern: str) -> str:
-            return os.path.join(directory, expand_file_pattern(pattern, values)) if pattern else ""
+            if not pattern:
+                return ""
+            return os.path.join(directory, expand_file_pattern(pattern, values))
 
         output = script.stdout or (default_output(allocation) if script.has_text else script.stderr)
         if not runs_script(allocation):

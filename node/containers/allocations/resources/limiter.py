@@ -88,12 +88,16 @@ class Limiter:
         which hold their cores for only about a second.
         """
         cores = self._assign(spec, job)
-        return replace(spec, limits=_with_cores(spec.limits, cores)) if cores else spec
+        if not cores:
+            return spec
+        return replace(spec, limits=_with_cores(spec.limits, cores))
 
     def announce_cores(self, spec: ContainerSpec, job: JobSpec) -> ContainerSpec:
         """Return the spec with the variable that marks dedicated cores, if its job gets any."""
         has_cores = self._core_request(spec, job) is not None
-        return replace(spec, env=tuple({**dict(spec.env), CORES_VARIABLE: "1"}.items())) if has_cores else spec
+        if not has_cores:
+            return spec
+        return replace(spec, env=tuple({**dict(spec.env), CORES_VARIABLE: "1"}.items()))
 
     def reclaim(self, spec: ContainerSpec, job: JobSpec) -> None:
         """Register the dedicated cores of a running container that was recovered or resized."""
@@ -107,12 +111,15 @@ class Limiter:
             self._dedicated.release(worker)
 
     def _core_request(self, spec: ContainerSpec, job: JobSpec) -> CoreRequest | None:
-        return core_request(job, spec, self._cpu_milli) if self._dedicated is not None else None
+        if self._dedicated is None:
+            return None
+        return core_request(job, spec, self._cpu_milli)
 
     def _assign(self, spec: ContainerSpec, job: JobSpec, current: tuple[int, ...] = ()) -> tuple[int, ...]:
         if self._dedicated is None or self._pool is None:
             return ()
-        if (request := self._core_request(spec, job)) is None:
+        request = self._core_request(spec, job)
+        if request is None:
             self._dedicated.release(spec.name)
             return ()
         exclusive = {core for cores in self._pool.holders().values() for core in cores}
@@ -227,12 +234,18 @@ class Limiter:
     def _with_shared_cores(self, name: str, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
         """Return the limits without the cores of other containers. Raises NotOffered if no core remains."""
         requested_cores = parse_cpu_list(requested.cores)
-        shared = self._pool.shared() if requested_cores and self._pool is not None else self._available_cores(name)
+        if requested_cores and self._pool is not None:
+            shared = self._pool.shared()
+        else:
+            shared = self._available_cores(name)
         if not shared and requested_cores == limits.groups.cores:
             return limits
         if not shared:
             return replace(limits, groups=replace(limits.groups, cores=requested_cores))
-        cores = tuple(core for core in requested_cores if core in shared) if requested_cores else shared
+        if requested_cores:
+            cores = tuple(core for core in requested_cores if core in shared)
+        else:
+            cores = shared
         if not cores:
             raise NotOffered(f"cores {requested.cores} are reserved exclusively for other tasks")
         return replace(limits, groups=replace(limits.groups, cores=cores))

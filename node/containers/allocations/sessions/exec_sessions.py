@@ -117,7 +117,10 @@ class ExecSessions:
         except (ContainerError, ImageError) as error:
             raise CallerError(str(error)) from None
         self._check_limits(user)  # other sessions may have opened during the user's lookup
-        arguments = [*attach.files, request.copy, request.path] if request.copy else [*attach.command, *request.argv]
+        if request.copy:
+            arguments = [*attach.files, request.copy, request.path]
+        else:
+            arguments = [*attach.command, *request.argv]
         token = (access or NO_ACCESS_TOKEN) + secrets.token_hex(16)[ACCESS_LENGTH:]
         session = ExecSession(user, container, request.idle_s, trio.current_time())
         self._sessions[token] = session
@@ -161,7 +164,7 @@ class ExecSessions:
 
     async def read(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
         """Return the output after these offsets as soon as there is any, or no output after `wait_s` seconds."""
-        code, out, err = await self._request(user, token, READ, stdout, stderr, wait_s)
+        code, out, err = await self._request(user, token, kind=READ, first=stdout, second=stderr, wait_s=wait_s)
         if code != RUNNING and token in self._sessions:
             self._sessions[token].idle_s = min(IDLE_S, self._sessions[token].idle_s)
         return ExecOutput(out, err, code if code != RUNNING else None)

@@ -51,4 +51,6 @@ def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:
 def _sanitize(line: str) -> str:
     text = CONTROL_SEQUENCE.sub("", line).replace("\t", " ").rstrip()
     text = "".join(char for char in text if char.isprintable())
-    return text if len(text) <= LINE_LENGTH_MAX else text[: LINE_LENGTH_MAX - 3] + "..."
+    if len(text) <= LINE_LENGTH_MAX:
+        return text
+    return text[: LINE_LENGTH_MAX - 3] + "..."

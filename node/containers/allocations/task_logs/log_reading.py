@@ -110,7 +110,9 @@ class LogReader:
         if not directory.is_dir():  # it never ran
             return 0
         since = log_times.offset_since(directory, stream, since_ms) if since_ms else 0
-        return max(since, log_times.offset_of_last(directory, stream, lines)) if lines is not None else since
+        if lines is None:
+            return since
+        return max(since, log_times.offset_of_last(directory, stream, lines))
 
     def time_marks(self, id: AllocationId, stream: Stream, start: int, end: int) -> list[TimeMark]:
         if start == end:
@@ -157,11 +159,9 @@ class LogReader:
 
     def _log_directory(self, id: AllocationId) -> Path:
         name = str(id)
-        return (
-            self._output.directory_of(name)
-            if self._output.has(name)
-            else self._runtime.output.log_path(name, "stdout").parent
-        )
+        if self._output.has(name):
+            return self._output.directory_of(name)
+        return self._runtime.output.log_path(name, "stdout").parent
 
     def _read(self, name: str, stream: Stream, offset: int, limit: int) -> LogChunk:
         if not self._output.has(name):  # prefer the complete stored copy to files being deleted

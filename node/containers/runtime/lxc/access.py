@@ -86,10 +86,14 @@ class LxcAccess(ProcessAccess):
     def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
         directory, spec, first = self._open_for_entry(name)
         container = directory.name
-        spec = spec if other is None else _as_user(spec, other)
+        if other is not None:
+            spec = _as_user(spec, other)
         workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
         variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
-        command = [*self._program, "--native"] if is_native(spec) else [*self._program, "--with"] if variables else []
+        if is_native(spec):
+            command = [*self._program, "--native"]
+        else:
+            command = [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
         files = (sys.executable, "-I", "-S", str(COPY_HELPER), str(first), f"{self._cgroups.root}/{container}/")

@@ -101,7 +101,9 @@ def ensure(file: Path) -> str | None:
         loaded = LOADED.read_text() if LOADED.exists() else ""
     except OSError:
         return None
-    return LXC_DEFAULT_PROFILE if f"{LXC_DEFAULT_PROFILE} " in loaded else "unconfined"
+    if f"{LXC_DEFAULT_PROFILE} " in loaded:
+        return LXC_DEFAULT_PROFILE
+    return "unconfined"
 
 
 def _load(file: Path) -> bool:

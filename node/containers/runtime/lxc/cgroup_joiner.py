@@ -55,7 +55,10 @@ class CgroupJoiner:
         self._built = library
         self._library = library = library if cgroups.layout.has_v1 else None
         self._cgroups = cgroups
-        shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, SHARED_CONTROLLERS)) if library is not None else ()
+        if library is not None:
+            shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, SHARED_CONTROLLERS))
+        else:
+            shared = ()
         self._monitors = ":".join(map(self._ensure_pivot_group, shared))
 
     @property
@@ -101,7 +104,9 @@ class CgroupJoiner:
         ]
 
     def _planned_writes(self, spec: ContainerSpec) -> list[tuple[str, str]] | None:
-        return None if device_rules(spec) else self._cgroups.plan_writes(spec.name, group_limits(spec), CONTAINER_GROUP)
+        if device_rules(spec):
+            return None
+        return self._cgroups.plan_writes(spec.name, group_limits(spec), CONTAINER_GROUP)
 
     def _inner_writes(self, spec: ContainerSpec) -> Iterator[tuple[str, str]]:
         """Yield the (file, value) writes for the container's own group."""

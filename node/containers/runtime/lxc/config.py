@@ -141,8 +141,9 @@ def _cgroups(paths: LxcPaths) -> Iterator[Line]:
     yield "lxc.cgroup.dir.container", f"{paths.cgroup}/{PAYLOAD}/{CONTAINER_GROUP}"
     yield "lxc.cgroup.dir.monitor", f"{paths.cgroup}/monitor"
     yield "lxc.cgroup.dir.monitor.pivot", paths.cgroup_pivot
-    for is_v2, file, value in () if paths.joins else paths.own_limits:
-        yield f"lxc.{'cgroup2' if is_v2 else 'cgroup'}.{file}", value
+    if not paths.joins:
+        for is_v2, file, value in paths.own_limits:
+            yield f"lxc.{'cgroup2' if is_v2 else 'cgroup'}.{file}", value
 
 
 def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:

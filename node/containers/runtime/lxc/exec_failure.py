@@ -73,7 +73,10 @@ def explain_exec_failure(spec: ContainerSpec | None, exit_: Exit) -> Exit:
         return exit_
     command = spec.argv[0]
     path = dict(spec.env).get("PATH", DEFAULT_PATH)
-    candidates = [command] if "/" in command else [f"{path_entry}/{command}" for path_entry in path.split(":")]
+    if "/" in command:
+        candidates = [command]
+    else:
+        candidates = [f"{path_entry}/{command}" for path_entry in path.split(":")]
     roots = (spec.rootfs, *spec.bases)
     files = [
         file for path_entry in candidates if (file := locate(roots, os.path.join(spec.workdir, path_entry))) is not None
@@ -90,7 +93,9 @@ def _not_executable_reason(roots: tuple[Path, ...], file: Path) -> str:
     """Return the reason why the kernel cannot execute a file of the image, or "" if there is no evident reason."""
     status = file.lstat()
     if not stat.S_ISREG(status.st_mode):
-        return "it is a directory" if stat.S_ISDIR(status.st_mode) else "it is not a regular file"
+        if stat.S_ISDIR(status.st_mode):
+            return "it is a directory"
+        return "it is not a regular file"
     if not status.st_mode & 0o111:
         return "it has no execute permission"
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW), "rb") as opened:

@@ -111,7 +111,8 @@ class ContainerFilesystems:
 
         The mount is idmapped, so the owners on disk are the same on every node.
         """
-        if (volume := spec.files.root_volume) is None:
+        volume = spec.files.root_volume
+        if volume is None:
             return None
         if not self.has_idmapped_layers:
             raise StartError(spec.name, "a volume at / needs overlayfs on idmapped mounts (Linux 5.19 or later)")
@@ -371,13 +372,17 @@ def _plan_key(spec: ContainerSpec) -> object:
     image = (spec.rootfs, spec.bases, spec.user_base)
     requested = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
     kind = (spec.session is None, spec.script == "", spec.reuse == "")
-    return None if spec.host_folders is not None else (*image, *requested, *kind)
+    if spec.host_folders is not None:
+        return None
+    return (*image, *requested, *kind)
 
 
 def _known_paths(spec: ContainerSpec) -> tuple[str, ...]:
     """Return the paths that a host user's job is certain to use."""
     session = spec.session
-    return () if session is None else (spec.workdir, session.stdin, session.stdout, session.stderr)
+    if session is None:
+        return ()
+    return (spec.workdir, session.stdin, session.stdout, session.stderr)
 
 
 def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[str, ...]:

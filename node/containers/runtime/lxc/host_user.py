@@ -83,14 +83,18 @@ def etc_overrides(spec: ContainerSpec) -> dict[str, str]:
 def _profile() -> dict[str, str]:
     """Return the host's /etc/profile with Fofoca's commands added to PATH, because login shells reset PATH."""
     text = read_text_or_empty(Path("/etc/profile"), "surrogateescape")
-    return {"profile": f"{text}\nPATH={launcher.AGENT_DIRECTORY}/{PROGRAMS_DIRECTORY}:$PATH\n"} if text else {}
+    if not text:
+        return {}
+    return {"profile": f"{text}\nPATH={launcher.AGENT_DIRECTORY}/{PROGRAMS_DIRECTORY}:$PATH\n"}
 
 
 def _files_linked_into_run() -> dict[str, str]:
     """Return the host's resolv.conf if it is a symlink into /run, which containers cannot see."""
     path = Path("/etc/resolv.conf")
     try:
-        return {path.name: path.read_text(errors="replace")} if str(path.resolve()).startswith("/run/") else {}
+        if not str(path.resolve()).startswith("/run/"):
+            return {}
+        return {path.name: path.read_text(errors="replace")}
     except OSError:
         return {}
 

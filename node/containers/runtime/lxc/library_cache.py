@@ -75,7 +75,9 @@ def _flags(library: Path) -> int:
         return 0
     with library.open("rb") as file:
         header = file.read(20)
-    return FLAGS_BY_MACHINE.get(int.from_bytes(header[18:], "little"), 0) if header.startswith(b"\x7fELF") else 0
+    if not header.startswith(b"\x7fELF"):
+        return 0
+    return FLAGS_BY_MACHINE.get(int.from_bytes(header[18:], "little"), 0)
 
 
 def _read_cache(images: tuple[Path, ...]) -> bytes:
@@ -108,7 +110,10 @@ def extended(cache: bytes, libraries: Sequence[tuple[str, int]]) -> bytes:
     entries += map(_Entry._make, ENTRY.iter_unpack(data[HEADER.size : table_end]))
     entries.sort(key=lambda entry: _sort_key(data, entry.name_offset), reverse=True)
     shift = len(libraries) * ENTRY.size
-    extensions = _shift_extensions(data, extensions, shift) if extensions and not has_old_table else 0
+    if extensions and not has_old_table:
+        extensions = _shift_extensions(data, extensions, shift)
+    else:
+        extensions = 0
     header = HEADER.pack(MAGIC, len(entries), len(data) - table_end, byte_order, extensions)
     table = b"".join(ENTRY.pack(flags, name + shift, path + shift, *rest) for flags, name, path, *rest in entries)
     return header + table + bytes(data[table_end:])

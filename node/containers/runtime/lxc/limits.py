@@ -59,8 +59,9 @@ def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
     """Yield the keys for rlimits and devices. `nodes` is the directory that `make_nodes` created."""
     for rlimit in rlimits(spec, host.open_files_max):
         yield f"lxc.prlimit.{rlimit.name}", f"{_format_rlimit(rlimit.soft)}:{_format_rlimit(rlimit.ceiling)}"
-    for device in spec.limits.devices if spec.login is None else ():
-        yield "lxc.mount.entry", f"{nodes / device.file_name} {_target(device)} none bind,create=file 0 0"
+    if spec.login is None:
+        for device in spec.limits.devices:
+            yield "lxc.mount.entry", f"{nodes / device.file_name} {_target(device)} none bind,create=file 0 0"
     if host.devices_v2:
         yield "lxc.cgroup2.devices.deny", "a"
         yield from (("lxc.cgroup2.devices.allow", f"{device} rwm") for device in host.devices_v2)

@@ -30,7 +30,9 @@ class CgroupMeter(Meter):
 
     def pressure(self) -> Pressure | None:
         unified = self._cgroups.layout.unified
-        return read_pressure(unified.mount / self._cgroups.root, ".pressure") if unified is not None else None
+        if unified is None:
+            return None
+        return read_pressure(unified.mount / self._cgroups.root, ".pressure")
 
     def _processes(self, name: str) -> set[int]:
         return self._cgroups.payload_processes(self._warm.container_of(name))

@@ -77,7 +77,10 @@ def plan(spec: ContainerSpec) -> MountPlan:
     workdir = resolve(spec.workdir)
     taken = (*KERNEL_MOUNTS, *staged, *memory)
     workdir_exists = spec.session is not None or spec.host_folders is not None
-    new_workdir = [] if workdir_exists or any(_is_in(workdir, target) for target in taken) else [workdir]
+    if workdir_exists or any(_is_in(workdir, target) for target in taken):
+        new_workdir = []
+    else:
+        new_workdir = [workdir]
     job_files = [launcher.JOB_DIRECTORY] if spec.session or spec.script else []
     file_targets = tuple(resolve(file.target) for file in (*spec.host_files, *spec.files.configs))
     volume_file_targets = tuple(resolve(mount.target) for mount in spec.files.volume_files)

@@ -58,7 +58,10 @@ def add_account(delta: Path, images: tuple[Path, ...], session: Session, owner: 
 def _passwd_entry(session: Session, images: tuple[Path, ...]) -> Sequence[str]:
     with suppress(KeyError):  # the account was deleted, so the job has no name
         account = pwd.getpwuid(session.uid)
-        shell = account.pw_shell if not images or locate(images, account.pw_shell) else FALLBACK_SHELL
+        if not images or locate(images, account.pw_shell):
+            shell = account.pw_shell
+        else:
+            shell = FALLBACK_SHELL
         return account.pw_name, "x", str(session.uid), str(session.gid), account.pw_gecos, account.pw_dir, shell
     return ()
 

@@ -77,7 +77,10 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     """Return the contents of the files that override the image's, by their name in /etc."""
     hostname = spec.hostname or spec.name.replace(".", "-")
     network = spec.network
-    addresses = [network.address, *([network.address6] if network.address6 else [])] if network else ["127.0.1.1"]
+    if network:
+        addresses = [network.address, *([network.address6] if network.address6 else [])]
+    else:
+        addresses = ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
     gateway = (network and network.gateway) or "127.0.0.1"
     special = {"": gateway, OWN_ADDRESS: addresses[0].partition("/")[0]}
@@ -108,7 +111,10 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
             os.mkdir(directory)
         os.chmod(directory, DIRECTORY_MODE)
         os.chown(directory, *owner)
-    links = set() if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images) else {MTAB}
+    if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images):
+        links = set()
+    else:
+        links = {MTAB}
     for name in set(os.listdir(f"{delta}/etc")) - files.keys() - links:
         os.unlink(f"{delta}/etc/{name}")
     for name in links:

@@ -21,13 +21,17 @@ def staged_targets(spec: ContainerSpec) -> list[str]:
     """Return the targets of the directories that are staged on the host, in staging order."""
     files = spec.files
     targets = [mount.target for mount in files.volume_directories]
-    targets += [files.scratch.target] if files.scratch else []
+    if files.scratch:
+        targets.append(files.scratch.target)
     return targets + ([SECRETS_TARGET] if files.secrets else [])
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     # With a root volume, the files that the node generates form a lower layer, so the node never writes to the volume.
-    layers = (*paths.lowers, paths.delta) if paths.upper is None else (paths.delta, *paths.lowers, paths.upper)
+    if paths.upper is None:
+        layers = (*paths.lowers, paths.delta)
+    else:
+        layers = (paths.delta, *paths.lowers, paths.upper)
     yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, layers))}"
     if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", paths.overlay_options))):
         yield "lxc.rootfs.options", options

@@ -87,9 +87,10 @@ class LxcRuntime(Runtime):
         self._filesystems = ContainerFilesystems(root, self._root, self._cgroups, self._files)
         memory = self._cgroups.layout.hierarchy_for("memory")
         self._warm = WarmContainers(self)
-        self._throttler = (
-            CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm) if memory else None
-        )
+        if memory:
+            self._throttler = CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm)
+        else:
+            self._throttler = None
         self._shared_networks = SharedNetworks(
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )
@@ -107,7 +108,15 @@ class LxcRuntime(Runtime):
         self._check_cgroup_root_unshared()
         lxc_execute = bundled_programs.find("lxc-execute") or "/usr/bin/lxc-execute"
         self._joiner = CgroupJoiner(joining.build(root / "bin", lxc_execute), self._cgroups)
-        parts = LxcParts(self._index, self._program, self._cgroups, self._joiner, self._warm, self._files, self._host)
+        parts = LxcParts(
+            index=self._index,
+            program=self._program,
+            cgroups=self._cgroups,
+            joiner=self._joiner,
+            warm=self._warm,
+            files=self._files,
+            host=self._host,
+        )
         self.launches = Launches(parts, lxc_execute)
         self.workers = LxcWorkers(self._root, self._program, self._warm, self)
         self.output = LxcOutput(parts)
@@ -122,15 +131,16 @@ class LxcRuntime(Runtime):
         Each agent would treat the other's containers as leftovers and kill them.
         """
         unknown = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
-        for lock in LXC_LOCKS.rglob(".*") if unknown else ():
-            name = lock.name[1:]
-            directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
-            if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
-                raise CgroupError(
-                    f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "
-                    f"{directory}. "
-                    "Set runtime.cgroup_root to a different name"
-                )
+        if unknown:
+            for lock in LXC_LOCKS.rglob(".*"):
+                name = lock.name[1:]
+                directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
+                if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
+                    raise CgroupError(
+                        f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "
+                        f"{directory}. "
+                        "Set runtime.cgroup_root to a different name"
+                    )
 
     @property
     def name(self) -> str:
@@ -290,7 +300,9 @@ class LxcRuntime(Runtime):
             return exit_
         spec = directory.spec()
         reason = exec_failure.start_error(directory.path / "lxc.log", spec.sysctls if spec is not None else ())
-        return replace(exit_, error=f"{exit_.error}: {reason}") if reason else exit_
+        if not reason:
+            return exit_
+        return replace(exit_, error=f"{exit_.error}: {reason}")
 
     async def _check_started(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
         self._reap_prewarm_processes()
@@ -343,7 +355,8 @@ class LxcRuntime(Runtime):
     async def purge(self) -> None:
         self._warm.clear()
         for directory in all_directories(self._root):
-            if (spec := directory.spec()) is not None:
+            spec = directory.spec()
+            if spec is not None:
                 self._shared_networks.register(spec)
         await super().purge()
         while self._prewarm_pids:

@@ -70,7 +70,9 @@ class SharedFiles:
         if "sys_ptrace" in spec.privileges.capabilities:
             return self.seccomp
         has_assigned_device = any(device.open for device in spec.limits.devices)
-        return self.seccomp_devices if has_assigned_device else self.seccomp_supervised
+        if has_assigned_device:
+            return self.seccomp_devices
+        return self.seccomp_supervised
 
     def remove(self) -> None:
         """Remove the shared files after the last container is gone. The launcher and other compiled programs remain."""

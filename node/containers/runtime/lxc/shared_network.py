@@ -67,11 +67,10 @@ class SharedNetworks:
             holder = self._holders.get(group)
             if holder is None or holder.poll() is not None:
                 running_pid = next(filter(None, map(self._first_process, members)), None)
-                holder = (
-                    _start_holder(running_pid)
-                    if running_pid is not None
-                    else self._create_namespaces(spec, spec.network)
-                )
+                if running_pid is not None:
+                    holder = _start_holder(running_pid)
+                else:
+                    holder = self._create_namespaces(spec, spec.network)
                 self._holders[group] = holder
             return holder.pid
 

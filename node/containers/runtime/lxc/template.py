@@ -85,7 +85,10 @@ class LxcTemplate(Template):
         self._own_files: list[str] = []
         entries = list(self._entries(prepared.directory, LAYER, network.etc_files(spec)))
         layer = os.fsencode("".join(entries))
-        steps = creation_steps(cgroups, spec.name, group_limits(spec)) if prepared.has_groups else ()
+        if prepared.has_groups:
+            steps = creation_steps(cgroups, spec.name, group_limits(spec))
+        else:
+            steps = ()
         shared_config = self._generalize(config.without_task_keys((prepared.directory / "config").read_text()))
         self._files = {
             "config": shared_config.replace(self._generalize(prepared.staging), str(prepared.staging)).encode(),
@@ -111,7 +114,10 @@ class LxcTemplate(Template):
         """Yield the entries of the file `layer` for `path` and everything below it."""
         status = os.lstat(f"{top}/{path}")
         name = path.removeprefix(f"{LAYER}/delta/etc/")
-        kind = "d" if stat.S_ISDIR(status.st_mode) else "l" if stat.S_ISLNK(status.st_mode) else "e"
+        if stat.S_ISDIR(status.st_mode):
+            kind = "d"
+        else:
+            kind = "l" if stat.S_ISLNK(status.st_mode) else "e"
         if kind == "e" and name in etc:
             kind = "f"
             self._own_files.append(name)
@@ -120,7 +126,10 @@ class LxcTemplate(Template):
         target = os.readlink(f"{top}/{path}") if kind == "l" else ""
         yield f"{kind} {stat.S_IMODE(status.st_mode):o} {status.st_uid} {status.st_gid}\0{path}\0{target}\0"
         # A reused directory also has the work directory of overlayfs next to the layer.
-        children = ["delta"] if path == LAYER else sorted(os.listdir(f"{top}/{path}")) if kind == "d" else []
+        if path == LAYER:
+            children = ["delta"]
+        else:
+            children = sorted(os.listdir(f"{top}/{path}")) if kind == "d" else []
         for child in children:
             yield from self._entries(top, f"{path}/{child}", etc)
 

@@ -299,7 +299,9 @@ class WarmContainers:
     def occupied_container(self, name: str) -> str:
         """Return the name of the warm container that a task currently occupies, or "" if there is none."""
         container = self._guests.get(name)
-        return container.name if container is not None and container.used_by == name else ""
+        if container is not None and container.used_by == name:
+            return container.name
+        return ""
 
     def container_of(self, name: str) -> str:
         return self._guests[name].name if name in self._guests else name

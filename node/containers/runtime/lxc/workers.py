@@ -82,4 +82,6 @@ class LxcWorkers(Workers):
 
     def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
         not_executed = exit_.exit_code == exec_failure.NOT_EXECUTED
-        return exec_failure.explain_exec_failure(spec, exit_) if not_executed else exit_
+        if not not_executed:
+            return exit_
+        return exec_failure.explain_exec_failure(spec, exit_)
