@@ -1,6 +1,6 @@
 """Build and cache the images and programs that long tests need and that apt cannot install on the host.
 
-`make test-long` runs this module before pytest, because a lab has no outside network. It uses only the standard
+`make test-release` runs this module before pytest, because a lab has no outside network. It uses only the standard
 library, so it also runs without the virtual environment.
 """
 
@@ -40,7 +40,7 @@ class Download:
 
     @property
     def skip_reason(self) -> str:
-        return f"{self.name} is missing; `make test-long` builds it as root with {self.tool}"
+        return f"{self.name} is missing; `make host-for-tests` builds it as root with {self.tool}"
 
     def build(self) -> None:
         """Build the file unless it is cached. Raises CalledProcessError if the command fails."""

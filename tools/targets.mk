@@ -1,0 +1,142 @@
+# The variables and the less common targets of the Makefile. tests/README.md describes the targets test-PART.
+
+VENV := .venv
+BIN := $(VENV)/bin
+STAMP := $(VENV)/.complete
+C_SOURCES := $(shell find node/containers/runtime/native -name "*.[ch]")
+# Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
+PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
+DEBIAN ?= 13
+SUITE ?= one_host
+SEED ?= 0
+SEEDS ?= 20
+PROCESSES ?= 1
+FRESH_SEEDS ?= 10
+# Without cached bytecode, every pytest worker would compile every test file again.
+unexport PYTHONDONTWRITEBYTECODE
+
+# tests/suites.py assigns the tests to parts.
+CI_PARTS := test-simulations test-real-paths
+LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
+HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-ansible test-checkout
+RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
+RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
+
+.PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
+.PHONY: confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
+.PHONY: packages-for-tests host-for-tests host-images test-hosts test-hosts-short
+.PHONY: test-references test-system-container test-compose-project test-executor
+
+# If a C compiler is available, the setup also builds the helper programs that start containers.
+$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCES)
+	@tools/prepare-host
+	@tools/make-venv $(VENV)
+	@touch $@
+
+quick-tests: setup
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
+
+test-fast: check ## Run make test without its lab
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
+
+confined-demo confined-test: ## Run make demo or make test as in a Docker container (needs root)
+	@tools/confined $(MAKE) --no-print-directory $(@:confined-%=%)
+
+test-simulations test-models: setup
+	@$(RUN_PART)
+
+test-real-paths: packages-for-tests
+	@$(RUN_PART)
+
+test-packages: packaging-tools
+
+packaging-tools: setup
+	@tools/prepare-host packages
+
+$(LAB_PARTS): host-for-tests
+	@$(RUN_PART)
+
+$(HOST_PARTS):
+	@$(MAKE) --no-print-directory test-hosts SUITE=$(subst -,_,$(@:test-%=%))
+
+test-planted-faults: setup
+	@$(BIN)/python -m tests.simulation --planted
+
+test-fresh-seeds: setup
+	@$(BIN)/python -m tests.simulation --workload all --seed $$(date +%s) --seeds $(FRESH_SEEDS) --processes $$(nproc) --keep-going
+
+test-released: host-for-tests
+	@$(BIN)/python -m tests.upgrade.released_tests $(if $(RELEASE),--release $(RELEASE)) $(FILES) -- $(OPTIONS)
+
+# Scripts written for earlier releases use these groups of parts.
+test-long: setup
+	@$(MAKE) --no-print-directory --keep-going docs long-tests
+
+long-tests: long-tests-in-real-time long-simulations extended-tests
+
+long-tests-in-real-time: test-real-paths test-end-to-end test-older-releases
+
+long-simulations: test-simulations test-models
+
+extended-tests: test-browsers test-alerts test-packages test-benchmarks
+
+packages-for-tests: setup
+	@tools/prepare-host test
+
+host-for-tests: packages-for-tests
+	@$(BIN)/python -m tests.downloads
+
+test-hosts: host-images ## Test the package on emulated hosts [DEBIAN=12] [SUITE=two_hosts]
+	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_$(SUITE).py
+
+test-hosts-short: host-images ## Install and use the package on one emulated host
+	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_one_host.py -m short
+
+host-images: packaging-tools
+	@tools/prepare-host hosts
+	@$(BIN)/python -m tests.hosts build --debian $(DEBIAN)
+
+test-references: setup ## Compare the stored references with real Slurm and Docker
+	@$(BIN)/python -m tests.node.slurm.conformance
+	@$(BIN)/python -m tests.end_to_end.docker.conformance
+
+test-system-container: setup ## Check a system container in a running lab of two nodes
+	@FOFOCA=$(BIN)/fofoca tools/check-system-container
+
+test-executor: setup ## Run CPython's executor tests in a running lab
+	@$(BIN)/python benchmarks/functions/conformance.py
+
+test-compose-project: setup ## Compare a project on Podman and in a running lab of two nodes
+	@$(BIN)/python -m tests.end_to_end.docker.shop_scenario
+
+simulate: setup ## Run random workloads and faults [SEED=0] [SEEDS=20] [PROCESSES=1] [OPTIONS=--help]
+	@$(BIN)/python -m tests.simulation --seed $(SEED) --seeds $(SEEDS) --processes $(PROCESSES) $(OPTIONS)
+
+test-overload: setup
+	@FOFOCA_TEST_LARGE=1 $(BIN)/python -m pytest -n0 tests/sim/faults/test_overload.py
+
+# HyperQueue gets its own environment, so that its dependencies do not change Fofoca's.
+$(VENV)/hyperqueue/.complete: | $(STAMP)
+	@$(BIN)/python -m venv $(@D)
+	@$(@D)/bin/python -m pip --disable-pip-version-check --quiet install 'hyperqueue==0.27.*'
+	@touch $@
+
+$(VENV)/.docs: requirements/docs.txt $(STAMP)
+	@$(BIN)/python -m pip --disable-pip-version-check --quiet install --require-hashes -r requirements/docs.txt
+	@touch $@
+
+# Pin every dependency with its file hashes. The output must not name a registry, which a test verifies.
+requirements: setup
+	@tools/pin-requirements
+
+package-pins: setup
+	@$(BIN)/python -m tools.packages --update-pins
+
+# Where the programs cannot be bundled, this builds a package for the running Debian or Ubuntu release.
+deb: setup
+	@tools/make-deb
+
+# Upgrade a temporary Debian 12 with a running cluster to Debian 13. Requires root, and takes several minutes.
+check-debian-upgrade:
+	@tools/fresh-debian tools/check-debian-upgrade --in-temporary-system
