@@ -30,7 +30,7 @@ def find_needs(ledgers: Sequence[Content], unix_s: float, named_images: Collecti
     `named_images` has the digests that an operator can export by name. If it is None, images are not checked.
     """
     nodes = _load_parts(ledgers, unix_s)
-    found = []
+    workloads = []
     for node in nodes:
         for workload in node.workloads():
             images = images_of(workload.spec)
@@ -42,8 +42,8 @@ def find_needs(ledgers: Sequence[Content], unix_s: float, named_images: Collecti
                 has_unnamed_image=named_images is not None and any(digest not in named_images for digest in images),
             )
             if needs.uploads or needs.artifacts or needs.has_unnamed_image:
-                found.append(needs)
-    return found
+                workloads.append(needs)
+    return workloads
 
 
 def needed_archives(workloads: Sequence[WorkloadNeeds]) -> set[Archive]:
