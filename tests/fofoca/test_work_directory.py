@@ -19,7 +19,7 @@ assert work_directory.restore()
 """
 
 
-@pytest.mark.root(confined=True)
+@pytest.mark.root
 def test_new_files_in_a_mounted_volume_are_not_deleted(tmp_path, monkeypatch):
     monkeypatch.setenv("FOFOCA_FRESH_DIRECTORY", "1")
     (tmp_path / "work/my données").mkdir(parents=True)
