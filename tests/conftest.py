@@ -26,6 +26,26 @@ from tests.privileges import root_skip
 from tests.skips import SkipCheck
 from tests.workers import SharedLabScheduling, worker_count
 
+# By default, pytest shows the values in a failed assertion only in test modules and conftest.py files.
+pytest.register_assert_rewrite(
+    "tests.end_to_end.network_namespace",
+    "tests.end_to_end.network_owners",
+    "tests.end_to_end.slurm.batch_jobs",
+    "tests.node.api.samples",
+    "tests.node.slurm.submissions",
+    "tests.scheduler.cluster",
+    "tests.scheduler.home.harness",
+    "tests.scheduler.home.own_task",
+    "tests.scheduler.queue.leader_harness",
+    "tests.scheduler.queue.rule_cluster",
+    "tests.scheduler.schedules.schedule_cluster",
+    "tests.scheduler.services.service_cluster",
+    "tests.scheduler.sites.harness",
+    "tests.sim.planning.live_cluster",
+    "tests.simulation.commands.api_requests",
+    "tests.simulation.support",
+)
+
 # The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
 # "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
 # `--hypothesis-seed=N`. Neither profile has a deadline, because timing on a shared machine depends on other workloads.

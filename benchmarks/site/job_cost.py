@@ -14,12 +14,11 @@ import gc
 import resource
 from collections import Counter
 from functools import partial
-from time import thread_time  # Bound before the simulation replaces the clocks.
 
 import trio
 
+from benchmarks.site.loop_meter import LoopMeter
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, preload, simulate
-from tests.simulation.edges.process import CURRENT
 
 TASKS_PER_NODE = 16
 HOST = HostSpec(cpus=TASKS_PER_NODE + 4, memory_bytes=256 << 30)
@@ -27,21 +26,6 @@ JOB_INTERVAL_S = 0.3
 SETTLE_S = 30.0
 FINISH_S = 3.0
 LISTED_TASKS = 8
-
-
-class TaskMeter(trio.abc.Instrument):
-    """Sums the agents' CPU time by the name of the trio task."""
-
-    def __init__(self) -> None:
-        self.cpu_s: Counter[str] = Counter()
-        self._began_s = thread_time()
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._began_s = thread_time()
-
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        if task.context.get(CURRENT) is not None:
-            self.cpu_s[task.name] += thread_time() - self._began_s
 
 
 async def submit(cluster: Cluster, user: int, seconds: int, **options: object) -> None:
@@ -67,10 +51,11 @@ async def fill(cluster: Cluster, nodes: int) -> None:
 async def measure(nodes: int, options: argparse.Namespace, cluster: Cluster) -> Counter[str]:
     """Return the CPU seconds of all jobs by task name."""
     await fill(cluster, nodes)
-    meter = TaskMeter()
+    meter = LoopMeter()
     trio.lowlevel.add_instrument(meter)
     await trio.sleep(options.jobs * JOB_INTERVAL_S + FINISH_S)
-    quiet_s, meter.cpu_s = meter.cpu_s, Counter()
+    quiet_s = meter.task_cpu_s.copy()
+    meter.task_cpu_s.clear()
     began_s = trio.current_time()
     for number in range(options.jobs):
         await submit(cluster, number % options.users, 1)
@@ -79,8 +64,8 @@ async def measure(nodes: int, options: argparse.Namespace, cluster: Cluster) -> 
     trio.lowlevel.remove_instrument(meter)
     assert len(cluster.runs()) == nodes * TASKS_PER_NODE + options.jobs
     assert not cluster.errors()
-    meter.cpu_s.subtract(quiet_s)
-    return meter.cpu_s
+    meter.task_cpu_s.subtract(quiet_s)
+    return meter.task_cpu_s
 
 
 def main() -> None:

@@ -31,6 +31,8 @@ class LoopMeter(trio.abc.Instrument):
     """A pause is the CPU time of all tasks that one agent runs between two polls for I/O."""
 
     def __init__(self) -> None:
+        self.task_cpu_s: Counter[str] = Counter()
+        """The CPU time of all simulated processes, by the name of the trio task."""
         self._phase = Phase()
         self._began_s = thread_time()
         self._steps: dict[str, list[tuple[float, str]]] = {}
@@ -41,7 +43,10 @@ class LoopMeter(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         spent_s = thread_time() - self._began_s
         process = task.context.get(CURRENT)
-        if process is not None and process is process.host._agent:
+        if process is None:
+            return
+        self.task_cpu_s[task.name] += spent_s
+        if process is process.host._agent:
             self._steps.setdefault(process.host.name, []).append((spent_s, task.name))
 
     def before_io_wait(self, timeout: float) -> None:

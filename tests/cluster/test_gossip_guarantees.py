@@ -26,6 +26,7 @@ from cluster.config import PACKET_BYTES_MAX, PROTOCOL_MAX
 from sim.gossip.world import GossipWorld, SimNode
 from sim.kernel import Kernel
 from sim.network import Link, Network
+from tests.cluster.gossip_runs import run, states
 
 
 def make_world(count: int, seed: int = 1, link: Link | None = None, config: GossipConfig | None = None) -> GossipWorld:
@@ -35,20 +36,10 @@ def make_world(count: int, seed: int = 1, link: Link | None = None, config: Goss
     return world
 
 
-def states(world: GossipWorld, name: str) -> set[Status | None]:
-    """Return the statuses that the other running nodes have for node `name`."""
-    beliefs = [node.machine.member(name) for node in world.nodes.values() if node.running and node.name != name]
-    return {None if member is None else member.state for member in beliefs}
-
-
 def record(world: GossipWorld) -> list[tuple[float, str, object]]:
     log: list[tuple[float, str, object]] = []
     world.observer = lambda node, event: log.append((world.kernel.now, node.name, event))
     return log
-
-
-def run(world: GossipWorld, seconds: float) -> None:
-    world.kernel.run_until(world.kernel.now + seconds)
 
 
 # -- Failure detection

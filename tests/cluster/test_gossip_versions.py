@@ -8,7 +8,7 @@ from scheduler.model.cluster_version import CURRENT, PREVIOUS
 from sim.gossip.world import GossipWorld
 from sim.kernel import Kernel
 from sim.network import Network
-from tests.cluster.test_gossip_guarantees import run, states
+from tests.cluster.gossip_runs import run, states
 
 PREVIOUS_RELEASE = GossipConfig(protocol_min=PREVIOUS, protocol_max=PREVIOUS)
 

@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end import test_network
 from tests.end_to_end.command_line import CommandLine, eventually
-from tests.end_to_end.test_network import SERVE, Owners
+from tests.end_to_end.network_owners import NETWORK_MARKS, SERVE, Owners
 
-pytestmark = test_network.pytestmark
+pytestmark = NETWORK_MARKS
 REUSED = "10.77.1.2"
 COUNT = "table inet count { chain syns { type filter hook forward priority PRIORITY; tcp flags == syn counter; }; }"
 

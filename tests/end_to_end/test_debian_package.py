@@ -15,7 +15,7 @@ import pytest
 from node.base.version import version
 from tests.end_to_end.booted_copy import BootedCopy
 from tests.end_to_end.built_packages import MARKS, built_deb, unbundled_deb
-from tests.style.test_released_links import released_installed_pages
+from tests.style.pages import released_installed_pages
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY

@@ -40,8 +40,8 @@ ready_path = "/"
 
 REQUEST = """
 import http.client, json, sys
-door, headers = sys.argv[1], json.loads(sys.argv[2])
-connection = http.client.HTTPConnection(door, timeout=60)
+gateway, headers = sys.argv[1], json.loads(sys.argv[2])
+connection = http.client.HTTPConnection(gateway, timeout=60)
 connection.request("GET", "/", headers=headers)
 answer = connection.getresponse()
 print(json.dumps([answer.status, {k.lower(): v for k, v in answer.getheaders()}, answer.read().decode()]))

@@ -84,13 +84,15 @@ async def test_timed_out_command_is_killed_with_its_descendants(
 
 
 @pytest.fixture
-def asked() -> list[bytes]:
+def received() -> list[bytes]:
     return []
 
 
-def make_handler(text: bytes, asked: list[bytes], hold: bool = False) -> Callable[[trio.SocketStream], Awaitable[None]]:
+def make_handler(
+    text: bytes, received: list[bytes], hold: bool = False
+) -> Callable[[trio.SocketStream], Awaitable[None]]:
     async def respond(stream: trio.SocketStream) -> None:
-        asked.append(bytes(await stream.receive_some(4096)))
+        received.append(bytes(await stream.receive_some(4096)))
         for chunk in (text[:7], text[7:]):
             await stream.send_all(chunk)
         if hold:
@@ -100,9 +102,11 @@ def make_handler(text: bytes, asked: list[bytes], hold: bool = False) -> Callabl
     return respond
 
 
-async def http(text: bytes, asked: list[bytes], hold: bool = False, timeout_s: float = 20.0, **fields: object) -> str:
+async def http(
+    text: bytes, received: list[bytes], hold: bool = False, timeout_s: float = 20.0, **fields: object
+) -> str:
     async with trio.open_nursery() as nursery:
-        listeners = await nursery.start(trio.serve_tcp, make_handler(text, asked, hold), 0)
+        listeners = await nursery.start(trio.serve_tcp, make_handler(text, received, hold), 0)
         port = listeners[0].socket.getsockname()[1]
         check = HttpCheck(port=port, **fields)  # type: ignore[arg-type]
         failure = await probe(Host(), "1.0.1", LOOPBACK, Health(http=check, timeout_s=timeout_s))
@@ -110,14 +114,14 @@ async def http(text: bytes, asked: list[bytes], hold: bool = False, timeout_s: f
     return failure
 
 
-async def test_http_probe_is_healthy_for_status_in_range(asked: list[bytes]) -> None:
-    assert await http(b"HTTP/1.1 204 No Content\r\n\r\n", asked, path="/healthz?x=1", host="web.example") == ""
-    assert asked[0].startswith(b"GET /healthz?x=1 HTTP/1.1\r\nHost: web.example\r\n")
-    failure = await http(b"HTTP/1.1 503 Busy\r\nA: b\r\n\r\n", asked)
+async def test_http_probe_is_healthy_for_status_in_range(received: list[bytes]) -> None:
+    assert await http(b"HTTP/1.1 204 No Content\r\n\r\n", received, path="/healthz?x=1", host="web.example") == ""
+    assert received[0].startswith(b"GET /healthz?x=1 HTTP/1.1\r\nHost: web.example\r\n")
+    failure = await http(b"HTTP/1.1 503 Busy\r\nA: b\r\n\r\n", received)
     assert failure == "GET /: status 503 Busy, expected 200 to 399"
-    assert await http(b"HTTP/1.1 503 Busy\r\n\r\n", asked, status_min=500, status_max=599) == ""
-    assert "the response is not HTTP" in await http(b"SSH-2.0-x\r\n", asked)
-    assert "the response is not HTTP" in await http(b"x" * 100_000, asked, hold=True)
+    assert await http(b"HTTP/1.1 503 Busy\r\n\r\n", received, status_min=500, status_max=599) == ""
+    assert "the response is not HTTP" in await http(b"SSH-2.0-x\r\n", received)
+    assert "the response is not HTTP" in await http(b"x" * 100_000, received, hold=True)
 
 
 @pytest.mark.parametrize(
@@ -128,18 +132,18 @@ async def test_http_probe_is_healthy_for_status_in_range(asked: list[bytes]) -> 
         (b"SSH-2.0-x\r\n", "GET /up got a response that is not HTTP"),
     ],
 )
-async def test_site_is_ready_once_its_path_responds(asked: list[bytes], text: bytes, why: str | None) -> None:
+async def test_site_is_ready_once_its_path_responds(received: list[bytes], text: bytes, why: str | None) -> None:
     async with trio.open_nursery() as nursery:
-        listeners = await nursery.start(trio.serve_tcp, make_handler(text, asked), 0)
+        listeners = await nursery.start(trio.serve_tcp, make_handler(text, received), 0)
         port = listeners[0].socket.getsockname()[1]
         failure = await wait_until_ready(LOOPBACK, port, "/up", 1.0)
         nursery.cancel_scope.cancel()
-    assert asked[0] == b"GET /up HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
+    assert received[0] == b"GET /up HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
     assert failure == (f"port {port} did not respond within 1 s of the start: {why}" if why else "")
 
 
-async def test_http_probe_times_out_on_incomplete_response(asked: list[bytes]) -> None:
-    assert await http(b"HTTP/1.1 2", asked, hold=True, timeout_s=0.5) == "no response within 0.5 s"
+async def test_http_probe_times_out_on_incomplete_response(received: list[bytes]) -> None:
+    assert await http(b"HTTP/1.1 2", received, hold=True, timeout_s=0.5) == "no response within 0.5 s"
 
 
 async def test_tcp_probe_requires_accepted_connection() -> None:

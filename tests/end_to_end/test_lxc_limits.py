@@ -14,11 +14,11 @@ from node.base.host.cgroups import values
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
-from node.containers.runtime.spec import ContainerSpec
 from node.images.stack import locate
 from node.network.interface import NetworkSpec
 from scheduler.overcommit.relief import kernel_score
 from tests.end_to_end.command_line import TIMEOUT_FACTOR, eventually
+from tests.end_to_end.lxc_containers import spec
 from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
@@ -26,11 +26,6 @@ SETTINGS = (
     "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "cpu.cfs_period_us", "cpu.cfs_quota_us", "cpuset.cpus",
     "cpuset.mems", "devices.list", "memory.max", "memory.swap.max", "cpu.max", "pids.max",
 )  # fmt: skip
-
-
-def spec(image: Path, **changes: object) -> ContainerSpec:
-    fields: dict[str, object] = {"name": "1.1.1", "argv": ("sleep", "600"), "rootfs": image, "user_base": 300_000}
-    return ContainerSpec(**{**fields, **changes})  # type: ignore[arg-type]
 
 
 async def test_all_container_processes_are_under_each_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime.lxc.runtime import LxcRuntime
-from tests.end_to_end.test_lxc_limits import spec
+from tests.end_to_end.lxc_containers import spec
 from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.test_bridge import run_in_network_namespace
+from tests.end_to_end.network_namespace import run_in_network_namespace
 
 pytestmark = pytest.mark.root
 BARRIER = "#include <mpi.h>\nint main(void) { MPI_Init(0, 0); MPI_Barrier(MPI_COMM_WORLD); return MPI_Finalize(); }"

@@ -55,7 +55,8 @@ def test_responses_conform_to_openapi_description(agents: Agents, tmp_path: Path
     done = subprocess.run(
         [SCHEMATHESIS, "run", "openapi.json", "--url", node.url, "--header", f"Authorization: Bearer {node.token}",
          "--phases", "fuzzing", "--max-examples", EXAMPLES, "--seed", SEED, "--checks", CHECKS, "--no-color",
-         "--continue-on-failure", *(word for operation in EXCLUDED_OPERATIONS for word in ("--exclude-operation-id", operation))],
+         "--continue-on-failure",
+         *(word for operation in EXCLUDED_OPERATIONS for word in ("--exclude-operation-id", operation))],
         cwd=tmp_path, env={**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(tmp_path)}, capture_output=True,
         text=True, timeout=300, check=False,
     )  # fmt: skip

@@ -22,6 +22,7 @@ from node.containers.runtime import supervisor
 from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.process import ProcessRuntime
+from tests.end_to_end.lxc_containers import find_leftovers
 
 AGENT = (sys.executable, "-m", "tests.end_to_end.runtime_agent")
 REPOSITORY = Path(__file__).parents[2]
@@ -44,25 +45,6 @@ def root() -> Iterator[Path]:
     top.chmod(0o711)
     yield top
     shutil.rmtree(top)
-
-
-def find_leftovers(root: Path, cgroup_root: str) -> list[str]:
-    """Return the resources that a purged runtime has left on the host."""
-    leftovers = [
-        f"process {path}" for path in Path("/proc").glob("[0-9]*/cmdline") if os.fsencode(root) in content(path)
-    ]
-    leftovers += [f"group {path}" for path in Path("/sys/fs/cgroup").glob(f"*/{cgroup_root}*")]
-    leftovers += [f"group {path}" for path in Path("/sys/fs/cgroup").glob(f"{cgroup_root}*")]
-    leftovers += [f"mount {line}" for line in Path("/proc/self/mounts").read_text().splitlines() if str(root) in line]
-    locks = Path("/run/lxc/lock") / str(root).lstrip("/")
-    return leftovers + ([f"lock {locks}"] if locks.exists() else [])
-
-
-def content(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""
 
 
 @pytest.mark.lxc

@@ -31,9 +31,9 @@ from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.service import Service
 from scheduler.services.definitions import SERVICE_KIND, Definitions
 from tests.node.store.nodes import lone_store
-from tests.scheduler.home.test_unfit_nodes import computed_offset
+from tests.scheduler.home.clock_offsets import computed_offset
 from tests.scheduler.parts import make_shared
-from tests.scheduler.sites.test_site_controller import SPEC, SiteHarness, site
+from tests.scheduler.sites.harness import SPEC, SiteHarness, site
 
 CONFIG = AgentConfig()
 SCHEDULER_CONFIG = SchedulerConfig(

@@ -11,9 +11,9 @@ from scheduler.model.schedule import Schedule
 from scheduler.model.site import SitePhase
 from scheduler.model.spec.files import Config, Files, Secret
 from scheduler.reencryption import ReencryptSecrets
-from tests.scheduler.services.test_services import ServiceCluster, version
-from tests.scheduler.sites.test_site_controller import KEY, SiteHarness, awake, site
-from tests.scheduler.test_whole_cluster import SPEC
+from tests.scheduler.cluster import SPEC
+from tests.scheduler.services.service_cluster import ServiceCluster, version
+from tests.scheduler.sites.harness import KEY, SiteHarness, awake, site
 
 OLD = b"old-ciphertext" * 4
 NEW = b"new-ciphertext" * 4

@@ -1,8 +1,8 @@
 """Similar jobs share their equal parts in memory."""
 
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.home.test_job_list import submit
-from tests.scheduler.test_whole_cluster import Cluster, replace_spec
+from tests.scheduler.cluster import Cluster, replace_spec
+from tests.scheduler.home.submissions import submit
 
 
 def test_home_shares_only_equal_parts_of_specs():

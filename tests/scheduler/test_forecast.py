@@ -12,10 +12,10 @@ from scheduler.model.settings import Licence, PreemptMode, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.services.instance_spec import instance_spec
-from tests.scheduler.queue.test_preemption import set_setting, tiered_cluster
-from tests.scheduler.queue.test_preemption import spec as whole_node
-from tests.scheduler.services.test_services import ServiceCluster, version
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster
+from tests.scheduler.queue.tiered_cluster import spec as whole_node
+from tests.scheduler.services.service_cluster import ServiceCluster, version
 
 
 def forecast(cluster: Cluster, spec: JobSpec, owner: str = "user") -> Forecast:

@@ -12,8 +12,8 @@ from scheduler.model.job import ArrayRange
 from scheduler.views import job_summary
 from sim.faults.host import Host
 from sim.faults.world import run_world
-from tests.scheduler.home.test_job_list import submit
-from tests.scheduler.test_whole_cluster import Cluster, replace_spec
+from tests.scheduler.cluster import Cluster, replace_spec
+from tests.scheduler.home.submissions import submit
 
 
 class CountingEncoder:

@@ -14,10 +14,11 @@ from scheduler.model.settings import Account
 from scheduler.stored_usage import merged
 from sim.faults.plan import Fault, FaultKinds
 from sim.faults.world import World
-from tests.scheduler.schedules.test_schedules import ScheduleCluster
-from tests.scheduler.services.test_services import KEY, ServiceCluster
-from tests.scheduler.settings.test_accounting import GPU_TASK, LAB, RuleCluster, waits_for
-from tests.scheduler.test_whole_cluster import SPEC, Cluster, plan
+from tests.scheduler.cluster import SPEC, Cluster, plan
+from tests.scheduler.queue.rule_cluster import LAB, RuleCluster
+from tests.scheduler.schedules.schedule_cluster import ScheduleCluster
+from tests.scheduler.services.service_cluster import KEY, ServiceCluster
+from tests.scheduler.settings.accounting_jobs import GPU_TASK, waits_for
 
 
 def post_to_all(cluster: Cluster, event: object) -> None:
@@ -88,7 +89,7 @@ def test_claims_allow_one_run_per_time_if_both_sides_of_a_partition_reach_etcd(s
 @pytest.mark.parametrize("ending", ["return", "removal", "time limit", "grace"])
 def test_run_that_was_lost_on_an_unreachable_host_blocks_the_next_run(ending, monkeypatch):
     spec = replace(SPEC, on_lost=OnLost.FAIL, time_limit_s=200.0 if ending == "time limit" else None)
-    monkeypatch.setattr("tests.scheduler.schedules.test_schedules.SPEC", spec)
+    monkeypatch.setattr("tests.scheduler.schedules.schedule_cluster.SPEC", spec)
     cluster = ScheduleCluster(run_mean_s=1e9, lost_grace_s=5)
     controller = cluster.set().schedule.keeper
     cluster.world.injector.inject(Fault(0, "cordon", (controller,), 1e4))

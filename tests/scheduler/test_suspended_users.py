@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import SubmitJob, SuspensionsChanged
 from scheduler.model.job import ArrayRange, JobKind, State
-from tests.scheduler.schedules.test_schedules import ScheduleCluster
-from tests.scheduler.services.test_services import ServiceCluster, running
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.schedules.schedule_cluster import ScheduleCluster
+from tests.scheduler.services.service_cluster import ServiceCluster, running
 
 
 def set_suspended(cluster: Cluster, *users: str) -> None:

@@ -4,69 +4,16 @@ reasons for pending jobs.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import msgspec
 
 from scheduler.job_list import JobFilter, ShownTasks
-from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import CancelJob, SetAccepting, SubmitJob
-from scheduler.model.job import ArrayRange, Constraint, JobKind, JobSpec, Operator, State
+from scheduler.model.job import ArrayRange, Constraint, JobKind, Operator, State
 from scheduler.model.job_id import element_id
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.timeline import ZERO_UNIX_S
-from sim.faults.plan import FaultKinds, Plan, draw_plan
-from sim.faults.world import World
-from sim.network import Link
-
-MIB = 1 << 20
-SPEC = JobSpec("job", ("true",), Resources(250, 64 * MIB))
-
-
-def plan(nodes: int, run_mean_s: float, **config: object) -> Plan:
-    """Plan a simulation without faults or clients.
-
-    Each node has 1 core and 1024 MiB, and the zones alternate between a and b.
-    """
-    drawn = draw_plan(1, nodes=nodes, homes=nodes, jobs=1, features=FaultKinds())
-    return replace(
-        drawn,
-        config=SchedulerConfig(**config),
-        link=Link(),
-        faults=(),
-        requests=(),
-        slow=(),
-        run_mean_s=run_mean_s,
-        capacities=(Resources(1000, 1024 * MIB),) * nodes,
-        labels=tuple((("zone", "ab"[position % 2]),) for position in range(nodes)),
-    )
-
-
-class Cluster:
-    """A simulated cluster that has already formed, with helpers for acting as a client."""
-
-    def __init__(self, nodes: int = 3, run_mean_s: float = 2.0, **config: object) -> None:
-        self.world = World(plan(nodes, run_mean_s, **config))
-        self.world.begin()
-        self.run(5.0)
-
-    def run(self, seconds: float) -> None:
-        self.world.run_until(self.world.kernel.now + seconds)
-        assert not self.world.checks.violations
-
-    def submit(self, home: str, spec: JobSpec = SPEC) -> int:
-        responses: list[object] = []
-        self.world.hosts[home].request(SubmitJob("user", spec, 0.0), responses.append)
-        self.run(0.1)
-        (job,) = responses
-        assert isinstance(job, int)
-        return job
-
-    def agent(self, name: str):
-        agent = self.world.hosts[name].agent
-        assert agent is not None
-        return agent
+from tests.scheduler.cluster import MIB, SPEC, Cluster, replace_spec
 
 
 def test_job_submitted_at_any_node_runs_to_completion():
@@ -218,11 +165,6 @@ def test_leader_failure_stops_neither_submission_nor_placement():
     cluster.run(60)
     assert [cluster.agent(f"n{job % 1000}").job_state(job) for job in jobs] == [State.SUCCEEDED] * 2
     assert cluster.agent("n3").leader == "n2"
-
-
-def replace_spec(**fields: object) -> JobSpec:
-    """Return the default spec with the given fields replaced."""
-    return JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **fields})
 
 
 def test_placement_by_leader_is_explained():

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import functools
-import os
-from pathlib import Path
 
 import pytest
 
 from sim.replay.jobs import replay_jobs
 from sim.results.measures import Summary, summarise
 from sim.traces.swf import read_swf
+from tests.sim.published_logs import TRACE, needs_trace
 
-ROOT = Path(__file__).parents[2]
-TRACE_DIR = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces")
-TRACE = TRACE_DIR / "KTH-SP2-1996-2-raw.swf.gz"
-
-pytestmark = pytest.mark.skipif(
-    not TRACE.exists(), reason=f"no {TRACE.name} in {TRACE_DIR} (FOFOCA_TRACES names the folder)"
-)
+pytestmark = needs_trace
 
 
 @functools.cache

@@ -5,7 +5,7 @@ from collections import Counter
 import trio
 
 from tests.simulation.cluster import HostSpec, simulated
-from tests.simulation.test_container_network import start, submit
+from tests.simulation.support.networked_jobs import start, submit
 
 
 @simulated

@@ -8,29 +8,12 @@ import trio
 from node.slurm.jobs import lines
 from node.slurm.output.node_outages import outages
 from scheduler.model.reasons import SET_DOWN
-from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
-
-
-async def call(cluster, node, method, path, body=None, user="ana"):
-    response = await cluster.request(node, method, f"/v1/{path}", user=user, json=body)
-    assert response.is_success, response.text
-    return response.json()
-
-
-async def submit(cluster, node, command, **options):
-    return (await call(cluster, node, "POST", "jobs", {"argv": command.split(), "image": IMAGE, **options}))["id"]
-
-
-async def states(cluster, *jobs):
-    return [(await call(cluster, "n1", "GET", f"jobs/{job}"))["state"] for job in jobs]
+from tests.simulation.cluster import HostSpec, simulate, simulated
+from tests.simulation.support.batch_jobs import after, call, states, submit
 
 
 async def configure(cluster, name, **fields):
     await call(cluster, "n1", "PUT", f"settings/{name}", fields, user=None)
-
-
-def after(job, kind="afterok", **fields):
-    return {"after": [{"kind": kind, "job": job}], **fields}
 
 
 @pytest.mark.parametrize("homes", [["n1"], ["n1", "n3"]], ids=["compute node", "home node that is taken over"])

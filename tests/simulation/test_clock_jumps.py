@@ -5,7 +5,7 @@ import trio
 
 from scheduler.home.meters import INTERVAL_S
 from tests.simulation.cluster import HostSpec, simulate
-from tests.simulation.test_batch_recovery import call, submit
+from tests.simulation.support.batch_jobs import call, submit
 
 
 @pytest.mark.parametrize("restarts", [False, True])

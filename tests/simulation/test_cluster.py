@@ -13,8 +13,7 @@ import trio
 from node.base.host.durable_file import write_durably
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.model.actions import Put
-from tests.simulation.cluster import IMAGE, HostSpec, Unreachable, simulate, simulated
-from tests.simulation.control_plane import ControlPlaneTest
+from tests.simulation.cluster import IMAGE, HostSpec, Unreachable, simulated
 from tests.simulation.edges.guard import MissingSubstitute
 
 
@@ -31,17 +30,9 @@ async def lone_host(cluster):
     return cluster.hosts["n1"]
 
 
-def digest_of(seed):
-    async def scenario(cluster):
-        await ControlPlaneTest(cluster, 1).run()
-        return cluster.trace_digest()
-
-    return simulate(seed, scenario)
-
-
 def test_seed_gives_the_same_trace_in_every_process():
     def digests(*seeds):
-        program = f"from tests.simulation.test_cluster import digest_of; print(*map(digest_of, {seeds}))"
+        program = f"from tests.simulation.support.repeatability import digest_of; print(*map(digest_of, {seeds}))"
         environment = {**os.environ, "PYTHONHASHSEED": "0"}
         output = subprocess.check_output(
             [sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=environment

@@ -12,9 +12,10 @@ import trio
 from node.images.exchange import HAS, SOURCES_MAX
 from node.network import container_network
 from node.peers.rpc import Peers
-from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
+from tests.simulation.cluster import HostSpec, simulate, simulated
 from tests.simulation.edges.firewall import Queue, send_packet
 from tests.simulation.edges.process import Unreachable, current_host
+from tests.simulation.support.networked_jobs import start, submit
 from tests.simulation.task_network import address, resolve
 
 USERS = ("ana", "ben", "cem")
@@ -23,22 +24,6 @@ USERS = ("ana", "ben", "cem")
 def with_five_addresses(count):
     pools = (f"10.{129 + index}.0.0/29" for index in range(count))
     return [HostSpec(config={"runtime": {"address_pool": pool}}) for pool in pools]
-
-
-async def submit(cluster, user, node=None, seconds=3600, home="n1", **options):
-    body = {"argv": ["sleep", str(seconds)], "image": IMAGE, "cpu_milli": 100, **options}
-    if node is not None:
-        body["constraints"] = [f"node={node}"]
-    response = await cluster.request(home, "POST", "/v1/jobs", user=user, json=body, timeout_s=2)
-    return response.json().get("id")
-
-
-async def start(cluster, user, node, **options):
-    job = await submit(cluster, user, node, **options)
-    with trio.fail_after(20):
-        while not (runs := [run for run in cluster.runs() if run.job == job]):
-            await trio.sleep(0.05)
-    return runs[0]
 
 
 def remote_pairs(cluster):

@@ -5,7 +5,7 @@ import trio
 
 from tests.simulation.cluster import HostSpec, simulated
 from tests.simulation.commands.shell import with_shell
-from tests.simulation.test_deployments import SMALL, deploy, outcome, release, send
+from tests.simulation.support.deployments import SMALL, deploy, outcome, release, send
 
 
 async def up(cluster, commands, replicas=1, node="n1", **fields):

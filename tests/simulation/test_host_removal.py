@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
-from tests.simulation.test_persistent_data import SERVER, WITH_QUOTA, operate, send
+from tests.simulation.support.persistent_data import SERVER, WITH_QUOTA, operate, send
 
 
 async def remove_n3(cluster):

@@ -16,20 +16,11 @@ from node.history.segment_file import digest_of
 from node.slurm.output.accounting import records
 from scheduler.home.job_ids import stored_timelines
 from scheduler.model.timeline import timeline_of
-from tests.simulation.cluster import IMAGE, HostSpec, simulated
-from tests.simulation.test_batch_recovery import after, call, states, submit
+from tests.simulation.cluster import HostSpec, simulated
+from tests.simulation.support.archives import HOST, QUICK, run_jobs, segment_files
+from tests.simulation.support.batch_jobs import after, call, states, submit
 
-HOST = HostSpec(config={"scheduler": {"history_jobs_max": 10}})
-QUICK = {"argv": ["sleep", "1"], "image": IMAGE, "cpu_milli": 100}
 DAY_S = 86_400
-
-
-async def run_jobs(cluster, node, count=12):
-    """Run enough jobs of another user to move all earlier ones to the archive."""
-    await trio.sleep(3)
-    ids = (await call(cluster, node, "POST", "jobs", [QUICK] * count, user="bob"))["ids"]
-    await trio.sleep(10)
-    return ids
 
 
 async def listed(cluster, node, query="", user=None):
@@ -56,10 +47,6 @@ async def exported(cluster, node, home):
         tasks += [(task["job"], task["index"]) for task in page["tasks"]]
         cursor = page["next"]
     return tasks
-
-
-def segment_files(cluster, node):
-    return sorted((cluster.hosts[node].data_dir / "history").glob("?" * 32))
 
 
 @simulated

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from tests.simulation.cluster import simulated
-from tests.simulation.test_batch_recovery import after, call
-from tests.simulation.test_job_archive import HOST, QUICK, run_jobs
+from tests.simulation.support.archives import HOST, QUICK, run_jobs
+from tests.simulation.support.batch_jobs import after, call
 
 PATHS = ("jobs?whole=1", "usage?by=job", "nodes/n1/history")
 

@@ -11,8 +11,8 @@ from node.backup.merge import merge
 from node.ledger.row_check import find_bad_rows
 from scheduler.core.records import ENVIRONMENTS, JOBS, read_jobs
 from tests.simulation.cluster import HostSpec, simulated
-from tests.simulation.test_batch_recovery import call, submit
-from tests.simulation.test_job_archive import HOST, QUICK, run_jobs, segment_files
+from tests.simulation.support.archives import HOST, QUICK, run_jobs, segment_files
+from tests.simulation.support.batch_jobs import call, submit
 
 HELD = {"hold": True}
 

@@ -7,7 +7,7 @@ import trio
 
 from node.operations.payloads import PARTS
 from tests.simulation.cluster import HostSpec, simulated
-from tests.simulation.test_deployments import SMALL, outcome, send
+from tests.simulation.support.deployments import SMALL, outcome, send
 
 
 @simulated

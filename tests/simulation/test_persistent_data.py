@@ -8,10 +8,9 @@ import trio
 
 from node.base.security.job_secrets import JobSecrets
 from tests.node.images.packing import docker_archive, entry, tar
-from tests.simulation.cluster import IMAGE, HostSpec, image_archive, simulated
+from tests.simulation.cluster import HostSpec, image_archive, simulated
+from tests.simulation.support.persistent_data import SERVER, WITH_QUOTA, operate, send
 
-WITH_QUOTA = HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})
-SERVER = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 100}
 ASK = {"x-fofoca-consent": "ask"}
 
 
@@ -19,26 +18,11 @@ def mounting(*names):
     return {"files": {"volumes": [{"name": "own", "folder": name, "target": f"/{name}"} for name in names]}}
 
 
-async def send(cluster, method, path, body=None, node="n1", user="ana", **options):
-    response = await cluster.request(node, method, f"/v1/{path}", user=user, json=body, **options)
-    assert response.is_success, response.text
-    return response.json()
-
-
 async def questions(cluster, method, path, body=None):
     """Return the codes of the risks that a user on a terminal must confirm."""
     response = await cluster.request("n1", method, f"/v1/{path}", user="ana", json=body, headers=ASK)
     assert response.json().get("code") == "confirmation-required", response.text
     return response.json()["warning_codes"]
-
-
-async def operate(cluster, method, path, body=None, **options):
-    operation = await send(cluster, method, path, body, **options)
-    with trio.fail_after(120):
-        while operation["finished_unix_s"] is None:
-            await trio.sleep(1)
-            operation = await send(cluster, "GET", f"operations/{operation['id']}")
-    assert operation["state"] == "succeeded", operation
 
 
 async def import_volume(cluster, name, target=""):

@@ -6,7 +6,7 @@ import socket
 import trio
 
 from tests.simulation.cluster import HostSpec, image_archive, simulated
-from tests.simulation.test_backup_repositories import Volume, repositories_of
+from tests.simulation.support.backups import Volume, repositories_of
 
 DISK = HostSpec()
 DISKLESS = HostSpec(config={"node": {"diskless": True}})

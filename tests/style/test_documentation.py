@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
-from pathlib import Path
 
 import click
 
 from node.cli import manual
 from node.cli.program import program
+from tests.style.pages import ROOT, anchors
 
-ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")]
 FRONT = (
     "docs/quickstart.md",
@@ -92,19 +90,6 @@ def test_links_between_documents_resolve() -> None:
             if "://" not in target and not (page.parent / target).exists():
                 problems.append(f"{page.relative_to(ROOT)} -> {target}")
     assert not problems
-
-
-def anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings, as code hosting sites generate them."""
-    seen: Counter[str] = Counter()
-    text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-    names = set()
-    for heading in re.findall(r"^#+ +(.+)$", text, re.MULTILINE):
-        shown = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading).strip().lower()
-        name = re.sub(r"[^\w\- ]", "", shown).replace(" ", "-")
-        names.add(f"{name}-{seen[name]}" if seen[name] else name)
-        seen[name] += 1
-    return names
 
 
 def test_links_to_headings_resolve() -> None:

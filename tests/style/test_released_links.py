@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import ast
 import re
-import subprocess
 
-from tests.style.test_documentation import ROOT, anchors
+from tests.style.pages import ROOT, anchors, git
 from tests.upgrade.released import COMMITS
 
 PAGE = re.compile(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?")
-INSTALLED_PAGE = re.compile(r"/usr/share/doc/fofoca/([\w/-]+\.md)")
-
-
-def git(*arguments: str) -> str:
-    return subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=True).stdout
 
 
 def printable_text(source: str) -> str:
@@ -24,11 +18,6 @@ def printable_text(source: str) -> str:
         if isinstance(node, ast.Module | ast.ClassDef) and ast.get_docstring(node):
             del node.body[0]
     return "\n".join(str(node.value) for node in ast.walk(tree) if isinstance(node, ast.Constant))
-
-
-def released_installed_pages() -> set[str]:
-    """Return the pages that released packages name, relative to the installed manual."""
-    return set(INSTALLED_PAGE.findall(git("grep", "-h", "/usr/share/doc/fofoca/", *COMMITS, "--", "packaging")))
 
 
 def test_pages_that_released_messages_name_exist() -> None:

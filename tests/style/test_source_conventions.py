@@ -69,19 +69,6 @@ def test_no_source_has_unfinished_work_markers() -> None:
     assert not violations
 
 
-@pytest.mark.slow
-def test_no_variable_is_named_found_who_or_what() -> None:
-    """Such names do not describe their value. Fields are exempt, because `fofoca node check --json` has one."""
-    nodes = [(path, node) for path in SOURCES for node in ast.walk(parsed(path))]
-    names = [(path, node.lineno, node.id) for path, node in nodes if isinstance(node, ast.Name) and is_read(node)]
-    names += [(path, node.lineno, node.arg) for path, node in nodes if isinstance(node, ast.arg)]
-    assert not [f"{relative_name(path)}:{line}" for path, line, name in names if name in ("found", "who", "what")]
-
-
-def is_read(name: ast.Name) -> bool:
-    return isinstance(name.ctx, ast.Load)
-
-
 def test_test_directories_are_not_packages() -> None:
     files = sorted((ROOT / "tests").rglob("*.py"))
     assert not [relative_name(path) for path in files if path.name == "__init__.py"]

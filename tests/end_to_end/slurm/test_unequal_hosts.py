@@ -11,7 +11,7 @@ import pytest
 
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.slurm.accounts import User
-from tests.end_to_end.slurm.test_steps import MPI, run_batch_job
+from tests.end_to_end.slurm.batch_jobs import MPI, run_batch_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 

@@ -1,6 +1,5 @@
 """Every route that creates or changes work passes `admit`, and a rerun is admitted like a submission."""
 
-import ast
 import dataclasses
 import inspect
 import sys
@@ -28,6 +27,7 @@ from scheduler.model.spec.user import HostUser
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.resubmission import as_submitted
 from scheduler.settings.store import ClusterSettings
+from tests.node.api.route_inspection import names_used
 
 ROOT = Path(__file__).parents[3]
 MODULES_WITHOUT_WORK = ("node.api.cluster.", "node.api.storage.", "node.api.tasks.", "node.api.operations.")
@@ -61,25 +61,6 @@ WORK_NAMES = {
     *("restart_event", "place_volumes", "define", "ensure_awake"),
 }
 """The events and methods that create or change work."""
-
-
-def names_used(source, function):
-    """Return the names that a function uses, directly or through other functions of its module."""
-    functions = {
-        node.name: node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    }
-    names = set()
-    pending = [function]
-    while pending:
-        for node in (node for statement in functions[pending.pop()].body for node in ast.walk(statement)):
-            name = node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
-            is_helper = name in functions and not any(
-                ast.unparse(line).startswith("route(") for line in functions[name].decorator_list
-            )
-            if isinstance(node, ast.Name) and is_helper and name not in names:
-                pending.append(name)
-            names.add(name)
-    return names
 
 
 def test_every_route_that_changes_work_calls_admit():

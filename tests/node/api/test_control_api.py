@@ -21,11 +21,11 @@ async def test_owner_controls_job_from_any_node_and_other_user_gets_404(cluster)
     assert cluster["n1"].jobs.control_calls == [("hold", job, False), ("requeue", job, False)]
 
 
-@pytest.mark.parametrize("asked", ["n1", "n2"])
-async def test_tasks_are_selected_by_query_or_id_suffix(cluster, asked):
+@pytest.mark.parametrize("via_node", ["n1", "n2"])
+async def test_tasks_are_selected_by_query_or_id_suffix(cluster, via_node):
     async with cluster["n1"].client() as owner:
         job = (await owner.post("/v1/jobs", json=JOB)).json()["id"]
-    async with cluster[asked].client() as owner:
+    async with cluster[via_node].client() as owner:
         assert (await owner.delete(f"/v1/jobs/{job}?tasks=0-24,30")).status_code == 202
         assert (await owner.post(f"/v1/jobs/{job}.3/hold", json={})).status_code == 202
         assert (await owner.post(f"/v1/jobs/{job}/requeue?tasks=7,5-6", json={})).status_code == 202

@@ -10,7 +10,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life, Restart
 from scheduler.model.spec.limits import Limits, Rlimit
-from tests.node.api.test_jobs_api import JOB, problem
+from tests.node.api.samples import JOB, problem
 
 LIMITS = {"cpu_weight": 50, "rlimits": [{"name": "nofile", "soft": 100}]}
 
@@ -22,11 +22,11 @@ async def submit_job(cluster, **changes: object) -> int:
     return response.json()["id"]
 
 
-@pytest.mark.parametrize("asked", ["n1", "n3"])
-async def test_omitted_fields_are_unchanged_through_any_node(cluster, asked):
+@pytest.mark.parametrize("via_node", ["n1", "n3"])
+async def test_omitted_fields_are_unchanged_through_any_node(cluster, via_node):
     job = await submit_job(cluster, limit={"cpu_milli": 900})
     body = {"memory_bytes": 128 << 20, "pids_max": 9, "limits": {"memory_soft_bytes": 1 << 20}}
-    async with cluster[asked].client() as client:
+    async with cluster[via_node].client() as client:
         response = await client.patch(f"/v1/jobs/{job}", json=body)
     assert (response.status_code, response.json()) == (200, {"id": job, "tasks": 1})
     ((_, spec, tasks),) = cluster["n1"].jobs.amended

@@ -4,7 +4,6 @@ errors.
 
 from __future__ import annotations
 
-import httpx
 import pytest
 import trio
 from msgspec.structs import replace
@@ -18,20 +17,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.user import GROUPS_MAX, HostUser
 from scheduler.views import HeldTask, JobSummary, TaskView
-
-JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20, "image": "busybox"}
-
-
-def problem(response: httpx.Response, status: int, kind: str) -> dict:
-    assert response.status_code == status, response.text
-    assert response.headers["content-type"] == "application/problem+json"
-    document = response.json()
-    assert document["type"] == f"urn:fofoca:problem:{kind}"
-    assert document["status"] == status
-    assert document["title"]
-    assert document["detail"]
-    assert "Traceback" not in response.text
-    return document
+from tests.node.api.samples import JOB, problem
 
 
 async def test_submitted_job_is_visible_on_every_node(cluster):

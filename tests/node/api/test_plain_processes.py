@@ -6,7 +6,7 @@ import pytest
 
 from scheduler.model.job import State
 from tests.node.api.conftest import FakeCluster
-from tests.node.api.test_services_api import serving_node
+from tests.node.api.samples import serving_node
 
 JOB = {"argv": ["true"], "image": "shop"}
 PLAIN = (("runtime", "process"),)

@@ -35,9 +35,9 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Allowed, Policy
 from scheduler.model.task import Result
 from tests.node.api.conftest import make_cluster
-from tests.node.api.test_admission import names_used
-from tests.node.api.test_sites_api import SITE_REQUEST, FakeSites
-from tests.node.driver.test_home_service import home_of
+from tests.node.api.route_inspection import names_used
+from tests.node.api.samples import SITE_REQUEST, FakeSites
+from tests.node.driver.homes import home_of
 from tests.node.shell import NODE, CountingLedger, Wire, running
 
 LENIENT = Policy(nesting=Allowed.EVERYONE)

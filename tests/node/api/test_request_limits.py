@@ -32,8 +32,8 @@ from scheduler.model.spec.script import Script
 from scheduler.model.spec.transfers import Input
 from scheduler.model.validate import validate
 from scheduler.settings.store import ClusterSettings
-from tests.scheduler.schedules.test_schedules import ScheduleCluster
-from tests.scheduler.test_whole_cluster import SPEC
+from tests.scheduler.cluster import SPEC
+from tests.scheduler.schedules.schedule_cluster import ScheduleCluster
 
 SECRETS = JobSecrets(KeyRing(bytes(range(32))))
 

@@ -6,58 +6,10 @@ from typing import Any
 
 import pytest
 
-from node.base.errors import Busy, Conflict, UnknownSite
+from node.base.errors import Busy, Conflict
 from node.gateway.proxy.site_request import SiteRequest
 from node.gateway.sites.directory import SiteDirectory
-from scheduler.model.site import Site, SitePhase, SiteView
-
-SITE_REQUEST = {"backend": "b:u:ana:1", "user": "ana", "application": "demo;port=8080", "domains": ["ana.br"]}
-AWAKE = {"address": "10.77.1.5", "port": 8080, "node": "n2"}
-
-
-class FakeSites:
-    """An in-memory site store whose sites wake immediately."""
-
-    def __init__(self) -> None:
-        self.sites: dict[str, SiteView] = {}
-        self.calls: list[tuple[str, str, float]] = []
-        self.fail_with: Exception | None = None
-
-    async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
-        if self.fail_with is not None:
-            raise self.fail_with
-        self.calls.append(("want", site.key, wait_s))
-        view = SiteView(site.key, site.owner, SitePhase.AWAKE, "n1", site.hosts, site.application, **AWAKE)  # type: ignore[arg-type]
-        self.sites[site.key] = view
-        return view
-
-    async def list_sites(self, owner: str, _call_nodes: object = None) -> tuple[list[SiteView], list[str]]:
-        return [view for view in self.sites.values() if owner in ("", view.owner)], ["n9"]
-
-    async def show(self, key: str) -> SiteView:
-        if key not in self.sites:
-            raise UnknownSite(f"no site {key}")
-        return self.sites[key]
-
-    async def wake(self, key: str, wait_s: float) -> SiteView:
-        return await self._record("wake", key, wait_s)
-
-    async def sleep(self, key: str) -> SiteView:
-        return await self._record("sleep", key, 0.0)
-
-    async def drop(self, key: str) -> SiteView:
-        view = await self._record("drop", key, 0.0)
-        del self.sites[key]
-        return view
-
-    async def busy(self, key: str, for_s: float) -> SiteView:
-        return await self._record("busy", key, for_s)
-
-    async def _record(self, action: str, key: str, value: float) -> SiteView:
-        if self.fail_with is not None:
-            raise self.fail_with
-        self.calls.append((action, key, value))
-        return self.sites[key]
+from tests.node.api.samples import AWAKE, SITE_REQUEST, FakeSites
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 
 from node.cli.options.environment import variables
 from scheduler.model.spec.limits import UNLIMITED
-from tests.node.cli.test_service_commands import PATH, service
+from tests.node.cli.service_responses import PATH, service
 
 ENVIRONMENT = """\
 # what the shop needs

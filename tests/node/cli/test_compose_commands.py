@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.base.errors import ApiProblem
-from tests.node.cli.test_service_commands import service
+from tests.node.cli.service_responses import service
 
 Compose = Callable[..., Any]
 TWO = "services: {db: {image: x}, web: {image: x, depends_on: [db], ports: ['80:80']}}"

@@ -12,7 +12,7 @@ import pytest
 
 from node.operations import projects
 from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of_request, write_part
-from tests.node.cli.test_service_commands import service
+from tests.node.cli.service_responses import service
 from tests.references import read_parts, read_reference, rows_of
 
 DOCS = Path(__file__).parents[3] / "docs/guides/compose.md"

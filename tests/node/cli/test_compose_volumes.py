@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.cli.compose.service import read_compose
-from tests.node.cli.test_service_commands import service
+from tests.node.cli.service_responses import service
 
 Deploy = Callable[..., tuple[Any, list[Any]]]
 

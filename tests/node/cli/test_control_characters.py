@@ -15,9 +15,8 @@ from node.base.terminal import streams
 from node.cli import error_handling, output, progress
 from node.slurm.commands import program
 from tests.node.cli.conftest import PreparedAgent, Result
-from tests.node.cli.test_job_commands import BAD, job
-from tests.node.cli.test_service_commands import service
-from tests.node.cli.test_site_commands import APP, SITE
+from tests.node.cli.job_responses import BAD, job
+from tests.node.cli.service_responses import APP, SITE, service
 
 CONTROLS = "\x1b[2J\x1b]0;title\x07\r\x08\x7f\x9b\u202e\u2066\u2028"
 ESCAPED = r"\x1b[2J\x1b]0;title\x07\r\x08\x7f\x9b\u202e\u2066\u2028"

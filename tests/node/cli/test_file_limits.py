@@ -11,7 +11,7 @@ import pytest
 
 from scheduler.text_encoding import BadText, parse_json, parse_toml
 from sim.json_tables import as_table
-from tests.node.cli.test_service_commands import service
+from tests.node.cli.service_responses import service
 
 Files = dict[str, str]
 WEB = "services: {web: {image: x}}\n"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -17,14 +16,9 @@ from scheduler.model.job_name import job_name
 from scheduler.model.resources import Resources
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension
+from tests.node.cli.job_responses import BAD, job
 
 OK = {"index": 0, "state": "succeeded", "node": "n2", "attempt": 1, "exit_code": 0, "reason": ""}
-BAD = {"index": 1, "state": "failed", "node": "n3", "attempt": 1, "exit_code": 7, "reason": ""}
-
-
-def job(state: str, *tasks: dict[str, Any], job_id: int = 1001) -> dict[str, Any]:
-    known = {"id": job_id, "name": "x", "home": "n1", "owner": "lab", "submitted_unix_s": 0.0}
-    return {**known, "state": state, "counts": Counter(task["state"] for task in tasks), "tasks": list(tasks)}
 
 
 def test_submit_prints_only_id_and_sends_only_given_options(fofoca: Callable[..., Any], agent: Any) -> None:

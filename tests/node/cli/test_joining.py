@@ -6,18 +6,15 @@ import textwrap
 import time
 from pathlib import Path
 
-import pytest
-
-from fofoca.transport.agents import Agents, ApiResponse
+from fofoca.transport.agents import Agents
 from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
 from node.base.host.preflight import checks
 from node.base.security.keys import create_key, read_keys
-from node.cli.commands import host_start
 from node.peers.joining import host_setup
-from node.peers.joining.invitation import Invitation, Newcomer, Welcome
-
-KEY = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=\n"
+from node.peers.joining.invitation import Welcome
+from tests.node.cli.joining_host import KEY
+from tests.node.cli.joining_host import welcoming as welcoming
 
 
 def test_invite_prints_join_command(agent, fofoca):
@@ -28,23 +25,6 @@ def test_invite_prints_join_command(agent, fofoca):
     assert "4 more hosts" in printed.out
     assert "    fofoca cluster join 192.168.1.11:8642 --token TOKEN\n" in printed.out
     assert json.loads(fofoca("cluster", "invite", "--json").out) == response
-
-
-@pytest.fixture
-def welcoming(monkeypatch):
-    """Fake a cluster that accepts one invitation, and a host that passes its checks and has no service manager."""
-    invitation = Invitation.new()
-    join_requests = []
-
-    def respond(self, path, body, **query):
-        join_requests.append(invitation.decrypt(body, Newcomer))
-        welcome = Welcome("main", KEY, ("192.168.1.11:7946",), 7946, 8642, "10.77.2.0/24", routed=True)
-        return ApiResponse(200, {}, invitation.encrypt(welcome))
-
-    monkeypatch.setattr(Agents, "post_bytes", respond)
-    monkeypatch.setattr(host_start, "check_host", lambda former, force: None)
-    monkeypatch.setattr(host_setup, "has_service_manager", lambda: False)
-    return invitation, join_requests
 
 
 def test_join_keeps_local_settings_and_adds_cluster_settings(welcoming, fofoca, tmp_path):

@@ -6,20 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-PATH = "/v1/services/web"
-
-
-def service(version: int = 1, state: str = "healthy", **changes: Any) -> dict[str, Any]:
-    instance = {
-        "job": 1001, "index": 0, "node": "n1", "state": "running", "version": version, "ready": True,
-        "addresses": ["10.77.1.2"], "reason": "", "action": "",
-    }  # fmt: skip
-    return {
-        "name": "web", "owner": "ana", "version": version, "state": state, "replicas": 1, "ready": 1, "doing": "",
-        "image": "shop", "command": [], "publish": ["80:80/tcp"], "at_once": 1, "versions": [version],
-        "failed_version": None, "failed_reason": "", "keeper": "n1", "revision": 1, "leaving": 0,
-        "instances": [instance], "starts": 0, "changes": [], **changes,
-    }  # fmt: skip
+from tests.node.cli.service_responses import PATH, service
 
 
 def test_deploy_waits_until_healthy_and_prints_progress(fofoca: Callable[..., Any], agent: Any) -> None:

@@ -8,9 +8,7 @@ from node.base.config import agent as agent_config
 from node.base.config.sections import RuntimeSection
 from node.base.errors import InvalidConfig
 from node.base.security.keys import PLACEHOLDER, read_keys
-from tests.node.cli import test_joining
-
-welcoming = test_joining.welcoming
+from tests.node.cli.joining_host import welcoming as welcoming
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

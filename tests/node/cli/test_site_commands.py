@@ -7,16 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fofoca.transport.agents import ApiResponse
-
-SITE = {
-    "key": "b:u:ana:1", "owner": "ana", "phase": "awake", "hosts": ["ana.br", "www.ana.br"],
-    "application": "demo;port=8080", "keeper": "n1", "job": 1001, "node": "n2", "address": "10.77.2.5", "port": 8080,
-    "weight": 1, "reason": "", "retry_s": 0.0, "idle_for_s": 75.0, "open": 0,
-}  # fmt: skip
-APP = {
-    "name": "demo", "about": "a web server", "image": "busybox", "port": "{port}", "options": {"port": ["8080", "*"]},
-    "memory": "16M", "cpu": "50m", "idle": "5m", "frozen": "15m", "command": ["sh", "-c", "serve it"], "env": {},
-}  # fmt: skip
+from tests.node.cli.service_responses import APP, SITE
 
 
 def test_site_list_reports_missing_controllers(fofoca: Callable[..., Any], agent: Any) -> None:

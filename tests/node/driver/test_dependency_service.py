@@ -15,7 +15,7 @@ from scheduler.model.events import CancelJob, ContainerEnded, ContainerStarted
 from scheduler.model.spec.files import Files, Secret
 from scheduler.model.spec.transfers import Input
 from scheduler.model.task import Result
-from tests.node.images.test_image_garbage_collection import Cluster
+from tests.node.images.image_cluster import Cluster
 from tests.node.shell import SPEC, CountingLedger, Wire, running
 from tests.node.store.nodes import lone_store
 

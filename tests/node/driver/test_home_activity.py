@@ -12,8 +12,8 @@ from scheduler import Scheduler, SchedulerConfig
 from scheduler.job_list import JobFilter
 from scheduler.model.events import CancelJob, SubmitJob
 from scheduler.model.job import State
-from tests.node.driver.test_host_removal import lone_store
-from tests.scheduler.test_whole_cluster import SPEC
+from tests.node.store.nodes import lone_store
+from tests.scheduler.cluster import SPEC
 
 NODES = [f"n{number}" for number in range(1, 31)]
 UNFINISHED = JobFilter(states=frozenset({State.PENDING, State.RUNNING}))

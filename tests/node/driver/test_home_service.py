@@ -4,51 +4,18 @@ jobs.
 
 from __future__ import annotations
 
-from typing import cast
-
 import msgspec
 import pytest
 import trio
 
 from node.base.errors import Busy, DiskFull, InvalidValue, UnknownImage
-from node.base.security.job_secrets import JobSecrets
-from node.driver.home_service import HomeService
-from node.images.exchange import ImageExchange
-from scheduler.model.actions import Action, JobChanged, StartContainer
+from scheduler.model.actions import StartContainer
 from scheduler.model.errors import UnknownJob
 from scheduler.model.events import ContainerEnded, ContainerStarted
 from scheduler.model.spec.life import Life
 from scheduler.model.task import Result
-from tests.node.shell import SPEC, CountingLedger, Node, running
-
-DIGEST = "sha256:" + "d" * 64
-
-
-class Images:
-    """A fake image exchange with a single image, whose stop signal is QUIT."""
-
-    async def digest_of(self, reference: str, owner: str = "") -> str:
-        await trio.lowlevel.checkpoint()
-        if reference != "busybox":
-            raise UnknownImage(reference)
-        return DIGEST
-
-    async def volumes(self, digests: str) -> list[str]:
-        return []
-
-    def stop_signal(self, digests: str) -> str:
-        return "QUIT" if digests == DIGEST else ""
-
-
-def home_of(node: Node, *, image_required: bool = False) -> HomeService:
-    home = HomeService(node.effects, cast(ImageExchange, Images()), JobSecrets(None), image_required=image_required)
-
-    def wake(action: Action) -> None:
-        if isinstance(action, JobChanged):
-            home.changed(action.job_id)
-
-    node.watcher = wake
-    return home
+from tests.node.driver.homes import DIGEST, home_of
+from tests.node.shell import SPEC, CountingLedger, running
 
 
 async def test_image_name_is_resolved_to_digest_at_submission(autojump_clock: trio.abc.Clock) -> None:

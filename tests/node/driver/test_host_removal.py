@@ -17,7 +17,7 @@ from scheduler.home.dependencies import evaluate
 from scheduler.model.events import BeginTimeline, MemberFailed, MemberUp, SubmitJob
 from scheduler.model.spec.queueing import After, Dependency
 from tests.node.store.nodes import lone_store
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 
 def ledger(*, finished: bool):

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from node.driver.load_history import GOSSIP_KEY, LoadHistory
 from node.driver.trends import SPANS, LoadSample, Trend
 from scheduler.model.job import ArrayRange
-from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+from tests.scheduler.cluster import MIB, SPEC, Cluster
 
 AT_S = 1_800_000_000.0
 

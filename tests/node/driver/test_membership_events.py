@@ -31,7 +31,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.timeline import Timeline
 from tests.node.shell import Wire
-from tests.scheduler.services.test_services import ServiceCluster
+from tests.scheduler.services.service_cluster import ServiceCluster
 
 TIMELINES = (Timeline("t"),)
 

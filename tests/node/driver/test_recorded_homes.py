@@ -8,7 +8,7 @@ from node.driver.recorded_homes import _restore
 from scheduler import Scheduler
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import OnLost, State
-from tests.scheduler.home.test_failover_reasons import home_with_own_task
+from tests.scheduler.home.own_task import home_with_own_task
 
 
 @pytest.mark.parametrize("on_lost", OnLost)

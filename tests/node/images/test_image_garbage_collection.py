@@ -6,7 +6,6 @@ image.
 
 from __future__ import annotations
 
-import os
 import time
 from pathlib import Path
 
@@ -16,44 +15,10 @@ from node.images import downloads, exchange
 from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
 from node.images.garbage_collection import ImageGarbageCollector
-from node.images.names import ImageNames
 from node.images.store import ImageStore
-from node.store.store import Store
 from scheduler.placement.image_locality import decode, prefix
-from tests.node.base.host.folders import import_folder
-from tests.node.shell import Wire
+from tests.node.images.image_cluster import Cluster
 from tests.waiting import next_clock_tick
-
-
-class Cluster:
-    """Nodes on an in-memory network, with image stores on disk."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.wire = Wire()
-        self.nodes: dict[str, ImageExchange] = {}
-        self.homes: list[str] = []
-
-    async def add(self, name: str, disk_bytes_max: int = 1 << 20) -> ImageExchange:
-        store = await ImageStore.open(self.directory / name / "images", disk_bytes_max=disk_bytes_max)
-        peers = self.wire.join(name)
-        others = lambda: [node for node in self.nodes if node != name]  # noqa: E731
-        names = ImageNames(Store(None, peers, others))
-        self.nodes[name] = ImageExchange(store, names, peers, others, homes=lambda: self.homes)
-        return self.nodes[name]
-
-    async def put(self, at: str, name: str, tag: str = "latest", text: str = "x") -> str:
-        source = self.directory / "source"
-        source.mkdir(exist_ok=True)
-        (source / "content").write_text(text.ljust(1000))
-        for path in (source / "content", source):
-            os.utime(path, (1_700_000_000, 1_700_000_000))  # Fixed times make the digest reproducible.
-        staging = await ImageStore.open(self.directory / "staging")
-        image = await import_folder(staging, "staged", source)
-        stored = await self.nodes[at].put(name, tag, staging.export(image.digest))
-        for node in self.nodes.values():
-            await node.apply_name_changes()
-        return stored.digest
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from node.images.registry.shared import SharedRegistries
 from node.images.store import ImageStore
 from node.store.maintenance import reencrypt, reencrypt_durably
 from node.store.store import Store
-from tests.node.api.test_tls import write_certificate
+from tests.node.api.certificates import write_certificate
 from tests.node.images.docker_registry import (
     HASHED,
     PASSWORD,
@@ -91,7 +91,10 @@ async def cluster(directory: Path, *names: str) -> AsyncIterator[dict[str, Node]
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
             peers = wire.join(name)
-            others = lambda name=name: [node for node in nodes if node != name]
+
+            def others(name: str = name) -> list[str]:
+                return [node for node in nodes if node != name]
+
             store = await ImageStore.open(directory / name / "images")
             objects = Store(directory / name / "objects.db", peers, others)
             allowed = AllowedRegistries(objects, SecretBox(RING, PURPOSE))

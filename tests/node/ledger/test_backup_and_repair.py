@@ -18,7 +18,7 @@ from scheduler.core.records import ALLOCATIONS, JOBS, META
 from scheduler.model.actions import Put
 from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.resources import Resources
-from tests.node.ledger.test_damaged_ledger import content_of, overwrite
+from tests.node.ledger.ledger_files import content_of, overwrite
 
 JOB = 5_007  # a job of node number 7
 

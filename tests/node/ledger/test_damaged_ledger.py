@@ -14,6 +14,7 @@ from node.ledger.origin import read_origin
 from node.ledger.protocol import Content, LedgerCorrupt
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.model.actions import Delete, Put
+from tests.node.ledger.ledger_files import content_of, overwrite
 
 COMMITS = 40
 
@@ -55,20 +56,6 @@ async def killed_ledger(tmp_path: Path, seed: int = 0) -> KilledLedger:
     content = await ledger.load()
     await ledger.close()
     return KilledLedger(tmp_path / "killed", content, early)
-
-
-async def content_of(path: Path, *, used: bool = False) -> Content:
-    ledger = await SqliteLedger.open(path, used=used)
-    try:
-        return await ledger.load()
-    finally:
-        await ledger.close()
-
-
-def overwrite(path: Path, offset: int, data: bytes = b"\x55" * 8) -> None:
-    with path.open("r+b") as file:
-        file.seek(offset)
-        file.write(data)
 
 
 async def test_all_commits_survive_kill(tmp_path: Path) -> None:

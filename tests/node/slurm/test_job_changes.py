@@ -12,7 +12,7 @@ from node.api.schema import render
 from node.base.errors import InvalidValue
 from node.slurm.options.job_changes import change_body
 from scheduler.model.job import JobSpec
-from tests.node.slurm.test_variables import submitted
+from tests.node.slurm.submissions import submitted
 
 
 def updated(options: str, **fields: str) -> JobSpec:

@@ -12,15 +12,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from node.api.schema.job_schema import read_submission
 from node.base.notation.host_lists import expand_hosts
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.slurm.options.request import Submission, job_body
 from node.slurm.options.sbatch_options import SBATCH
 from scheduler.model.allocated import has_all_gpus
-from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
+from tests.node.slurm.submissions import submitted
 
 REFERENCE = json.loads(Path(__file__).with_name("variables_22_05.json").read_text())["jobs"]
 OF_DEVICES = {"GPUS_ON_NODE"}
@@ -31,13 +30,6 @@ OF_LOGIN = {"EXPORT_ENV"}
 """In Slurm, the steps of a job without its user's environment also have none. In Fofoca they inherit the job's."""
 SHARES = {"-N2 -n4", "-n3 -N2"}
 """Options for which Slurm may give each node a different share of the job's cores."""
-
-
-def submitted(options: str) -> JobSpec:
-    submission = Submission(text="#!/bin/sh\n", name="job", directory="/home/ana")
-    spec = read_submission(json.dumps(job_body(SBATCH.parse(options.split()).values, submission)).encode())
-    assert isinstance(spec, JobSpec)
-    return spec
 
 
 def test_exclusive_requests_all_gpus_and_mem_0_does_not() -> None:

@@ -16,7 +16,7 @@ from node.ledger.etcd.client import EtcdAccess, put, transact
 from node.store import authority, cache, exchange, store
 from node.store.tables import Kind, Table
 from scheduler.model.settings import User
-from tests.node.driver.test_home_service import home_of
+from tests.node.driver.homes import home_of
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 from tests.node.shell import CountingLedger, running
 from tests.node.store.nodes import fail, lone_store, running_nodes

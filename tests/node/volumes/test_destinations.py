@@ -6,7 +6,7 @@ import pytest
 
 from node.base.errors import Conflict
 from node.volumes.destinations import candidates
-from tests.scheduler.test_whole_cluster import Cluster
+from tests.scheduler.cluster import Cluster
 
 
 def destinations(name, stored):

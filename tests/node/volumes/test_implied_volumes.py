@@ -21,7 +21,7 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.requirements import requirements
 from scheduler.services.shared_volumes import check_other_writers, check_writers
 from tests.node.shell import Wire
-from tests.node.volumes.test_own_volumes import Host, using
+from tests.node.volumes.volume_host import Host, using
 
 
 def test_image_volume_is_added_only_where_nothing_is_mounted() -> None:

@@ -18,14 +18,11 @@ from node.base.security.job_secrets import JobSecrets
 from node.containers.allocations.faults import is_node_fault
 from node.driver.home_service import HomeService
 from node.images.exchange import ImageExchange
-from node.store.store import Store
-from node.volumes.quotas import VolumeQuotas
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, UserVolume, VolumeRegistry
-from node.volumes.user_volumes import UserVolumes
 from scheduler.model.errors import InvalidSpec, OwnerOverloaded
 from scheduler.model.events import DeployService, Drain, ResourcesMeasured, SetSetting
-from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.notice import Notice, NoticeKind
+from scheduler.model.job import JobKind
+from scheduler.model.notice import NoticeKind
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import Schedule
 from scheduler.model.settings import Licence, User
@@ -33,35 +30,9 @@ from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config, Files, Sec
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from tests.node.shell import NODE, SPEC, CountingLedger, Wire, running
+from tests.node.volumes.volume_host import Host, using
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
-
-
-def using(*names: str) -> JobSpec:
-    return replace(
-        SPEC, files=Files(volumes=tuple(Volume(name=PERSONAL_VOLUMES_ROOT, target=f"/{n}", folder=n) for n in names))
-    )
-
-
-class Host:
-    """The volume manager of one node, with an empty data directory."""
-
-    def __init__(self, wire: Wire, name: str, root: Path, *, has_disk: bool = True) -> None:
-        root.mkdir(exist_ok=True)
-        self.directory = root / "volumes"
-        self.directory.mkdir()
-        self.events: list[Notice] = []
-        peers = wire.join(name)
-        self.store = Store(root / "objects.db", peers, lambda: [node for node in wire.nodes if node != name])
-        self.book = VolumeRegistry(self.store)
-        self.volumes = UserVolumes(
-            self.book, VolumeQuotas(self.store), self.directory, 1 << 30, peers, self.events.extend, has_disk=has_disk
-        )
-
-    async def start_task(self, name: str) -> None:
-        await self.volumes.prepare("ana", using(name))
-        (self.directory / "ana" / name).mkdir(parents=True, exist_ok=True)
-        await self.volumes.mark_created("ana", using(name))
 
 
 async def test_reinstalled_host_refuses_tasks_until_the_volume_is_removed(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer, TransferState
 from node.volumes.transfers import VolumeTransfers
 from tests.node.shell import Wire
-from tests.node.volumes.test_own_volumes import Host
+from tests.node.volumes.volume_host import Host
 from tests.waiting import until
 
 pytestmark = pytest.mark.root(confined=True)

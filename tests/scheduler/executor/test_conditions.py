@@ -8,41 +8,13 @@ import msgspec
 import pytest
 
 from scheduler.model.condition import Condition, HealthState
-from scheduler.model.events import ContainerCondition, ResourcesMeasured
-from scheduler.model.job import JobKind, JobSpec, State
-from scheduler.model.resources import Resources
+from scheduler.model.job import JobKind, State
 from scheduler.model.spec.health import Health, OnUnhealthy
-from scheduler.model.spec.life import Life, Restart
-from scheduler.model.task import AllocationId
-from scheduler.views import TaskView
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from scheduler.model.spec.life import Restart
+from tests.scheduler.cluster import Cluster
+from tests.scheduler.executor.health_check_cluster import HealthCheckCluster, checked_spec
 
 UNHEALTHY = Condition(health=HealthState.UNHEALTHY, why="connection refused")
-CHECK = Health(command=("true",))
-
-
-class HealthCheckCluster(Cluster):
-    """A cluster whose nodes support health checks, with a helper to report a task's condition."""
-
-    def __init__(self, **config: object) -> None:
-        super().__init__(nodes=3, run_mean_s=100_000.0, **config)
-        for host in self.world.hosts.values():
-            host.labels = (*host.labels, ("checks", "command,tcp"))
-            host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
-        self.run(30.0)
-
-    def task(self, job: int) -> TaskView:
-        return self.agent(f"n{job % 1000}").job(job).tasks[0]
-
-    def report_condition(self, job: int, condition: Condition) -> None:
-        task = self.task(job)
-        id_ = AllocationId(job, 0, task.attempt)
-        self.world.hosts[task.node].post(ContainerCondition(id_, condition))
-        self.run(1.0)
-
-
-def checked_spec(kind: JobKind, **life: object) -> JobSpec:
-    return msgspec.structs.replace(SPEC, kind=kind, life=Life(**{"health": CHECK, **life}))
 
 
 def test_task_health_reaches_home_and_resets_with_next_attempt() -> None:

@@ -10,7 +10,7 @@ import msgspec
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.job import Constraint, JobKind, OnLost, Operator, State
 from scheduler.model.resources import Resources
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 
 def placement(cluster: Cluster, job: int) -> tuple[str, int, State]:

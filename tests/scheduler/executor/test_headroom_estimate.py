@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.executor.headroom import SETTLE_S, HeadroomEstimator
 from scheduler.model.events import SubmitJob
 from scheduler.model.resources import Resources
-from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+from tests.scheduler.cluster import MIB, SPEC, Cluster
 
 
 def memory(size: int) -> Resources:

@@ -4,38 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from scheduler.model.actions import SignalContainer, StopContainer
+from scheduler.model.actions import StopContainer
 from scheduler.model.events import CancelJob, RequeueJob
-from scheduler.model.settings import Partition, PreemptMode, Qos
+from scheduler.model.settings import Qos
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
-from scheduler.model.spec.script import Script
-from scheduler.model.spec.user import HOST, SCRIPTS
 from scheduler.model.task import AllocationId, Result
-from tests.scheduler.executor.test_freezing import FreezingCluster, set_setting, spec, states
+from tests.scheduler.executor.freezing_cluster import set_setting, states
+from tests.scheduler.executor.guest_cluster import NOTICE_S, SCRIPT, GuestCluster
 
-NOTICE_S = 60.0
-SCRIPT = {"argv": (), "script": Script("#!/bin/sh")}
 TO_STEPS = ("CONT", "TERM"), "steps_only"
-
-
-class GuestCluster(FreezingCluster):
-    def __init__(self, nodes: int = 1, **policy: object) -> None:
-        super().__init__(nodes, ((HOST, SCRIPTS),), mode=PreemptMode.REQUEUE, **policy)
-        set_setting(self, "partition/guest", Partition(preempt_notice_s=NOTICE_S))
-        self.run(5)
-
-    def preempt(self, partition: str = "guest", **facts: object) -> tuple[int, int]:
-        guest = self.submit_low_tier(partition=partition, **facts)
-        owner = self.submit("n1", spec("high"))
-        self.run(5)
-        return guest, owner
-
-    def actions(self, kind: type) -> list:
-        return [action for action in self.container_actions if isinstance(action, kind)]
-
-    def signals(self) -> list[tuple[tuple[str, ...], str]]:
-        return [(action.signals, action.target) for action in self.actions(SignalContainer)]
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

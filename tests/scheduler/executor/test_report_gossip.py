@@ -22,7 +22,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.overcommit.history import DIGEST_BYTES_MAX
 from scheduler.placement.image_locality import HELD_MAX, PREFIX_BYTES
-from tests.scheduler.executor.test_executor_properties import CAPACITY, Node
+from tests.scheduler.executor.harness import CAPACITY, Node
 
 PER_S = 10.0
 

@@ -16,8 +16,8 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
-from tests.scheduler.home.test_home_properties import CAPACITY, MIB, SPEC, Dispatcher
-from tests.scheduler.test_whole_cluster import replace_spec
+from tests.scheduler.cluster import replace_spec
+from tests.scheduler.home.harness import CAPACITY, MIB, SPEC, Dispatcher
 
 
 def restarted(home: Dispatcher) -> Dispatcher:

@@ -31,7 +31,7 @@ from scheduler.model.ranges import (
 )
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
-from tests.scheduler.home.test_home_properties import SPEC, Dispatcher
+from tests.scheduler.home.harness import SPEC, Dispatcher
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.life import Life
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, Result, TaskRecord
-from tests.scheduler.home.test_home_properties import CAPACITY, NODES, Dispatcher
+from tests.scheduler.home.harness import CAPACITY, NODES, Dispatcher
 
 
 def failed(at_unix_s: float = 2.0, **fields: object) -> Result:

@@ -16,8 +16,8 @@ from scheduler.model.errors import OwnerOverloaded
 from scheduler.model.events import CancelJob, SetSetting, SubmitJob
 from scheduler.model.settings import User
 from scheduler.model.spec.script import SENT_BYTES_MAX, Script
-from tests.scheduler.home.test_home_properties import SPEC, Dispatcher
-from tests.scheduler.test_whole_cluster import replace_spec
+from tests.scheduler.cluster import replace_spec
+from tests.scheduler.home.harness import SPEC, Dispatcher
 
 BIG = replace_spec(argv=("echo", "x" * 10_000))
 LARGE_SCRIPT = replace_spec(argv=(), script=Script(text="#!/bin/sh\n" + "#" * SENT_BYTES_MAX))

@@ -14,7 +14,7 @@ from scheduler.core.records import TASKS
 from scheduler.home.dependencies import DependencyState, JobProgress, combine, evaluate
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import CancelJob, HoldJob, ReleaseJob, RequeueJob, SubmitJob, UpdateJob
-from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
+from scheduler.model.job import ArrayRange, OnLost, State
 from scheduler.model.job_id import element_id
 from scheduler.model.messages import BATCH_MAX, Admitted, Ended, WatchedJobStatus
 from scheduler.model.ranges import index_ranges
@@ -22,12 +22,9 @@ from scheduler.model.spec.queueing import After, Dependency, Queueing, Unmet, ch
 from scheduler.model.task import AllocationId, Result
 from scheduler.model.timeline import ZERO_UNIX_S
 from sim.faults.plan import FaultKinds
-from tests.scheduler.home.test_home_properties import Dispatcher
-from tests.scheduler.test_whole_cluster import SPEC as SLOW_TO_STOP
-from tests.scheduler.test_whole_cluster import Cluster
-
-SPEC = msgspec.structs.replace(SLOW_TO_STOP, stop_grace_s=0.0)
-"""A simulated task uses its whole grace period, for which its dependents would wait."""
+from tests.scheduler.cluster import Cluster
+from tests.scheduler.home.dependent_jobs import SPEC, depending, state
+from tests.scheduler.home.harness import Dispatcher
 
 BEGUN = JobProgress(begun_s=0.0)
 OK = JobProgress(True, 0.0, True, True)
@@ -80,15 +77,6 @@ def test_index_ranges_cover_exactly_the_indices(indices: set[int]) -> None:
     ranges = list(index_ranges(sorted(indices)))
     assert {index for first, last in ranges for index in range(first, last + 1)} == indices
     assert all(later[0] > earlier[1] + 1 for earlier, later in itertools.pairwise(ranges))
-
-
-def depending(kind: After, *jobs: int, spec: JobSpec = SPEC, **queueing: object) -> JobSpec:
-    after = tuple(Dependency(kind=kind, job=job) for job in jobs)
-    return msgspec.structs.replace(spec, queueing=Queueing(after=after, **queueing))
-
-
-def state(cluster: Cluster, job: int) -> State:
-    return cluster.agent(f"n{job % 1000}").job_state(job)
 
 
 def summary(cluster: Cluster, job: int) -> str:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from scheduler.model.events import CancelJob
 from scheduler.model.job import ArrayRange, State
 from scheduler.model.spec.queueing import After, Dependency, Queueing
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 
 @pytest.mark.parametrize("home", ["n1", "n2"])

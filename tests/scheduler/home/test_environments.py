@@ -18,7 +18,7 @@ from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec_size import COMMAND_BYTES_MAX, STRING_BYTES_MAX, STRING_OVERHEAD_BYTES
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.validate import validate
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 HELD = replace(SPEC, queueing=Queueing(hold=True))
 VARIABLES = st.lists(st.tuples(st.sampled_from("abcde"), st.sampled_from("xy"))).map(tuple)

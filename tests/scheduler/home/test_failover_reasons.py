@@ -14,7 +14,8 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.placement.requirements import FAILOVER_LABEL
-from tests.scheduler.home.test_home_properties import CAPACITY, Dispatcher
+from tests.scheduler.home.harness import CAPACITY, Dispatcher
+from tests.scheduler.home.own_task import home_with_own_task
 
 
 def fail_over(home: Dispatcher, node: str) -> None:
@@ -26,15 +27,6 @@ def refuse(home: Dispatcher, node: str, job: int, cause: str = NODE_RESTARTED) -
     """Deliver a refusal that contains epochs, and return the resulting events."""
     (message,) = encode([Refused(job, ((0, 1),), cause, 1798281811, 1798281959)])
     return [(notice.kind, notice.node, notice.text) for notice in home.handle(MessagesReceived(node, message)).notices]
-
-
-def home_with_own_task(on_lost: OnLost) -> tuple[Dispatcher, int]:
-    """Return a home node that has assigned a job's task to itself, and the job's ID."""
-    home = Dispatcher(is_failover_agent=True)
-    home.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
-    job = home.submit(on_lost=on_lost, constraints=(Constraint("node", Operator.IN, ("n9",)),))
-    assert home.requested_attempts()[-1][0] == "n9"
-    return home, job
 
 
 def test_failover_agent_reports_that_the_node_of_a_lost_task_failed():

@@ -12,7 +12,7 @@ from scheduler.home.failure_streaks import FailureStreaks
 from scheduler.model.job import ArrayRange
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 
 def start_array(nodes, elements, fails_on):

@@ -8,7 +8,7 @@ from scheduler.model.job import State
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
 from scheduler.model.task import AllocationId, Result
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 
 def attempts_after(exits: list[tuple[int, int]], backoff_s: float = 0.0) -> list[tuple[int, State]]:

@@ -17,8 +17,8 @@ from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId
-from tests.scheduler.executor.test_conditions import HealthCheckCluster
-from tests.scheduler.test_whole_cluster import SPEC
+from tests.scheduler.cluster import SPEC
+from tests.scheduler.executor.health_check_cluster import HealthCheckCluster
 
 STEP_S = 0.05
 SERVICE = msgspec.structs.replace(SPEC, kind=JobKind.SERVICE, stop_grace_s=1.0)

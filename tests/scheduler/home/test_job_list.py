@@ -6,20 +6,12 @@ import pytest
 
 from scheduler import job_list
 from scheduler.job_list import JobFilter, ShownTasks
-from scheduler.model.events import CancelJob, SubmitJob
-from scheduler.model.job import ArrayRange, JobSpec, State
+from scheduler.model.events import CancelJob
+from scheduler.model.job import ArrayRange, State
 from scheduler.model.resources import Resources
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.test_whole_cluster import SPEC, Cluster, replace_spec
-
-
-def submit(cluster: Cluster, spec: JobSpec = SPEC) -> int:
-    """Submit a job at n1 with n1's current wall-clock time."""
-    host = cluster.world.hosts["n1"]
-    ids = []
-    host.request(SubmitJob("user", spec, host.unix()), ids.append)
-    cluster.run(0.1)
-    return ids[0]
+from tests.scheduler.cluster import Cluster, replace_spec
+from tests.scheduler.home.submissions import submit
 
 
 def test_pagination_returns_every_job_once_in_both_orders() -> None:

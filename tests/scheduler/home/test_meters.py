@@ -22,7 +22,8 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
 from sim.faults.host import Host
-from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+from tests.scheduler.cluster import MIB, Cluster
+from tests.scheduler.home.submissions import request, sized
 
 CHANGES = ("_run_container", "_amend_container", "_freeze_container", "_resume", "_end_container")
 
@@ -56,15 +57,6 @@ class Truth:
             for id_, container in host.containers.items():
                 if container.running and not container.frozen:
                     self.core_s[id_.job] += length_s * container.allocation.spec.request.cpu_milli / 1000
-
-
-def sized(cpu_milli: int, **fields: object):
-    return replace(SPEC, request=Resources(cpu_milli, 64 * MIB), stop_grace_s=0.5, **fields)
-
-
-def request(cluster: Cluster, node: str, event) -> None:
-    cluster.world.hosts[node].request(event, lambda _: None)
-    cluster.run(1.5)
 
 
 def set_suspended(cluster: Cluster, suspended: bool, chosen=lambda _: True) -> None:

@@ -16,9 +16,9 @@ from scheduler.model.messages import DirectiveDeclined, PlaceGang, PlaceTasks
 from scheduler.model.settings import Partition
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
-from tests.scheduler.home.test_dependencies import depending, state
-from tests.scheduler.home.test_home_properties import Dispatcher
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.home.dependent_jobs import depending, state
+from tests.scheduler.home.harness import Dispatcher
 
 LONG = 10_000.0
 HELD = replace(SPEC, queueing=Queueing(hold=True))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from scheduler.model.job import ArrayRange
 from scheduler.model.messages import Admit, Refused
 from scheduler.model.resources import Resources
-from tests.scheduler.home.test_home_properties import Dispatcher
+from tests.scheduler.home.harness import Dispatcher
 
 
 def test_one_refusal_of_many_tasks_delays_none_of_them() -> None:

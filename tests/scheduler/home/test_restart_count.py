@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scheduler.model.events import RequeueJob, SetAccepting
-from tests.scheduler.test_whole_cluster import Cluster
+from tests.scheduler.cluster import Cluster
 
 
 def test_refused_attempt_is_not_a_restart() -> None:

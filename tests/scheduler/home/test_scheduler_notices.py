@@ -13,9 +13,9 @@ from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.notice import Notice
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.executor.test_conditions import HealthCheckCluster, checked_spec
-from tests.scheduler.services.test_services import ServiceCluster
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.executor.health_check_cluster import HealthCheckCluster, checked_spec
+from tests.scheduler.services.service_cluster import ServiceCluster
 
 RecordedNotices = list[tuple[str, Notice]]
 

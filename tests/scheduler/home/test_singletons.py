@@ -9,8 +9,8 @@ from scheduler.model.job import State
 from scheduler.model.messages import SingletonQuery, SingletonResponse
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.spec.script import Script
-from tests.scheduler.home.test_home_properties import Dispatcher
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.home.harness import Dispatcher
 
 SINGLETON = msgspec.structs.replace(SPEC, name="nightly", queueing=Queueing(singleton=True))
 

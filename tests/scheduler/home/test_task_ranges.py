@@ -31,7 +31,7 @@ from scheduler.model.task_range import (
 from scheduler.placement.image_locality import image_prefixes
 from sim.faults.plan import SHORT, FaultKinds, draw_plan
 from sim.faults.world import World, format_world, run_world
-from tests.scheduler.test_whole_cluster import SPEC, Cluster, plan
+from tests.scheduler.cluster import SPEC, Cluster, plan
 
 FAULTS = FaultKinds(
     ranges=True, loss=True, duplicates=True, delays=True, partitions=True, agent_crashes=True, host_crashes=True,

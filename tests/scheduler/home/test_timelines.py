@@ -40,8 +40,8 @@ from scheduler.model.timeline import (
     is_responsible_for,
     timeline_of,
 )
-from tests.scheduler.executor.test_executor_properties import Node, spec
-from tests.scheduler.home.test_home_properties import Dispatcher
+from tests.scheduler.executor.harness import Node, spec
+from tests.scheduler.home.harness import Dispatcher
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,11 @@ from scheduler.model.messages import Admitted, Ended, PendingJob, PlaceTasks, St
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
-from tests.scheduler.executor.test_executor_properties import CAPACITY as NODE_CAPACITY
-from tests.scheduler.executor.test_executor_properties import ID, Node, spec
-from tests.scheduler.home.test_home_properties import CAPACITY, Dispatcher
-from tests.scheduler.test_whole_cluster import Cluster, replace_spec
+from tests.scheduler.cluster import Cluster, replace_spec
+from tests.scheduler.executor.harness import CAPACITY as NODE_CAPACITY
+from tests.scheduler.executor.harness import ID, Node, spec
+from tests.scheduler.home.clock_offsets import computed_offset
+from tests.scheduler.home.harness import CAPACITY, Dispatcher
 
 IMAGE_UNAVAILABLE = Result(error="image busybox: no node that answers has it", unfit=True)
 
@@ -186,21 +187,6 @@ def test_node_reports_task_setup_error_temporarily():
 
 
 # --- Clocks
-
-
-def computed_offset(mine: tuple[int, float], *others: tuple[int, float]) -> int:
-    """Return the clock offset that a node computes for itself.
-
-    Each argument is a node's number and the seconds by which its clock is ahead of the true time.
-    """
-    check = ClockCheck(mine[0], grace_s=10.0)
-    for now in (90.0, 95.0, 111.0):
-        check.measure(now, 1e9 + now + mine[1])
-        for number, ahead_s in others:
-            reported = Report(f"n{number}", number, 1, 1, CAPACITY, CAPACITY, unix_s=int(1e9 + now + ahead_s))
-            check.on_report(now, reported)
-    check.measure(112.0, 1e9 + 112.0 + mine[1])
-    return check.offset_s
 
 
 def test_clock_that_differs_from_majority_is_wrong():

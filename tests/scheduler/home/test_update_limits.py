@@ -9,8 +9,8 @@ from scheduler.model.events import CancelJob, HoldJob, ReleaseJob, RequeueJob, S
 from scheduler.model.job import JobKind
 from scheduler.model.settings import Account, Partition, Qos, User
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.home.test_meters import request, sized
-from tests.scheduler.test_whole_cluster import Cluster
+from tests.scheduler.cluster import Cluster
+from tests.scheduler.home.submissions import request, sized
 
 
 @pytest.mark.parametrize("kind", list(JobKind))

@@ -20,8 +20,8 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId
-from tests.scheduler.executor.test_executor_properties import Node, spec
-from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+from tests.scheduler.cluster import MIB, SPEC, Cluster
+from tests.scheduler.executor.harness import Node, spec
 
 LONG = 10_000.0
 

@@ -13,7 +13,7 @@ from scheduler.model.spec.placement import Placement
 from scheduler.model.volume_jobs import pinned_node
 from scheduler.placement.requirements import FAILOVER_LABEL
 from sim.faults.plan import VOLUME
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 JOB = replace(SPEC, files=VOLUME)
 

@@ -17,7 +17,7 @@ from scheduler.model.events import BeginTimeline, SubmitJob
 from scheduler.model.job import ArrayRange
 from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX, element_id, home_number, make_job_id, split_job_id
 from scheduler.model.timeline import LONG_IDS, SHORT_IDS, ZERO_UNIX_S, first_sequence
-from tests.scheduler.executor.test_executor_properties import Node, spec
+from tests.scheduler.executor.harness import Node, spec
 
 SHORT = st.integers(1, SHORT_NUMBER_MAX)
 LONG = st.integers(SHORT_NUMBER_MAX + 1, NODE_NUMBER_MAX)

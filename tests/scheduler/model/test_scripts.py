@@ -19,7 +19,7 @@ from scheduler.model.spec.user import HostUser
 from scheduler.model.task import Result
 from scheduler.model.validate import validate
 from scheduler.placement.requirements import describe_missing, requirements
-from tests.scheduler.home.test_home_properties import CAPACITY, Dispatcher
+from tests.scheduler.home.harness import CAPACITY, Dispatcher
 
 ANA = HostUser(name="ana", uid=1001, gid=1001, groups=(1001, 27), home="/home/ana")
 TEXT = "#!/bin/sh\ntrue\n"

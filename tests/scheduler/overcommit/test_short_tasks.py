@@ -6,7 +6,7 @@ from scheduler.model.events import ResourcesMeasured, TaskUse
 from scheduler.model.resources import Resources
 from scheduler.overcommit.demand import demands
 from scheduler.overcommit.node import Claim, Use
-from tests.scheduler.executor.test_resource_pressure import CAPACITY, GIB, Node
+from tests.scheduler.executor.pressure_harness import CAPACITY, GIB, Node
 
 
 def is_halted(node, tasks, total_milli):

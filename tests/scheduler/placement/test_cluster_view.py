@@ -12,31 +12,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from scheduler.model.gossip import OverflowLabels
 from scheduler.model.job import Constraint, Operator
-from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
+from tests.scheduler.placement.views import report, view_of
 
 NAMES = ["n1", "n2", "n3", "n4"]
-CAPACITY = Resources(1000, 1000)
-NOTHING = Resources()
-
-
-def report(name: str, sequence: int, committed: Resources = NOTHING, **overrides: object) -> Report:
-    """Build a node report with the default capacity."""
-    fields: dict[str, object] = {"capacity": CAPACITY, "allocatable": CAPACITY, **overrides}
-    return Report(node=name, number=int(name[1:]), boot_epoch=1, sequence=sequence, committed=committed, **fields)
-
-
-def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
-    """Build n1's view of a cluster in which all reporting nodes are alive."""
-    view = ClusterView("n1", 1, POLICIES[policy], 5)
-    for report in reports:
-        view.set_membership(report.node, Membership.ALIVE, report.number)
-        view.update_report(report)
-    return view
 
 
 class ClusterViewMachine(RuleBasedStateMachine):

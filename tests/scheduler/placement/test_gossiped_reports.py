@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from scheduler.model.report import ExpectedRelease, PreemptibleCapacity
 from scheduler.model.resources import Resources
-from tests.scheduler.placement.test_cluster_view import CAPACITY, report, view_of
+from tests.scheduler.placement.views import CAPACITY, report, view_of
 
 TASK = Resources(300, 300)
 BUSY = report(

@@ -18,7 +18,7 @@ from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
 from scheduler.queue.rank import rank
 from scheduler.queue.releases import ReleaseEstimates
-from tests.scheduler.placement.test_cluster_view import CAPACITY, report, view_of
+from tests.scheduler.placement.views import CAPACITY, report, view_of
 from tests.scheduler.queue.mixed_site import on_nodes
 
 RULES = (

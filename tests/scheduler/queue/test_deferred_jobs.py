@@ -9,7 +9,7 @@ import pytest
 from scheduler.model.events import SetAccepting
 from scheduler.model.settings import Reservation
 from tests.scheduler.queue.mixed_site import BEGIN_S, MixedSite, Submission, job, on_nodes
-from tests.scheduler.queue.test_heads import OWNERS
+from tests.scheduler.queue.tiered_cluster import OWNERS
 
 WIDE = Submission(1, job("wide", 4, 100, on_nodes("e1", "e2"), nodes=2), 100, "ben")
 

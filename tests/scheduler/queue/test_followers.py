@@ -8,8 +8,8 @@ from scheduler.model.actions import StopContainer
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence
 from scheduler.model.spec.queueing import Queueing
-from tests.scheduler.executor.test_freezing import set_setting, spec, states
-from tests.scheduler.executor.test_preemption_notices import NOTICE_S, SCRIPT, GuestCluster
+from tests.scheduler.executor.freezing_cluster import set_setting, spec, states
+from tests.scheduler.executor.guest_cluster import NOTICE_S, SCRIPT, GuestCluster
 
 QUARTER = Resources(250, 16 << 20)
 

@@ -12,8 +12,8 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.script import Script
 from scheduler.placement.requirements import requirements
-from tests.scheduler.queue.test_preemption import set_setting
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
+from tests.scheduler.queue.tiered_cluster import set_setting
 
 LICENSED = replace(SPEC, queueing=Queueing(licences={"solver": 1}))
 

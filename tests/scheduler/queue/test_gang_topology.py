@@ -14,7 +14,7 @@ from scheduler.model.events import CancelJob, ResourcesMeasured
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 RACKS = {"n1": "a", "n2": "b", "n3": "a", "n4": "b", "n5": "b", "n6": "c"}
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from scheduler.model.settings import Account, Licence, Partition, Preemption, PreemptMode, Qos, User
+from scheduler.model.settings import Account, Licence, Preemption, PreemptMode, Qos, User
 from tests.scheduler.queue.mixed_site import (
     NODES,
     SELECTORS,
@@ -20,12 +20,9 @@ from tests.scheduler.queue.mixed_site import (
     selection,
     settings_for,
 )
+from tests.scheduler.queue.tiered_cluster import OWNERS
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
-OWNERS = {
-    "partition/owner": Partition(tier=5),
-    "preemption/default": Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0),
-}
 
 
 def stream(rng: Random, until_s: float, **options: Any) -> list[Submission]:

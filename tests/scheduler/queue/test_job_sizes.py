@@ -29,8 +29,8 @@ from scheduler.placement.components import assign_nodes
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import ACCOUNTING, LIMITS, TIME, requirements
 from sim.faults.world import World
-from tests.scheduler.queue.test_rule_matrix import SHAPES, TASK, RuleCluster, queued
-from tests.scheduler.test_whole_cluster import MIB, plan
+from tests.scheduler.cluster import MIB, plan
+from tests.scheduler.queue.rule_cluster import SHAPES, TASK, RuleCluster, queued
 
 CAPACITIES = (Resources(4000, 1024 * MIB), Resources(4000, 1024 * MIB), Resources(1000, 1024 * MIB, (("gpu", 2),)))
 ON_GPU = GangComponent(cpu_milli=1000, memory_bytes=64 * MIB, extra={"gpu": 1})

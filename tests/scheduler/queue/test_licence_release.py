@@ -6,7 +6,7 @@ from scheduler.model.events import MemberUp, SetSetting
 from scheduler.model.messages import QuotaUsage, SyncDone
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence
-from tests.scheduler.queue.test_queue_leader_protocol import LeaderHarness, placements_in
+from tests.scheduler.queue.leader_harness import LeaderHarness, placements_in
 
 TOOL = "licence/tool"
 ONE = Resources(0, 0, (("tasks", 1),))

@@ -7,7 +7,6 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-import msgspec
 import pytest
 
 from scheduler.model.actions import StopContainer
@@ -15,47 +14,15 @@ from scheduler.model.events import ContainerStarted, MemberDown, MemberUp, SetSe
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.messages import Item, Preempt, PreemptResponse, PreemptTasks
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, Partition, Preemption, PreemptMode
+from scheduler.model.settings import Partition, Preemption, PreemptMode
 from scheduler.model.spec.gang import Gang
-from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId, Result
 from sim.faults.plan import FaultKinds, draw_plan
 from sim.faults.world import format_world, run_world
-from tests.scheduler.queue.test_queue_leader_protocol import Worker
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.queue.leader_harness import Worker
+from tests.scheduler.queue.tiered_cluster import MIB, WHOLE, running, spec, task, tiered_cluster
 
-MIB = 1 << 20
-WHOLE = Resources(1000, 64 * MIB)
 PREEMPTING = Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0)
-
-
-def set_setting(cluster: Cluster, name: str, value: AnySetting) -> None:
-    host = cluster.world.hosts["n1"]
-    host.request(SetSetting(name, value, host.unix()), lambda _: None)
-    cluster.run(0.2)
-
-
-def tiered_cluster(nodes: int = 2, **policy: object) -> Cluster:
-    cluster = Cluster(nodes=nodes, run_mean_s=1e6)
-    set_setting(cluster, "partition/high", Partition(tier=10))
-    set_setting(cluster, "partition/higher", Partition(tier=20))
-    set_setting(cluster, "preemption/default", Preemption(**{"mode": PreemptMode.REQUEUE, "run_min_s": 0.0, **policy}))
-    cluster.run(15)
-    return cluster
-
-
-def spec(partition: str = "", **fields: object) -> JobSpec:
-    return msgspec.structs.replace(
-        SPEC, **{"request": WHOLE, "stop_grace_s": 1.0, "queueing": Queueing(partition=partition), **fields}
-    )
-
-
-def task(cluster: Cluster, job: int, index: int = 0):
-    return cluster.agent(f"n{job % 1000}").job(job).tasks[index]
-
-
-def running(cluster: Cluster, jobs: list[int]) -> list[int]:
-    return [job for job in jobs if task(cluster, job).state is State.RUNNING]
 
 
 def test_higher_tier_preempts_only_needed_tasks_youngest_first() -> None:

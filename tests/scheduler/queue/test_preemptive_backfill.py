@@ -6,7 +6,7 @@ import pytest
 
 from scheduler.model.settings import Account, Preemption, PreemptMode, Qos, User
 from tests.scheduler.queue.mixed_site import MixedSite, Submission, job, on_nodes
-from tests.scheduler.queue.test_heads import OWNERS
+from tests.scheduler.queue.tiered_cluster import OWNERS
 
 BY_QOS = {
     "qos/low": Qos(),

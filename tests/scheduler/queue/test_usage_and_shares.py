@@ -30,9 +30,9 @@ from scheduler.queue.scopes import Scope
 from scheduler.settings.store import ClusterSettings
 from sim.faults.plan import draw_plan
 from sim.faults.world import World
-from tests.scheduler.home.test_home_properties import Dispatcher
+from tests.scheduler.cluster import MIB, SPEC, Cluster
+from tests.scheduler.home.harness import Dispatcher
 from tests.scheduler.parts import make_shared
-from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
 jobs = st.tuples(st.integers(-5, 5), st.floats(0, 1e6), st.floats(0, 1))
 weights = st.builds(Ranking, priority_s=st.floats(0, 1e5), share_s=st.floats(0, 1e6))

@@ -10,8 +10,8 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId, Result
 from scheduler.queue.yielding import SLOW_S, TURN_S
-from tests.scheduler.queue.test_preemption import MIB, running, set_setting, spec, task
-from tests.scheduler.test_whole_cluster import Cluster
+from tests.scheduler.cluster import Cluster
+from tests.scheduler.queue.tiered_cluster import MIB, running, set_setting, spec, task
 
 
 class Pools(Cluster):

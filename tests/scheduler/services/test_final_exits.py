@@ -10,7 +10,7 @@ from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import ROOT_TARGET, Files, Volume
 from scheduler.model.spec.life import Life
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
-from tests.scheduler.services.test_services import ServiceCluster, exit_all, running, version
+from tests.scheduler.services.service_cluster import ServiceCluster, exit_all, running, version
 
 BASE = replace(version(1), life=Life(), constraints=(Constraint("node", Operator.IN, ("n2",)),))
 NO_RESTART = replace(BASE, deploy=Deploy(no_restart=True))

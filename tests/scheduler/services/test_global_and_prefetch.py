@@ -17,7 +17,7 @@ from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.placement import Placement
 from scheduler.placement import image_locality
 from scheduler.services.instances import SETTLE_MAX_S
-from tests.scheduler.services.test_services import KEY, ServiceCluster, version
+from tests.scheduler.services.service_cluster import KEY, ServiceCluster, version
 
 
 def test_service_obeys_limit_of_two_instances_per_node():

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.spec.files import Files, Volume
-from tests.scheduler.services.test_services import ServiceCluster, running, version
+from tests.scheduler.services.service_cluster import ServiceCluster, running, version
 
 
 def writer(number: int) -> JobSpec:

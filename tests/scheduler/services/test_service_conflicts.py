@@ -10,7 +10,7 @@ from scheduler.model.events import PinServiceAddress, ResourcesMeasured
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.networking import Networking, Publish
-from tests.scheduler.services.test_services import KEY, ServiceCluster, running, version
+from tests.scheduler.services.service_cluster import KEY, ServiceCluster, running, version
 
 
 def test_service_address_choice_is_replicated_and_survives_updates() -> None:

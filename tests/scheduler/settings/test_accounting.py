@@ -17,14 +17,8 @@ from scheduler.queue.fair_share import FairShare
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.settings.associations import qos_tier
 from scheduler.settings.store import ClusterSettings
-from tests.scheduler.queue.test_rule_matrix import LAB, TASK, RuleCluster, queued
-
-GPU_TASK = replace(TASK, request=TASK.request + Resources(extra=(("gpu", 1),)))
-
-
-def waits_for(cluster: RuleCluster, job: int) -> str:
-    cluster.run(2)
-    return next(summary.why for summary in cluster.agent(f"n{job % 1000}").jobs() if summary.id == job)
+from tests.scheduler.queue.rule_cluster import LAB, TASK, RuleCluster, queued
+from tests.scheduler.settings.accounting_jobs import GPU_TASK, waits_for
 
 
 def check(cluster: RuleCluster, spec: JobSpec, owner: str = "user") -> JobSpec:

@@ -26,7 +26,7 @@ from scheduler.model.settings import (
 )
 from scheduler.model.spec.queueing import Queueing
 from scheduler.settings.store import ClusterSettings
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 NOW = 1_700_000_000.0
 NAMES = ("licence/a", "licence/b", "user/ana")

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Inherited, Queueing
-from tests.scheduler.settings.test_user_bounds import JOB, rules_with
+from tests.scheduler.settings.sample_rules import JOB, rules_with
 
 IN_OLD = replace(JOB, queueing=Queueing(partition="old"))
 

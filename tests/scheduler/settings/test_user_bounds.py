@@ -5,10 +5,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from scheduler.core.clock import WallClock
-from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperatorRequired
-from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job import JobKind
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Account, Allowed, Association, Partition, Policy, Qos, User
@@ -16,12 +14,9 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.queueing import Queueing
 from scheduler.settings import user_bounds
-from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import exceeded_quotas, quota_demands, units_within
-from scheduler.settings.store import ClusterSettings
+from tests.scheduler.settings.sample_rules import GIB, JOB, rules_with
 
-GIB = 1 << 30
-JOB = JobSpec(name="job", argv=("true",), request=Resources(1000, GIB), time_limit_s=60.0)
 SERVICE = replace(JOB, kind=JobKind.SERVICE, time_limit_s=None)
 HOLD_NOTHING = """
     name image env env-file constraint network reuse oom-group swappiness cpu-period memory-nodes net-class
@@ -33,16 +28,6 @@ HOLD_NOTHING = """
     dependency begin hold kill-on-invalid-dep job-label near apart prefer-near prefer-apart per-node spread
     prefer-spread notify mail-user mail-type chdir output error input open-mode rate-in rate-out disk-limit cores
     restart-backoff restart-backoff-max resume api-access"""
-
-
-def rules_with(**named) -> JobPolicy:
-    settings = ClusterSettings()
-    entries = [
-        settings.new_entry(name.replace("__", "/").replace("_", ":"), setting, 1, 0.0)
-        for name, setting in named.items()
-    ]
-    settings.merge(entries, 0.0)
-    return JobPolicy(SchedulerConfig(), settings, WallClock())
 
 
 def test_manual_names_the_bound_of_every_option_that_holds_something():

@@ -15,7 +15,7 @@ from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.site import Site, is_site_job
 from scheduler.model.task import AllocationId
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.cluster import SPEC, Cluster
 
 MIB = 1 << 20
 NODE = Resources(1000, 1024 * MIB)

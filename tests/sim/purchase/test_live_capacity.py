@@ -12,7 +12,7 @@ from sim.purchase.live import batch_capacity, service_replicas, service_trend, u
 from sim.replay.workload import DAY_S
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
-from tests.sim.planning.test_what_if import Cluster
+from tests.sim.planning.live_cluster import Cluster
 
 
 def test_running_services_reduce_the_capacity_for_batch_jobs() -> None:

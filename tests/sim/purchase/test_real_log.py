@@ -8,18 +8,18 @@ import pytest
 
 import sim
 from node.cli.sim.scenario_files import read_scenario
-from tests.sim import test_replay_published as published
+from tests.sim import published_logs
 
 JOBS = 350
 HOUR_S = 3600
 
-pytestmark = [published.pytestmark, pytest.mark.slow]
+pytestmark = [published_logs.needs_trace, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module", params=[4_000, 16_000])
 def window(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("window")
-    lines = gzip.decompress(published.TRACE.read_bytes()).splitlines(keepends=True)
+    lines = gzip.decompress(published_logs.TRACE.read_bytes()).splitlines(keepends=True)
     rows = [line for line in lines if line.strip()[:1].isdigit()]
     (directory / "log.swf").write_bytes(b"".join(rows[request.param : request.param + JOBS]))
     (directory / "cluster.toml").write_text('[[node]]\nname = "old"\ncount = 25\ncpu = 4\nmemory = "64G"\n')

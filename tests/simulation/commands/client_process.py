@@ -6,6 +6,7 @@ import os
 import pkgutil
 import pwd
 import select
+import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -91,6 +92,7 @@ def run_command(
         ),
         patch.dict(os.environ, environment, clear=True),
         chdir(account.pw_dir),
+        _restored_signal_handlers(),
         _redirected(0, "sys.stdin", stdin),
         _redirected(1, "sys.stdout") as stdout,
         _redirected(2, "sys.stderr") as stderr,
@@ -112,6 +114,18 @@ def _reset_global_state() -> None:
     TERMINAL.__init__()
     for function in import_commands():
         function.cache_clear()
+
+
+@contextmanager
+def _restored_signal_handlers() -> Iterator[None]:
+    """Undo a command's changes to signal handlers. The subprocesses of later tests would inherit ignored signals."""
+    handlers = {number: signal.getsignal(number) for number in signal.Signals}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            if signal.getsignal(number) != handler:
+                signal.signal(number, handler)
 
 
 @contextmanager

@@ -2,27 +2,12 @@
 
 import pytest
 
-from node.api.framework.routes import Route
 from node.api.jobs import job_actions
 from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.api_requests import HELD, listed, record_requests, request, submit
 from tests.simulation.commands.shell import with_shell
-from tests.simulation.commands.test_complete_lists import HELD, listed, request, submit
 
 HOSTS = [HostSpec(), HostSpec(cpus=2), HostSpec(cpus=8)]
-
-
-def record_requests(monkeypatch):
-    """Return a list that receives the method and path of each request of a client."""
-    requests = []
-    handle = Route.handle
-
-    def record(route, context, handler):
-        if not context.forwarded:
-            requests.append(f"{context.request.method} {context.request.scope['path']}")
-        return handle(route, context, handler)
-
-    monkeypatch.setattr(Route, "handle", record)
-    return requests
 
 
 def act(shell, action, *jobs, **options):

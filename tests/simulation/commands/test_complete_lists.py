@@ -2,27 +2,9 @@
 
 import pytest
 
-from node.containers.runtime.steps import JobStep, TaskSteps
-from tests.simulation.cluster import IMAGE, HostSpec
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.api_requests import HELD, SMALL, listed, record_failed_step, request, submit
 from tests.simulation.commands.shell import with_shell
-
-SMALL = {"argv": ["sleep", "900"], "image": IMAGE, "cpu_milli": 10, "memory_bytes": 16 << 20}
-HELD = {**SMALL, "queueing": {"hold": True}}
-STEP_READER = "node.containers.allocations.task_logs.log_reading.LogReader._steps"
-
-
-def request(shell, method, path, body=None, node="n1", user="ana"):
-    response = shell.call(shell.cluster.request, node, method, f"/v1/{path}", user=user, json=body)
-    assert response.is_success, response.text
-    return response.json()
-
-
-def submit(shell, *jobs, **options):
-    return request(shell, "POST", "jobs", list(jobs), **options)["ids"]
-
-
-def listed(shell, command="squeue -h -o %i"):
-    return sorted(map(int, shell.output(command).split()))
 
 
 @with_shell
@@ -68,12 +50,6 @@ def test_explanation_covers_all_tasks(shell, monkeypatch):
     assert "all tasks are placed on n1, n2" in shell.output(f"fofoca job explain {running}")
     explained = request(shell, "GET", f"jobs/{held}.0-249/explain")
     assert (explained["summary"], explained["pending_tasks"]) == ("120 cancelled, 130 pending", 130)
-
-
-def record_failed_step(monkeypatch, step_id):
-    """Give every task one step, because simulated containers do not run `srun`."""
-    steps = TaskSteps((JobStep(step_id, "solver", 1, (0,), 7, 1.0, 2.0),))
-    monkeypatch.setattr(STEP_READER, lambda *_: steps)
 
 
 @pytest.mark.slow

@@ -5,9 +5,8 @@ from node.slurm import brief_lists
 from node.slurm.output.accounting import COLUMNS
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME
 from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.api_requests import HELD, SMALL, record_failed_step, record_requests, request, submit
 from tests.simulation.commands.shell import with_shell
-from tests.simulation.commands.test_bulk_actions import record_requests
-from tests.simulation.commands.test_complete_lists import HELD, SMALL, record_failed_step, request, submit
 
 
 class BriefDocument(dict):

@@ -16,7 +16,7 @@ from scheduler.model.actions import StopContainer
 from scheduler.model.events import DiskMeasured, ResourcesMeasured, VolumeGrowth
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import Files, Volume
-from tests.scheduler.executor.test_resource_pressure import CAPACITY, GIB, Node, of_type
+from tests.scheduler.executor.pressure_harness import CAPACITY, GIB, Node, of_type
 from tests.waiting import until
 
 MIB = 1 << 20

@@ -1,0 +1,17 @@
+"""Build batch job submissions for tests."""
+
+from __future__ import annotations
+
+import json
+
+from node.api.schema.job_schema import read_submission
+from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import SBATCH
+from scheduler.model.job import JobSpec
+
+
+def submitted(options: str) -> JobSpec:
+    submission = Submission(text="#!/bin/sh\n", name="job", directory="/home/ana")
+    spec = read_submission(json.dumps(job_body(SBATCH.parse(options.split()).values, submission)).encode())
+    assert isinstance(spec, JobSpec)
+    return spec
