@@ -340,7 +340,7 @@ def fill(score, order):
 for name, score in scores.items():
     filled = [fill(score, np.array(order, float)) for order in data["fill"]]
     print(json.dumps([name, np.mean([grow(score, np.array(order, float)) for order in data["grow"]]),
-                      np.mean([each[0] for each in filled]), np.mean([each[1] for each in filled])]), flush=True)
+                      np.mean([row[0] for row in filled]), np.mean([row[1] for row in filled])]), flush=True)
 """
 
 

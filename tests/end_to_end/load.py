@@ -27,11 +27,11 @@ def ask(node):
             bad.append(f"{step}: {node}: {error!r}")
         time.sleep(0.03)
 threads = [threading.Thread(target=ask, args=(node,)) for node in sys.argv[1:]]
-[each.start() for each in threads]
+[thread.start() for thread in threads]
 print("asking", flush=True)
 sys.stdin.read()
 over.set()
-[each.join() for each in threads]
+[thread.join() for thread in threads]
 print(json.dumps({"bad": bad, "seen": sorted({text for _, text in seen}), "statuses": sorted({s for s, _ in seen}),
                   "count": seen.total()}))
 """

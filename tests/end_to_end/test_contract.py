@@ -351,8 +351,8 @@ def processes_of(fofoca: CommandLine, name: str, shell_script: str = COUNT) -> l
     script = (
         "import sys, psutil; from node.lab import cleanup, status;"
         "below = cleanup.descendants(status.node_of(status.running(), sys.argv[1]).keeper_pid);"
-        "parents = {each.pid: each.info['ppid'] for each in psutil.process_iter(['ppid', 'cmdline'])"
-        " if each.pid in below and sys.argv[2] in (each.info['cmdline'] or [])[2:3]};"
+        "parents = {process.pid: process.info['ppid'] for process in psutil.process_iter(['ppid', 'cmdline'])"
+        " if process.pid in below and sys.argv[2] in (process.info['cmdline'] or [])[2:3]};"
         "print(*sorted(pid for pid, parent in parents.items() if parent not in parents))"
     )
     done = subprocess.run(

@@ -24,8 +24,8 @@ def work():
     kept.append(bytearray(10_000))
     all_run.wait()
 threads = [threading.Thread(target=work) for _ in range(4)]
-[each.start() for each in threads]
-[each.join() for each in threads]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
 libc = ctypes.CDLL(None)
 libc.malloc_info(0, ctypes.c_void_p.in_dll(libc, "stdout"))
 libc.fflush(None)

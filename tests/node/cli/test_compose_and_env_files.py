@@ -357,11 +357,18 @@ def test_env_files_interpolate_variables_like_compose(
     }  # fmt: skip
 
 
-@pytest.mark.parametrize(("asked", "names"), [("", ["db"]), ("debug", ["db", "shell"]), ("*", ["db", "shell", "test"])])
+@pytest.mark.parametrize(
+    ("profiles", "names"), [("", ["db"]), ("debug", ["db", "shell"]), ("*", ["db", "shell", "test"])]
+)
 def test_profile_services_deploy_only_when_profile_is_active(
-    fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, asked: str, names: list[str]
+    fofoca: Callable[..., Any],
+    agent: Any,
+    folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    profiles: str,
+    names: list[str],
 ) -> None:
-    monkeypatch.setenv("COMPOSE_PROFILES", asked)
+    monkeypatch.setenv("COMPOSE_PROFILES", profiles)
     (folder / "compose.yaml").write_text(
         "services: {db: {image: x}, shell: {image: x, profiles: [debug, it]}, test: {image: x, profiles: [ci]}}"
     )

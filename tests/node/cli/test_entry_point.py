@@ -168,9 +168,9 @@ def test_progress_is_printed_once_without_terminal(capsys: pytest.CaptureFixture
     assert said + capsys.readouterr().err == "making 3 nodes ...\n"
 
 
-@pytest.mark.parametrize("asked", ["version", "--version"])
-def test_version_matches_running_code(fofoca: Callable[..., Any], asked: str) -> None:
-    result = fofoca(asked)
+@pytest.mark.parametrize("argument", ["version", "--version"])
+def test_version_matches_running_code(fofoca: Callable[..., Any], argument: str) -> None:
+    result = fofoca(argument)
     assert (result.code, result.out) == (0, f"fofoca {version()}\n")
 
 

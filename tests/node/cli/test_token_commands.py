@@ -46,7 +46,7 @@ def test_token_can_be_revoked_by_value_and_is_never_echoed(
     path = f"/v1/tokens/{id_of(token)}"
     agent.prepare("DELETE", path, ApiProblem(401, {"detail": "the token has expired"}), TOKEN)
     assert fofoca("token", "revoke", token).code == 0
-    assert [asked[:2] for asked in agent.requests[-2:]] == [("DELETE", path)] * 2
+    assert [request[:2] for request in agent.requests[-2:]] == [("DELETE", path)] * 2
     for args in (("token", "revoke", token[:30]), ("job", token), ("token", token), (token,), ("wait", f"x{token}")):
         result = fofoca(*args)
         assert result.code == 2

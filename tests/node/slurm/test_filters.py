@@ -97,8 +97,10 @@ def test_filter_that_excludes_all_named_elements_cancels_nothing(
     assert ended == ["/v1/jobs/7.5-6", "/v1/jobs/7.8"]
 
 
-@pytest.mark.parametrize(("waits_for", "asked"), [("", 3), ("resources", 1)])
-def test_signal_is_retried_for_starting_job(waits_for: str, asked: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("waits_for", "request_count"), [("", 3), ("resources", 1)])
+def test_signal_is_retried_for_starting_job(
+    waits_for: str, request_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     errors = [ApiProblem(409, {"title": "nothing runs"})] * 2
     paths: list[str] = []
 
@@ -109,11 +111,13 @@ def test_signal_is_retried_for_starting_job(waits_for: str, asked: int, monkeypa
 
     monkeypatch.setattr(AgentClient, "request", fake_request)
     monkeypatch.setattr(
-        AgentClient, "jobs", lambda self, **query: [{"id": 7, "state": "pending", "asked": {}, "waits_for": waits_for}]
+        AgentClient,
+        "jobs",
+        lambda self, **query: [{"id": 7, "state": "pending", "asked": {}, "waits_for": waits_for}],
     )
     monkeypatch.setattr(scancel, "POLL_S", 0.0)
     assert scancel.main(["--signal=USR1", "7"]) == 0
-    assert paths == ["/v1/jobs/7/signal"] * asked
+    assert paths == ["/v1/jobs/7/signal"] * request_count
 
 
 def test_seff_reports_unknown_job(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -162,7 +162,7 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(msgspec.structs.replace(record, s
 
 
 def test_options_that_the_previous_release_lacks_are_gated(code):
-    script = "from scheduler.model.options import OPTIONS; print(*(each.field for each in OPTIONS))"
+    script = "from scheduler.model.options import OPTIONS; print(*(option.field for option in OPTIONS))"
     known = set(output_of(code[PREVIOUS], script, b"").decode().split())
     assert {option.field for option in OPTIONS if option.since <= PREVIOUS} == known
 

@@ -21,8 +21,8 @@ from node.base.host.preflight.host_view import HostView
 
 def looked(names):
     findings = list(check_firewall(HostView()))
-    print(*names, *(f"{each.name}={each.severity}" for each in findings))
-    return {each.name: each.fix for each in findings}
+    print(*names, *(f"{finding.name}={finding.severity}" for finding in findings))
+    return {finding.name: finding.fix for finding in findings}
 
 def load(line):
     subprocess.run(line, shell=True, check=True)
@@ -62,7 +62,7 @@ until nft list ruleset | grep -q policy; do sleep 0.05; done
 "$1" -c "
 from node.base.host.preflight.firewall import check_firewall
 from node.base.host.preflight.host_view import HostView
-print(*(f'{each.name}={each.severity}' for each in check_firewall(HostView())))"
+print(*(f'{finding.name}={finding.severity}' for finding in check_firewall(HostView())))"
 """
 
 
@@ -86,9 +86,9 @@ from node.base.host.preflight.host_view import HostView
 host = HostView()
 chain = f"type filter hook forward priority 0; policy drop; iifname {host.bridge} accept; oifname {host.bridge} accept;"
 subprocess.run(["nft", "table inet own { chain on { " + chain + " }; }"], check=True)
-(fix,) = [each.fix for each in check_firewall(host) if each.severity != "ok"]
+(fix,) = [finding.fix for finding in check_firewall(host) if finding.severity != "ok"]
 subprocess.run(fix, shell=True, check=True)
-assert all(each.severity == "ok" for each in check_firewall(HostView()))
+assert all(finding.severity == "ok" for finding in check_firewall(HostView()))
 """
     subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True, timeout=60)
 

@@ -23,7 +23,7 @@ subprocess.run('''mount --make-rprivate / && mount -t tmpfs srv /srv && mkdir /s
     mount -t tmpfs home /srv/home && mount -t tmpfs apps /srv/apps && mkdir /srv/home/ana /srv/home/bo &&
     mount -t tmpfs ana /srv/home/ana && mount --make-rshared /''', shell=True, check=True)
 staged = StagedMounts(Path("/srv/agent/mounts"))
-own = lambda: sorted(each for each in list_mount_points() if not each.startswith("/srv/agent/"))
+own = lambda: sorted(path for path in list_mount_points() if not path.startswith("/srv/agent/"))
 before = own()
 sh = lambda line, **options: subprocess.run(line, shell=True, check=True, **options)
 
@@ -83,8 +83,8 @@ def test_staged_mounts_reach_neither_other_namespaces_nor_other_containers():
 other = subprocess.Popen("exec unshare -m --propagation slave sh -c 'echo; read x'", shell=True, stdin=-1, stdout=-1)
 other.stdout.readline()
 roots = [staged.host_files(name, Path("/srv/agent"), HostMounts(["/srv"], system=True), None) for name in "abc"]
-assert not [each for each in list_mount_points(Path(f"/proc/{other.pid}/mountinfo").read_bytes()) if "mounts/" in each]
-assert not [each for each in list_mount_points() if each.count("/srv/agent") > 1]
+assert not [path for path in list_mount_points(Path(f"/proc/{other.pid}/mountinfo").read_bytes()) if "mounts/" in path]
+assert not [path for path in list_mount_points() if path.count("/srv/agent") > 1]
 for name in "abc":
     staged.release(name)
 assert sorted(list_mount_points()) == before
@@ -128,7 +128,7 @@ server = hang("/srv/apps")
 for name in ("closed", "open"):
     mounts = HostMounts([], system=True)
     root = staged.host_files(name, Path("/srv/agent"), mounts, None, remote_writable=name == "open")
-    line = next(each for each in open("/proc/self/mountinfo") if f" {root}/srv/apps " in each)
+    line = next(row for row in open("/proc/self/mountinfo") if f" {root}/srv/apps " in row)
     assert (line.split()[5][:2], "master:" in line) == (("rw", True) if name == "open" else ("ro", False)), line
     assert os.statvfs(root / "srv/home").f_flag & os.ST_RDONLY
 """)

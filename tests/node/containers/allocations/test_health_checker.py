@@ -45,7 +45,7 @@ class CheckerHarness:
         self.probe_times: list[float] = []
         self.concurrent = self.count_max = 0
 
-    async def probe(self, runtime: Runtime, container: str, address: str, asked: Health) -> str:
+    async def probe(self, runtime: Runtime, container: str, address: str, health: Health) -> str:
         self.probe_times.append(trio.current_time())
         self.concurrent += 1
         self.count_max = max(self.count_max, self.concurrent)
