@@ -191,7 +191,8 @@ def _file_entry(path: Path, name: str) -> Iterator[bytes]:
 
     with open(path, "rb", opener=lambda file, flags: os.open(file, flags | _NO_FOLLOW)) as file:
         status = os.fstat(file.fileno())
-        yield _header(name, tarfile.REGTYPE, 0o755 if status.st_mode & stat.S_IXUSR else 0o644, status.st_size)
+        mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
+        yield _header(name, tarfile.REGTYPE, mode, status.st_size)
         remaining = status.st_size
         while remaining:
             chunk = file.read(min(remaining, CHUNK_BYTES))

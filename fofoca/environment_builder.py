@@ -130,7 +130,8 @@ def main() -> None:
             named = [line for line in file if re.match(r"[\w.-]+(\[.*\])?(==| @ )", line)]
         with open(VERSIONS, "w", encoding="utf-8") as file:  # uv rejects a wheel's path or URL as a constraint.
             file.writelines(named)
-    lists = ("--requirement", REQUIREMENTS, "--constraint", CONSTRAINTS if has_hashes else VERSIONS)
+    constraints = CONSTRAINTS if has_hashes else VERSIONS
+    lists = ("--requirement", REQUIREMENTS, "--constraint", constraints)
     _run(uv, "pip", "install", "--target", target, "--compile-bytecode", *lists)
     names = os.listdir(target)
     if any(name.endswith(".pth") for name in names) and "sitecustomize.py" not in names:

@@ -188,9 +188,12 @@ def _path_as_text(value: Any) -> Any:
 
 
 def _counts(*, typed: bool) -> Callable[[Any, str], dict[str, int]]:
-    return lambda value, keyword: (
-        dict(value) if isinstance(value, Mapping) else job_syntax.parse_counts(tuple(value), keyword, typed=typed)
-    )
+    def convert(value: Any, keyword: str) -> dict[str, int]:
+        if isinstance(value, Mapping):
+            return dict(value)
+        return job_syntax.parse_counts(tuple(value), keyword, typed=typed)
+
+    return convert
 
 
 def _timestamp(value: Any, keyword: str) -> Any:

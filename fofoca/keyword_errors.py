@@ -31,7 +31,8 @@ def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
     try:
         return (yield from operation)
     except ApiProblem as problem:
-        text, field = str(problem), str(problem.document.get("field", ""))
+        text = str(problem)
+        field = str(problem.document.get("field", ""))
         path = _FIRST_FIELDS.get(field, field.partition("[")[0])
         keywords = [name for name, (own, *_) in FIELDS.items() if path == own or path.startswith(f"{own}.")]
         if len(keywords) == 1 and text.startswith(f"{field}: "):

@@ -57,15 +57,12 @@ def read_lab() -> LabAccess | None:
     directory = Path("/run") / resource_name if os.geteuid() == 0 else user_directory(resource_name)
     try:
         record = json.loads((directory / "lab.json").read_bytes())
-        nodes = tuple(
-            LabAddress(
-                f"http://{node['host']}:{node['api_port']}",
-                f"http://{node['loopback']}:{node['api_port']}" if node.get("loopback") else "",
-                node["api_socket"],
-                bool(node.get("keeper_pid")),
-            )
-            for node in record["nodes"]
-        )
-        return LabAccess(record["token"], record["runtime"], nodes)
+        nodes = []
+        for node in record["nodes"]:
+            url = f"http://{node['host']}:{node['api_port']}"
+            loopback_url = f"http://{node['loopback']}:{node['api_port']}" if node.get("loopback") else ""
+            is_on = bool(node.get("keeper_pid"))
+            nodes.append(LabAddress(url, loopback_url, node["api_socket"], is_on))
+        return LabAccess(record["token"], record["runtime"], tuple(nodes))
     except (OSError, ValueError, TypeError, KeyError):
         return None

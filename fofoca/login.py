@@ -40,7 +40,9 @@ def _read_token() -> str:
     from getpass import getpass
 
     try:
-        token = os.environ.get("FOFOCA_TOKEN") or (getpass("Token: ") if sys.stdin.isatty() else sys.stdin.readline())
+        token = os.environ.get("FOFOCA_TOKEN", "")
+        if not token:
+            token = getpass("Token: ") if sys.stdin.isatty() else sys.stdin.readline()
     except EOFError:
         token = ""
     token = token.strip()

@@ -98,7 +98,8 @@ class Operations:
         """Send a request that changes something, and issue the warnings in its response."""
         response = yield from self.cluster.call(request, repeatable=repeatable)
         is_json = request.method != "GET" and "json" in response.headers.get("content-type", "")
-        if is_json and isinstance(document := response.json(), dict):
+        document = response.json() if is_json else None
+        if isinstance(document, dict):
             for warning in document.get("warnings", ()):
                 warn_caller(with_keywords(warning))
         return response
@@ -264,7 +265,8 @@ class Operations:
             wait_s=LONG_POLL_S if follow else None,
         )
         response = yield from self._get(request)
-        position.offset, position.attempt = response.headers["x-next-offset"], int(response.headers["x-attempt"])
+        position.offset = response.headers["x-next-offset"]
+        position.attempt = int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
         if gaps := response.headers.get("x-gaps"):
             warn_caller(f"Part of the output of job {job_id} is missing: {gaps}")

@@ -45,7 +45,12 @@ class Requirements:
         from importlib import metadata
 
         versions: dict[str, str] = {}
-        pending = [line.removeprefix("./").partition("-")[0] if line.startswith("./") else line for line in self.lines]
+        pending = []
+        for line in self.lines:
+            if line.startswith("./"):  # A distribution's file name begins with the name of its package.
+                pending.append(line.removeprefix("./").partition("-")[0])
+            else:
+                pending.append(line)
         seen = set[str]()
         while pending:
             line = pending.pop()
@@ -109,7 +114,8 @@ class _Reader:
         if local and os.path.isfile(unquote(local[1])):
             line = unquote(local[1])
         if include := _INCLUDE.fullmatch(line):
-            self.read_file(base / include[4], self.result.constraints if "c" in include.groups()[:3] else target)
+            destination = self.result.constraints if "c" in include.groups()[:3] else target
+            self.read_file(base / include[4], destination)
         elif line.endswith(_DISTRIBUTIONS) and "://" not in line:
             self.result.distributions[Path(line).name] = _read(base / line, WHEEL_BYTES_MAX)
             target.append(f"./{Path(line).name}")

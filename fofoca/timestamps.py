@@ -90,7 +90,8 @@ def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
             day = datetime(*map(int, part["iso"].split("-")))  # type: ignore[arg-type]
         else:
             has_year = part["year"] is not None
-            day = datetime(2000 + int(part["year"]) if has_year else now.year, int(part["month"]), int(part["day"]))
+            year = 2000 + int(part["year"]) if has_year else now.year
+            day = datetime(year, int(part["month"]), int(part["day"]))
     if day is None and clock is None:
         raise ValueError(text)
     hour, minute, second = clock or (0, 0, 0)
@@ -108,4 +109,6 @@ def _hour(hour: int, meridiem: str) -> int:
         return hour
     if not 1 <= hour <= 12:
         raise ValueError(hour)
-    return hour % 12 + 12 * (meridiem.lower() == "pm")
+    if meridiem.lower() == "pm":
+        return hour % 12 + 12
+    return hour % 12

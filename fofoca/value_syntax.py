@@ -14,7 +14,8 @@ def parse_port(text: str) -> dict[str, Any]:
     mapping = text.removesuffix(f":{scope}") if scope else text
     ports, _, protocol = mapping.partition("/")
     host, colon, port = ports.rpartition(":")
-    is_valid = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
+    is_host_valid = host.isascii() and host.isdigit() if colon else not host
+    is_valid = port.isascii() and port.isdigit() and is_host_valid
     if not is_valid or protocol not in ("", "tcp", "udp") or (mapping.endswith("/")):
         expected = "[HOST:]PORT[/tcp or /udp][:local or :loopback], such as 8080:80"
         raise InvalidArgument("publish", text, f"Use {expected}.")
@@ -23,7 +24,9 @@ def parse_port(text: str) -> dict[str, Any]:
         fields["host_port"] = int(host)
     if protocol:
         fields["protocol"] = protocol
-    return fields | ({scope: True} if scope else {})
+    if scope:
+        fields[scope] = True
+    return fields
 
 
 def parse_host(text: str) -> str:

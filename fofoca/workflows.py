@@ -57,7 +57,9 @@ def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
     steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
     for name, step in steps.items():
         for unknown in (dependency for dependency in step.needs if dependency not in steps):
-            names = ", ".join(list(steps)[:NAMED_MAX]) + (" and others" if len(steps) > NAMED_MAX else "")
+            names = ", ".join(list(steps)[:NAMED_MAX])
+            if len(steps) > NAMED_MAX:
+                names += " and others"
             raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {names}.")
     try:
         TopologicalSorter({name: step.needs for name, step in steps.items()}).prepare()
@@ -87,7 +89,8 @@ def _step(location: str, options: dict[str, Any]) -> Step:
         words = ("sh", "-c", command)
     else:
         words = _strings(f"{location}.command", command)
-    return Step(words, (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs), options)
+    dependencies = (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs)
+    return Step(words, dependencies, options)
 
 
 def _strings(location: str, value: object) -> tuple[str, ...]:

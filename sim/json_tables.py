@@ -41,8 +41,9 @@ KNOWN = {
     ),
 }
 """The fields of a job, or of an object's spec, that are either used or irrelevant. Other fields are reported."""
-_SCALES = {"": 1.0, "m": 1e-3, "n": 1e-9, "u": 1e-6, **{unit: 1000.0 ** (1 + at) for at, unit in enumerate("kMGTPE")},
-           **{f"{unit}i": 1024.0 ** (1 + at) for at, unit in enumerate("KMGTPE")}}  # fmt: skip
+_DECIMAL_SCALES = {unit: 1000.0**power for power, unit in enumerate("kMGTPE", 1)}
+_BINARY_SCALES = {f"{unit}i": 1024.0**power for power, unit in enumerate("KMGTPE", 1)}
+_SCALES = {"": 1.0, "m": 1e-3, "n": 1e-9, "u": 1e-6, **_DECIMAL_SCALES, **_BINARY_SCALES}
 _QUANTITY = re.compile(r"([+-]?[\d.]+(?:[eE][+-]?\d+)?)([a-zA-Z]{0,2})", re.ASCII)
 
 Row = Iterable[object]
@@ -231,10 +232,9 @@ def _pod_row(pod: Mapping[str, Any]) -> Row:
     spec = pod["spec"]
     status = pod.get("status") or {}
     meta = pod.get("metadata") or {}
-    totals = {
-        name: sum(_container_request(container, name) for container in spec["containers"])
-        for name in ("cpu", "memory", "gpu")
-    }
+    totals = {}
+    for name in ("cpu", "memory", "gpu"):
+        totals[name] = sum(_container_request(container, name) for container in spec["containers"])
     for name in totals:
         sidecars = peak = 0.0
         for container in spec.get("initContainers") or ():

@@ -176,11 +176,10 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
     with open_text(findings) as lines:
         head = list(islice(lines, HEADER_LINES_MAX))
         lines_above = int(bool(head) and head[0].startswith("sep="))
-        wide = {
-            candidate: sum(len(_cells(line, candidate)) >= width for line in head)
-            for candidate in separator or SEPARATORS
-        }
-        separator = max(wide, key=wide.__getitem__)
+        wide_lines = {}
+        for candidate in separator or SEPARATORS:
+            wide_lines[candidate] = sum(len(_cells(line, candidate)) >= width for line in head)
+        separator = max(wide_lines, key=wide_lines.__getitem__)
         yield Table(
             findings=findings,
             rows=_reader(chain(head[lines_above:], lines), separator),
@@ -255,7 +254,8 @@ def _describe_missing(header: _Header) -> str:
     wanted = " or ".join(map(repr, header.missing[0]))
     where = "the first line" if header.line == 1 else f"line {header.line}"
     present = ", ".join(map(repr, header.names[:NAMES_SHOWN])) if len(header.names) > 1 else ""
-    return f"no column {wanted} in {where}" + (f"; the columns are {present}"[:NAMES_LENGTH_MAX] if present else "")
+    hint = f"; the columns are {present}"[:NAMES_LENGTH_MAX] if present else ""
+    return f"no column {wanted} in {where}" + hint
 
 
 def _warn_about_typos(findings: Findings, names: Sequence[str], columns: Mapping[str, int]) -> None:
@@ -267,9 +267,9 @@ def _warn_about_typos(findings: Findings, names: Sequence[str], columns: Mapping
             findings.assume(f"column {field!r} is missing and is treated as empty (did you mean {similar!r}?)")
 
 
-def _are_similar(one: str, other: str) -> bool:
-    first, second = ({word.rstrip("s") for word in re.findall(r"[^\W_]+", name.casefold())} for name in (one, other))
-    letters = normalize_name(one), normalize_name(other)
+def _are_similar(column: str, other: str) -> bool:
+    first, second = ({word.rstrip("s") for word in re.findall(r"[^\W_]+", name.casefold())} for name in (column, other))
+    letters = normalize_name(column), normalize_name(other)
     swapped = sorted(letters[0]) == sorted(letters[1])
     return (
         swapped

@@ -42,7 +42,8 @@ from sim.values import (
 
 BAD_LINES_STORED = 100
 BAD_LINES_QUOTED = 2
-BAD_LINES_MIN, BAD_SHARE_MAX = 3, 0.1
+BAD_LINES_MIN = 3
+BAD_SHARE_MAX = 0.1
 """A file is rejected as being in the wrong format if its bad lines reach both this count and this fraction."""
 JSON_CHARS_MAX = 1 << 30
 # Reject a file after this many bad lines without a good one, regardless of its length.

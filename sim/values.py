@@ -197,9 +197,9 @@ def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool 
 
 def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None) -> datetime:
     """Parse a date such as 31.1.2026 or 1/31/2026 8:00 PM. In dates with periods, the day always comes first."""
-    one, sign, other, year, hour, rest, am_pm = match.groups("")
-    first = int(one)
-    second = int(other)
+    first_text, sign, second_text, year, hour, rest, am_pm = match.groups("")
+    first = int(first_text)
+    second = int(second_text)
     if sign == ".":
         day_first = True
     elif day_first is None and first != second:
@@ -207,8 +207,7 @@ def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None)
             raise DayOrder(text, day_first=first > 12)
         raise Ambiguous(
             f"{text[:QUOTED_CHARS_MAX]!r} could have the day or the month first; write the year first, or "
-            "set "
-            "form = "
+            "set form = "
             f'"%d{sign}%m{sign}%Y ..." or "%m{sign}%d{sign}%Y ..." in a mapping'
         )
     day, month = (first, second) if day_first else (second, first)
@@ -216,7 +215,12 @@ def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None)
         year = f"20{year}"
     hours = int(hour or 0)
     if am_pm:
-        hours = hours % 12 + 12 * (am_pm in "Pp") if 1 <= hours <= 12 else 24
+        if not 1 <= hours <= 12:
+            hours = 24
+        elif am_pm in "Pp":
+            hours = hours % 12 + 12
+        else:
+            hours %= 12
     with suppress(ValueError):
         return datetime.fromisoformat(f"{year}-{month:02}-{day:02}T{hours:02}{rest or ':00'}")
     raise ValueError(

@@ -35,7 +35,8 @@ SHARED_JOB_S = budget.BUDGET_S / 2
 """The expected total duration of the calls that share a job."""
 SHARED_CALLS_MAX = 1_000
 SHARED_BYTES_MAX = 8 << 20
-PROBES, PROBE_S = 2, 1.0
+PROBES = 2
+PROBE_S = 1.0
 """The number of jobs that measure a new function, and the longest time that its other calls wait for them."""
 HOLD_S = 10.0
 """The longest time that a call waits in the client while the cluster is full, in case it turns out to be short."""
@@ -99,7 +100,8 @@ class Shipment:
 
     def mark_started(self) -> None:
         if not self.is_started:
-            self.is_started, self.check_at = True, self.dispatcher.clock() + budget.BUDGET_S
+            self.is_started = True
+            self.check_at = self.dispatcher.clock() + budget.BUDGET_S
             for call in self.calls:
                 call.future._is_started = True
 
@@ -142,7 +144,8 @@ class Dispatcher:
 
     def add(self, call: Call) -> None:
         """Queue a call. This blocks only while the waiting calls use too much memory."""
-        call.future._hurry, call.future._stop = partial(self._hurry, call), partial(self._stop, call)
+        call.future._hurry = partial(self._hurry, call)
+        call.future._stop = partial(self._stop, call)
         call.queued_at = self.clock()
         with self._changed:
             self._changed.wait_for(lambda: self._backlog_bytes <= BACKLOG_BYTES_MAX)

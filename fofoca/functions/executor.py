@@ -324,7 +324,8 @@ class Executor(concurrent.futures.Executor):
             return None, []
         self._require_open()
         size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
-        shape = MapShape(os.urandom(8).hex() + BUFFERED * is_buffered, len(calls), size)
+        suffix = BUFFERED if is_buffered else ""
+        shape = MapShape(os.urandom(8).hex() + suffix, len(calls), size)
         needs = dict[Future[Any], int]()
         references = self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
@@ -533,7 +534,8 @@ def _keep_warm_s(keep_warm: float | str | None, options: Mapping[str, object]) -
         raise InvalidArgument("keep_warm", keep_warm, 'Use the time for which idle workers stay alive, such as "5m".')
     for name in filter(options.get, COLD_OPTIONS):
         raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
-    return parse_duration(f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm), "keep_warm")
+    text = f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm)
+    return parse_duration(text, "keep_warm")
 
 
 def _check_arguments(

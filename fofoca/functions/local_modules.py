@@ -18,7 +18,8 @@ from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
 from fofoca.functions.worker import layout
 from fofoca.operations import warn_caller
 
-ENTRIES_MAX, BYTES_MAX = 20_000, 32 << 20
+ENTRIES_MAX = 20_000
+BYTES_MAX = 32 << 20
 """The limits on the directory entries and the source code of one package."""
 _INSTALLED = re.compile(r"/(site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)/")
 _IMPORT = re.compile(rb"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))")
@@ -255,5 +256,6 @@ def _own_locations(name: str) -> list[Path]:
 def _imports(source: bytes) -> Iterator[str]:
     """Yield the top-level names in absolute imports. A pattern is faster than the parser, but may find too many."""
     for first, listed in _IMPORT.findall(source):
-        for clause in [first] if first else listed.split(b","):
+        clauses = [first] if first else listed.split(b",")
+        for clause in clauses:
             yield from re.findall(r"^\s*(\w+)", clause.decode())

@@ -17,7 +17,8 @@ from fofoca.operations import warn_caller
 def global_generators(function: FunctionType) -> Iterator[str]:
     """Yield the names of the global random generators that a function uses."""
     numpy = sys.modules.get("numpy.random")
-    kinds = (random.Random, *((numpy.Generator, numpy.RandomState) if numpy else ()))
+    numpy_kinds = (numpy.Generator, numpy.RandomState) if numpy else ()
+    kinds = (random.Random, *numpy_kinds)
     return (name for name in _names(function.__code__) if isinstance(function.__globals__.get(name), kinds))
 
 

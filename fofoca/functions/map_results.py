@@ -55,7 +55,8 @@ def _with_errors(outcomes: list[Outcome], size: int) -> list[Any]:
     elif first.error is None:
         values = first.values
     else:  # If all calls have returned, their task has failed.
-        values = [*(first.values if len(first.values) != size else ()), first.error]
+        returned = first.values if len(first.values) != size else ()
+        values = [*returned, first.error]
     return (values + values[-1:] * (size - len(values)))[: size or None]
 
 

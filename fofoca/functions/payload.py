@@ -149,7 +149,8 @@ def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | N
     for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(budget.REPORT), stderr):
         if match[1] == budget.sign(secret, match[2]):
             is_intact = match[3] == budget.sign(secret, match[4])  # The call's own output can interrupt a long line.
-            return int(match[2]), decode_results(binascii.a2b_base64(match[4]))[0] if is_intact else []
+            outcomes = decode_results(binascii.a2b_base64(match[4]))[0] if is_intact else []
+            return int(match[2]), outcomes
     return None
 
 
@@ -161,7 +162,8 @@ def _decode_record(record: Sequence[Any], large: Mapping[str, IO[bytes]], versio
     try:
         if isinstance(values, str):
             return Outcome(load(large[values]), error, seconds)
-        return Outcome(load(io.BytesIO(values)), error, seconds, values if len(values) <= SMALL_BYTES else b"")
+        small_pickle = values if len(values) <= SMALL_BYTES else b""
+        return Outcome(load(io.BytesIO(values)), error, seconds, small_pickle)
     except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
         failure.add_note(f"The function returned, but this process cannot unpickle its result. {_compare(versions)}")
         return Outcome([], failure, seconds)

@@ -63,7 +63,9 @@ def dumps(
 ) -> bytes:
     """Pickle a value. Each instance of `kind` is added to `needs`, and replaced with its position there."""
     buffer = io.BytesIO()
-    _Pickler(buffer, {} if needs is None else needs, kind, references).dump(value)
+    if needs is None:
+        needs = {}
+    _Pickler(buffer, needs, kind, references).dump(value)
     return buffer.getvalue()
 
 
@@ -184,10 +186,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._references.modules.update(imports_of(code))
         sent_sources.add(code.co_filename)
         function, arguments = self.dispatch_table[CodeType](code)
-        is_placeholder = (isinstance(argument, str) and argument == "<dynamic-code>" for argument in arguments)
-        return function, tuple(
-            code.co_filename if flag else argument for argument, flag in zip(arguments, is_placeholder, strict=True)
-        )
+        restored = []
+        for argument in arguments:
+            is_placeholder = isinstance(argument, str) and argument == "<dynamic-code>"
+            restored.append(code.co_filename if is_placeholder else argument)
+        return function, tuple(restored)
 
 
 def _is_importable(function: Any) -> bool:

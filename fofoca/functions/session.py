@@ -179,7 +179,9 @@ class Session:
         failed_at = None
         while True:
             try:
-                return request(self._cluster.agents(self._shortcut) if self._shortcut else self._cluster.agents())
+                if self._shortcut:
+                    return request(self._cluster.agents(self._shortcut))
+                return request(self._cluster.agents())
             except (AgentUnreachable, Unavailable) as error:
                 self._shortcut = None
                 failed_at = failed_at or time.monotonic()

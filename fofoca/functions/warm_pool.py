@@ -90,7 +90,8 @@ class WarmPool:
         with self._changed:
             if not self._backlog:
                 self._workers_max = size
-        call.future._is_warm, call.future._stop = True, partial(self._cancel, call)
+        call.future._is_warm = True
+        call.future._stop = partial(self._cancel, call)
         remaining = set(call.needs)
         waiting = [call]  # A future retains its callbacks, and must not retain the arguments through them.
 
@@ -144,7 +145,8 @@ class WarmPool:
         free = sum(worker.call is None for worker in self._workers)
         waiting = len(self._backlog) if self._has_calls() else 0
         for _ in range(min(waiting - free, self._workers_max - len(self._workers))):
-            self._workers.add(worker := _Worker())
+            worker = _Worker()
+            self._workers.add(worker)
             self._threads += 1
             threading.Thread(target=self._run, args=(worker,), name="fofoca-worker", daemon=True).start()
 
@@ -206,7 +208,8 @@ class WarmPool:
             if not self._has_calls() and not (task.node and self._keep_s):
                 self._remove(worker)
                 return None
-            time.sleep(pause_s := min(START_POLL_S_MAX, pause_s * 1.2))
+            pause_s = min(START_POLL_S_MAX, pause_s * 1.2)
+            time.sleep(pause_s)
 
     def _worth_uploading(self, calls: list[WarmCall]) -> list[Blob]:
         """Return the objects that the cluster has, or that several workers need. A node's tasks share an upload."""

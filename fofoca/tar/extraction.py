@@ -114,7 +114,8 @@ def copy_into(directory: str, member: ArchiveMember, set_attributes: Callable[[s
     else:
         is_link = member.kind is EntryKind.HARD_LINK
         with temporary_beside(path) as temporary:
-            create(member, temporary, path_inside(directory, member.target, follow=False) if is_link else "")
+            link_target = path_inside(directory, member.target, follow=False) if is_link else ""
+            create(member, temporary, link_target)
             set_attributes(temporary, member)
             if _rename(temporary, path):
                 return path

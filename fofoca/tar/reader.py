@@ -29,10 +29,12 @@ BLOCK_BYTES = 512
 CHUNK_BYTES = 256 * 1024
 EXTENDED_HEADER_BYTES_MAX = 1024 * 1024
 EXTENDED_HEADERS_IN_A_ROW_MAX = 16
-RECORDS_MAX, GLOBAL_RECORDS_MAX = 10_000, 32
+RECORDS_MAX = 10_000
+GLOBAL_RECORDS_MAX = 32
 """Limits on the pax records that the reader retains. Only extended attributes can reach them."""
 
-VOLUME_LABEL, LISTED_DIRECTORY = b"V", b"D"
+VOLUME_LABEL = b"V"
+LISTED_DIRECTORY = b"D"
 """The type flags of a `tar --label` header and of a `tar --listed-incremental` directory, whose data lists its
 children.
 """
@@ -177,7 +179,8 @@ class TarReader:
             raise TarError(f"{format_name(name)} has a negative size in its tar header.")
         if not sparse.is_sparse(block[156:157], attributes):
             self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
-            member.size_bytes, member.content = data_bytes, self._content(data_bytes)
+            member.size_bytes = data_bytes
+            member.content = self._content(data_bytes)
             return
         if block[156:157] == b"S":
             segments = sparse.read_old_map(block, lambda: self._read_exactly(BLOCK_BYTES), name, self._segments_max)

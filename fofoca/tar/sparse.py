@@ -57,7 +57,8 @@ def read_pax_map(
     if SPARSE_MAP in attributes:  # The size of an extended header already limits this map.
         return array("q", (_decimal(word, name) for word in attributes[SPARSE_MAP].split(b",") if word))
     numbers = (_decimal(line, name) for line in _lines(next_block, name))
-    _check_count(segments := next(numbers), name, segments_max)
+    segments = next(numbers)
+    _check_count(segments, name, segments_max)
     return array("q", islice(numbers, 2 * segments))
 
 

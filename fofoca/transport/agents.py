@@ -24,6 +24,7 @@ from fofoca.transport.json_body import encode_body
 if TYPE_CHECKING:
     import ssl
 
+DEFAULT_PORT = 8642
 CONNECT_TIMEOUT_S = 3.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
@@ -67,7 +68,9 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
         codes = self.headers.get(RISKS_HEADER)
         if not codes:
             return []
-        return json.loads(self.body)["warnings"][-len(codes.split(",")) :]
+        warnings: list[str] = json.loads(self.body)["warnings"]
+        risk_count = len(codes.split(","))
+        return warnings[-risk_count:]
 
     @property
     def missing(self) -> str:
@@ -92,11 +95,13 @@ def url_of(text: str) -> str:
     """Complete an agent's address to a URL. It may be abbreviated as `n1`, `n1:8642`, `fd77::1` or a socket path."""
     text = text.strip()
     if text and "://" not in text:
-        bare = text.count(":") > 1 and not text.startswith("[")
+        is_bare_ipv6 = text.count(":") > 1 and not text.startswith("[")
         if text.startswith("/"):
             text = f"unix://{text}"
+        elif is_bare_ipv6:
+            text = f"http://[{text}]"
         else:
-            text = f"http://[{text}]" if bare else f"http://{text}"
+            text = f"http://{text}"
     return text.rstrip("/")
 
 
@@ -115,7 +120,7 @@ def parse_address(text: str) -> AgentAddress:
         port = None
     if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/"):
         raise InvalidArgument("node-api", text, "Use an agent address of the form http[s]://HOST:PORT or unix:///PATH.")
-    return AgentAddress(label=text, host=host, port=port or 8642, tls=parts.scheme == "https")
+    return AgentAddress(label=text, host=host, port=port or DEFAULT_PORT, tls=parts.scheme == "https")
 
 
 def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
@@ -207,12 +212,14 @@ class Agents(ResponseApi):
         headers: Mapping[str, str] | None = None,
         read_timeout_s: float = READ_TIMEOUT_S,
     ) -> ApiResponse:
-        content, content_type = (None, {}) if body is None else (encode_body(body), JSON)
+        content = None
+        fields = dict(headers or {})
+        if body is not None:
+            content = encode_body(body)
+            fields = JSON | fields
         if self.risk_prompt is None or method == "GET":
-            send = self._request
-        else:
-            send = self._request_with_consent
-        return send(method, path, content, read_timeout_s, {**content_type, **(headers or {})})
+            return self._request(method, path, content, read_timeout_s, fields)
+        return self._request_with_consent(method, path, content, read_timeout_s, fields)
 
     def _request_with_consent(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
@@ -227,10 +234,13 @@ class Agents(ResponseApi):
                 response = self._request(method, path, body, read_timeout_s, with_consent)
                 break
             except ApiProblem as problem:
-                if problem.code != "confirmation-required" or set(problem.document["warning_codes"]) <= set(consent):
+                if problem.code != "confirmation-required":
+                    raise
+                risk_codes = problem.document["warning_codes"]
+                if set(risk_codes) <= set(consent):
                     raise
                 prompt.confirm(problem.document["warnings"])
-                consent += problem.document["warning_codes"]
+                consent += risk_codes
         for warning in response.risk_warnings():
             prompt.warn(warning)
         return response
@@ -305,16 +315,22 @@ class Agents(ResponseApi):
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
     ) -> tuple[Connection, Response, str]:
         """Send a request. If the agent is still starting, try the following addresses before reporting that."""
+        can_resend = body is None or isinstance(body, bytes)  # A streamed body can be read only once.
         sock, address = self._open(self.addresses)
         while True:
             connection, response, label = self._send_to(sock, address, (method, path, body), read_timeout_s, headers)
-            if "fofoca-starting" not in response.fields or not (body is None or isinstance(body, bytes)):
+            if "fofoca-starting" not in response.fields or not can_resend:
                 return connection, response, label
             try:
-                sock, address = self._open(self.addresses[len(self.addresses) - self.addresses[::-1].index(address) :])
+                sock, address = self._open(self._addresses_after(address))
             except NoAgent:
                 return connection, response, label
             connection.close()
+
+    def _addresses_after(self, address: AgentAddress) -> Sequence[AgentAddress]:
+        """Return the addresses that follow the last occurrence of `address`."""
+        last = max(index for index, candidate in enumerate(self.addresses) if candidate == address)
+        return self.addresses[last + 1 :]
 
     def _send_to(
         self,
@@ -351,9 +367,13 @@ class Agents(ResponseApi):
             except OSError as error:
                 failure = error
         labels = [address.label for address in self.addresses]
-        tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
+        tried = ", ".join(labels[:3])
+        if len(labels) > 3:
+            tried += ", ..."
         reason = _describe_error(failure) if failure else "no address is configured"
-        raise NoAgent(tried, f"{reason.removesuffix('.')}. {self._advice}" if self._advice else reason)
+        if self._advice:
+            reason = f"{reason.removesuffix('.')}. {self._advice}"
+        raise NoAgent(tried, reason)
 
 
 def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:

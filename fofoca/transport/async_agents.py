@@ -34,8 +34,11 @@ class AsyncAgents:
     ) -> ApiResponse:
         """Send a request once. Raises AgentUnreachable or ApiProblem."""
         pool = await self._pool(address)
-        content, content_type = (None, {}) if body is None else (encode_body(body), JSON)
-        fields = {**content_type, **(headers or {}), **self._agents.authorization}
+        content = None
+        fields = dict(headers or {}) | self._agents.authorization
+        if body is not None:
+            content = encode_body(body)
+            fields = JSON | fields
         timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
         try:
             response = await pool.request(method, target, content=content, headers=fields, timeout=timeout)
@@ -60,4 +63,5 @@ class AsyncAgents:
 
     async def aclose(self) -> None:
         while self._pools:
-            await self._pools.popitem()[1].aclose()
+            _, pool = self._pools.popitem()
+            await pool.aclose()

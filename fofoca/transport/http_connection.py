@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from _socket import socket
@@ -40,19 +40,20 @@ class Connection:
         than the broken pipe, so the broken pipe is ignored.
         """
         headers = {"Host": "agent", "Connection": "close", **fields}
-        content = body or b"" if body is None or isinstance(body, bytes) else None
-        if content is None:
+        if body is None:
+            body = b""
+        if not isinstance(body, bytes):
             headers["Transfer-Encoding"] = "chunked"
-        elif content or method != "GET":
-            headers["Content-Length"] = str(len(content))
-        head = "".join(
-            (f"{method} {target} HTTP/1.1\r\n", *(f"{name}: {value}\r\n" for name, value in headers.items()))
-        )
+        elif body or method != "GET":
+            headers["Content-Length"] = str(len(body))
+        header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        head = f"{method} {target} HTTP/1.1\r\n{header_lines}\r\n".encode("ascii")
         with suppress(BrokenPipeError, ConnectionResetError):
-            self._socket.sendall(head.encode("ascii") + b"\r\n" + (content or b""))
-            if content is not None:
+            if isinstance(body, bytes):
+                self._socket.sendall(head + body)
                 return
-            for chunk in cast(Iterable[bytes], body):
+            self._socket.sendall(head)
+            for chunk in body:
                 if chunk:
                     self._socket.sendall(b"%x\r\n%b\r\n" % (len(chunk), chunk))
             self._socket.sendall(b"0\r\n\r\n")
@@ -77,19 +78,19 @@ class _SocketReader:
 
     def read_line(self) -> bytes:
         """Return the next line without its line ending."""
-        while (
-            b"\n" not in self._buffer and len(self._buffer) < HEAD_BYTES_MAX and (data := self._socket.recv(READ_BYTES))
-        ):
+        while b"\n" not in self._buffer and len(self._buffer) < HEAD_BYTES_MAX:
+            data = self._socket.recv(READ_BYTES)
+            if not data:
+                break
             self._buffer += data
-        read_line, _, self._buffer = self._buffer.partition(b"\n")
-        return read_line.rstrip(b"\r")
+        line, _, self._buffer = self._buffer.partition(b"\n")
+        return line.rstrip(b"\r")
 
     def read_some(self, bytes_max: int) -> bytes:
         """Return up to `bytes_max` bytes, or b"" at the end of the stream."""
         data = self._buffer or self._socket.recv(min(bytes_max, READ_BYTES))
-        read_some = data[:bytes_max]
         self._buffer = data[bytes_max:]
-        return read_some
+        return data[:bytes_max]
 
 
 class Response:
@@ -103,19 +104,21 @@ class Response:
         length = fields.get("content-length", "")
         if length and not length.isdigit():
             raise BadResponse("the response has an invalid Content-Length")
+        self._remaining: int | None = None
+        """The unread bytes of the body or of its current chunk. None if the body ends with the connection."""
         if self._chunked:
             self._remaining = 0
-        else:
-            self._remaining = int(length) if length else None
+        elif length:
+            self._remaining = int(length)
         self._finished = status in (204, 304)
 
     def read(self, bytes_max: int) -> bytes:
         """Return the whole body. Raises BadResponse if it is larger than `bytes_max` or truncated."""
         chunks = []
         size = 0
-        while read_some := self.read_some(1 << 20):
-            chunks.append(read_some)
-            size += len(read_some)
+        while chunk := self.read_some(1 << 20):
+            chunks.append(chunk)
+            size += len(chunk)
             if size > bytes_max:
                 raise BadResponse(f"the response is larger than {bytes_max >> 20} MiB")
         return b"".join(chunks)
@@ -126,14 +129,15 @@ class Response:
             self._remaining = self._next_chunk()
         if self._finished or self._remaining == 0:
             return b""
-        read_some = self._reader.read_some(bytes_max if self._remaining is None else min(bytes_max, self._remaining))
-        if self._remaining is not None:
-            if not read_some:
-                raise BadResponse("the response is truncated")
-            self._remaining -= len(read_some)
-            if self._chunked and not self._remaining:
-                self._reader.read_line()
-        return read_some
+        if self._remaining is None:
+            return self._reader.read_some(bytes_max)
+        data = self._reader.read_some(min(bytes_max, self._remaining))
+        if not data:
+            raise BadResponse("the response is truncated")
+        self._remaining -= len(data)
+        if self._chunked and not self._remaining:
+            self._reader.read_line()  # A line ending follows each chunk.
+        return data
 
     def _next_chunk(self) -> int:
         line = self._reader.read_line()
@@ -143,17 +147,19 @@ class Response:
             raise BadResponse("the response has an invalid chunk size") from None
         if not size:
             self._finished = True
-            while self._reader.read_line():
+            while self._reader.read_line():  # Skip the trailers.
                 pass
         return size
 
 
 def _read_head(reader: _SocketReader) -> tuple[int, dict[str, str]]:
-    words = reader.read_line().decode("latin-1").split(" ", 2)
-    if not words[0].startswith("HTTP/1.") or len(words) < 2 or not words[1].isdigit():
-        raise BadResponse(
-            "the response is not HTTP" if words != [""] else "the server closed the connection without a response"
-        )
+    status_line = reader.read_line().decode("latin-1")
+    if not status_line:
+        raise BadResponse("the server closed the connection without a response")
+    version, _, rest = status_line.partition(" ")
+    status, _, _ = rest.partition(" ")
+    if not version.startswith("HTTP/1.") or not status.isdigit():
+        raise BadResponse("the response is not HTTP")
     fields = {}
     size = 0
     while line := reader.read_line():
@@ -162,4 +168,4 @@ def _read_head(reader: _SocketReader) -> tuple[int, dict[str, str]]:
         size += len(line)
         if size > HEAD_BYTES_MAX:
             raise BadResponse("the response header is too long")
-    return int(words[1]), fields
+    return int(status), fields

@@ -85,24 +85,27 @@ def list_containers(owner: str | None) -> Program[list[Container]]:
         is_root_unavailable = root is not None and is_unavailable(root)
         prefix = snapshot_volume_name(service["name"], "")
         snapshots = [key[len(prefix) :] for user, key in volumes if user == service["owner"] and key.startswith(prefix)]
-        containers.append(
-            Container(
-                name=service["name"],
-                owner=service["owner"],
-                address=service["address"],
-                image=service["image"],
-                volumes=service["volumes"],
-                state="down" if _state(service) == "starting" and is_root_unavailable else _state(service),
-                started=bool(service["replicas"]),
-                snapshots=snapshots,
-                unavailable=is_root_unavailable,
-                unavailable_snapshots=[
-                    one for one in snapshots if is_unavailable(volumes[service["owner"], prefix + one])
-                ],
-                node=root["node"] if root else "",
-                size_bytes=root.get("size_bytes") if root else None,
-            )
+        unavailable_snapshots = [
+            snapshot for snapshot in snapshots if is_unavailable(volumes[service["owner"], prefix + snapshot])
+        ]
+        state = _state(service)
+        if state == "starting" and is_root_unavailable:
+            state = "down"
+        container = Container(
+            name=service["name"],
+            owner=service["owner"],
+            address=service["address"],
+            image=service["image"],
+            volumes=service["volumes"],
+            state=state,
+            started=bool(service["replicas"]),
+            snapshots=snapshots,
+            unavailable=is_root_unavailable,
+            unavailable_snapshots=unavailable_snapshots,
+            node=root["node"] if root else "",
+            size_bytes=root.get("size_bytes") if root else None,
         )
+        containers.append(container)
     return containers
 
 
@@ -235,7 +238,8 @@ class AwaitContainer(Step, frozen=True):
                 yield from self._check_volumes(status)
                 checked_s = now_s  # The check queries all nodes, so it must be rare.
             if activity not in ("", reported):
-                yield progress(f"{name}: {(reported := activity)}")
+                reported = activity
+                yield progress(f"{name}: {activity}")
             status = yield from call(
                 API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
             )
@@ -439,19 +443,20 @@ def plan_removal(name: str, owner: str | None, snapshot: str | None, *, force: b
     container = yield from find(name, owner)
     root = root_volume_name(name)
     unavailable = {snapshot_volume_name(name, snapshot_name) for snapshot_name in container.unavailable_snapshots}
-    unavailable |= {root} if container.unavailable else set()
+    if container.unavailable:
+        unavailable.add(root)
     if snapshot is not None:
         volumes = [_snapshot_volume(container, snapshot)]
     elif container.started and not force:
         raise problem(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
     else:
-        volumes = [root] * bool(container.node) + [
-            snapshot_volume_name(name, snapshot_name) for snapshot_name in container.snapshots
-        ]
+        volumes = [root] if container.node else []
+        volumes += [snapshot_volume_name(name, snapshot_name) for snapshot_name in container.snapshots]
     for volume in volumes:
         try:
             if not (lost and volume in unavailable):
-                yield from check_deletion(volume, owner, [name] * (snapshot is None), force=force)
+                removed_services = [name] if snapshot is None else []
+                yield from check_deletion(volume, owner, removed_services, force=force)
         except ApiProblem as error:
             if volume not in unavailable or error.code == "confirmation-required":
                 raise

@@ -21,10 +21,13 @@ class NoteServices(Step, frozen=True):
         return "read the current versions"
 
     def perform(self, memo: Memo) -> Program[None]:
-        earlier = []
+        earlier: list[tuple[str, int | None, int]] = []
         for name in self.names:
             status = yield from unless_missing(API.get_service(name, owner=self.owner))
-            earlier.append((name, None, 0) if status is None else (name, status["version"], status["replicas"]))
+            if status is None:
+                earlier.append((name, None, 0))
+            else:
+                earlier.append((name, status["version"], status["replicas"]))
         memo[EARLIER] = earlier
 
 

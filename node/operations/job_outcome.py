@@ -17,12 +17,16 @@ def describe_outcome(job: JobDocument) -> str:
     count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
     if count > len(parts):
         parts.append(f"and {count - len(parts)} more")
-    return f"job {job['id']} ({job['name']}) {job['state']}" + (": " + "; ".join(parts) if parts else "")
+    details = ": " + "; ".join(parts) if parts else ""
+    return f"job {job['id']} ({job['name']}) {job['state']}" + details
 
 
 def _describe_task(task: TaskDocument) -> str:
     where = f" on {task['node']}" if task.get("node") else ""
-    reason = task.get("reason") or (
-        f"exit code {task['exit_code']}" if task.get("exit_code") is not None else task["state"]
-    )
+    if task.get("reason"):
+        reason = task["reason"]
+    elif task.get("exit_code") is not None:
+        reason = f"exit code {task['exit_code']}"
+    else:
+        reason = task["state"]
     return f"task {task['index']}{where}: {printable(reason)}"

@@ -14,7 +14,8 @@ from fofoca.documents import ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, UserSuspended
 
-FAILED, TEMPORARY = "operation-failed", "try-again"
+FAILED = "operation-failed"
+TEMPORARY = "try-again"
 """The codes of a step that did not reach its goal, and of an obstacle that may pass."""
 PATIENCE_S = 600.0
 """How long a step is retried while a node is unreachable or a volume is locked."""
@@ -123,7 +124,8 @@ def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Pr
             if not is_temporary(error) and not (forever and error.code == UserSuspended.error_code):
                 raise
             if str(error) != reported:
-                yield progress(f"Retrying: {(reported := str(error))}")
+                reported = str(error)
+                yield progress(f"Retrying: {reported}")
             now_s = yield Pause(RETRY_S)
             if first_s is None:
                 first_s = now_s

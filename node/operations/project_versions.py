@@ -151,7 +151,8 @@ def plan_rollback(
         )
     added = [key for key in services if key not in target.members]
     steps: list[Step] = [Scale(key, 0, owner=owner) for key in added]  # They may have the ports of other services.
-    steps += [AwaitServices(tuple(added), owner=owner)] * bool(added)
+    if added:
+        steps.append(AwaitServices(tuple(added), owner=owner))
     steps += [RemoveService(key, owner=owner) for key in added]
     for stage in stages_of(target.members, target.depends_on):
         for key in stage:

@@ -153,15 +153,14 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
             plan = plans[service.name] = yield from _check_service(service, owner, replaced, body.shared_volumes)
         except ApiProblem as error:
             raise reworded(error, str(error), service=service.name) from None
-        if service.force_recreate and any(one["action"] == "keep" for one in plan["instances"]):
+        if service.force_recreate and any(instance["action"] == "keep" for instance in plan["instances"]):
             plan["instances"] = [
-                {**one, "action": one["action"].replace("keep", "replace")} for one in plan["instances"]
+                {**instance, "action": instance["action"].replace("keep", "replace")} for instance in plan["instances"]
             ]
             plan["version"] = max(plan["failed_version"] or 0, *plan["versions"]) + 1
         replaced.add(plan["name"])
-        bodies.append(
-            service.as_job() | ({} if service.runs_once else {"name": plan["name"], "replicas": plan["replicas"]})
-        )
+        service_fields = {} if service.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}
+        bodies.append(service.as_job() | service_fields)
     failures = [
         f"Deployment of version {plan['version']} of {name} would fail: {plan['would_fail'].rstrip('.')}."
         for name, plan in plans.items()
@@ -214,7 +213,8 @@ def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
 
 def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str = "") -> Program[Plan]:
     """Plan a deployment. `key` must be unique, and keeps a repeated step from running a job twice."""
-    require_feasible(checked := (yield from check_project(owner, body)))
+    checked = yield from check_project(owner, body)
+    require_feasible(checked)
     removed = (yield from _select(project, owner, body.remove)) if body.remove else {}
     # A removal cannot be rolled back, so it comes last unless another service needs the ports.
     ports = {port for service in body.services for port in service.ports}
@@ -233,11 +233,11 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
             steps.append(AwaitServices((service.name,), only_started=service.awaited == "service_started", owner=owner))
     names = {service.name: checked.services[service.name]["name"] for service in body.services if not service.runs_once}
     steps.append(AwaitServices(tuple(names), detach=body.detach, owner=owner))
-    depends_on = {
-        names[service.name]: [names.get(other) or qualified_name(project, other) for other in service.depends_on]
-        for service in body.services
-        if not service.runs_once
-    }
+    depends_on = {}
+    for service in body.services:
+        if not service.runs_once:
+            dependencies = [names.get(other) or qualified_name(project, other) for other in service.depends_on]
+            depends_on[names[service.name]] = dependencies
     changed = (*removed, *names.values())
     if body.rollback_on_failure:
         steps = [NoteServices(changed, owner=owner), *steps, RestoreServices(project, owner=owner, when=When.ERROR)]
@@ -269,7 +269,9 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
         if not is_given_up:
             yield from check_deletion(name, owner, list(selected), force=body.force)
         steps.append(DeleteVolume(name, is_given_up or bool(listed[name].get("missing")), owner=owner))
-    return Plan([*steps, RecordProject(project, {}, owner=owner)] if steps else [], list(selected))
+    if steps:
+        steps.append(RecordProject(project, {}, owner=owner))
+    return Plan(steps, list(selected))
 
 
 def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, ServiceDocument]]:

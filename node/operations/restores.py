@@ -120,16 +120,16 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     for name in dict.fromkeys(body.volumes):
         steps.append((yield from _step(name, (yield from user_name(owner)), body)))
     restored = {(step.owner, step.name) for step in steps}
-    left = {
+    unavailable = {
         (volume["owner"], volume["name"])
         for volume in (yield from call(API.list_volumes(owner=owner)))
         if is_unavailable(volume)
     }
-    services = [
-        service
-        for service in (yield from call(API.list_services(owner=owner)))
-        if service["replicas"] and any((service["owner"], name) in restored for name in service.get("volumes", ()))
-    ]
+    services = []
+    for service in (yield from call(API.list_services(owner=owner))):
+        uses_restored_volume = any((service["owner"], name) in restored for name in service.get("volumes", ()))
+        if service["replicas"] and uses_restored_volume:
+            services.append(service)
     # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
     stop = [Scale(service["name"], 0, owner=service["owner"]) for service in services]
     has_many_owners = len({service["owner"] for service in services}) > 1
@@ -138,7 +138,7 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     for service in services:
         key = f"{service['owner']}/{service['name']}" if has_many_owners else service["name"]
         start.append(Scale(service["name"], service["replicas"], True, key, owner=service["owner"], when=When.ALWAYS))
-        if lacking := [name for name in service["volumes"] if (service["owner"], name) in left - restored]:
+        if lacking := [name for name in service["volumes"] if (service["owner"], name) in unavailable - restored]:
             yield warning(
                 f"{key} cannot start without the {describe_volume(lacking[0])}, which is not restored. To start it "
                 f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {lacking[0]}`."

@@ -221,7 +221,8 @@ def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[
     while not _is_settled(status, version):
         activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
         if activity and activity != reported:
-            yield progress(f"{name}: {(reported := activity)}")
+            reported = activity
+            yield progress(f"{name}: {activity}")
         if status["version"] != version:
             now_s = yield Pause(0)
             if rollback_s is None:

@@ -94,7 +94,10 @@ def run_transfer(name: str, owner: str | None, body: TransferBody, memo: Memo) -
     poll = API.get_node_transfer(status["node"], status["id"], wait=1)
     memo[TRANSFER] = API.remove_node_transfer(status["node"], status["id"]).target
     while status["state"] == "running":
-        yield Activity(f"{name}: {format_size(status['bytes'])} transferred" if status["bytes"] else "copying")
+        if status["bytes"]:
+            yield Activity(f"{name}: {format_size(status['bytes'])} transferred")
+        else:
+            yield Activity("copying")
         latest = yield from unless_missing(poll)
         if latest is None:
             raise problem(f"The agent that had to {verb} the volume {name} was restarted.", TEMPORARY)

@@ -332,8 +332,9 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     nodes = len(setting.cluster) or processors
     if not 1 <= nodes <= NODE_NUMBER_MAX:
         hint = "" if setting.cluster else "Every processor is simulated as a node. "
+        field = "nodes" if setting.cluster else "processors"
         raise BadValue(
-            "nodes" if setting.cluster else "processors",
+            field,
             nodes,
             f"{hint}The number of nodes must be between 1 and {NODE_NUMBER_MAX}.",
         )
@@ -356,8 +357,9 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     until_s = (run.kernel.now - TRACE_START_S) * faster
     name = f"{setting.queue_policy}, {setting.homes} homes{', real gossip' if setting.real_gossip else ''}"
     if setting.outages:
-        name += f", {run.figures['failed']} failure{'s'[: run.figures['failed'] != 1]}"
-    exact = [
+        noun = "failure" if run.figures["failed"] == 1 else "failures"
+        name += f", {run.figures['failed']} {noun}"
+    starts_s = [
         None if at_s is None else max(at_s * faster, submit_s)
         for at_s, submit_s in zip(run.starts_s, workload.submit_s, strict=True)
     ]
@@ -370,7 +372,7 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
         processors=processors,
         policy=name,
         clairvoyant=False,
-        starts_s=exact,
+        starts_s=starts_s,
         until_s=until_s,
         complete=complete,
         events=run.figures["events"],

@@ -36,7 +36,10 @@ class Draw(NamedTuple):
 def account_names(settings: Settings, account: str) -> list[str]:
     """Return the names of the settings of an account and its ancestors, the closest first."""
     names: list[str] = []
-    while isinstance(value := settings.get(f"account/{account}"), Account) and f"account/{account}" not in names:
+    while f"account/{account}" not in names:
+        value = settings.get(f"account/{account}")
+        if not isinstance(value, Account):
+            break
         names.append(f"account/{account}")
         account = value.parent
     return names
@@ -46,7 +49,8 @@ def scopes(settings: Settings, owner: str, spec: JobSpec) -> dict[str, Limited]:
     """Return the settings that certainly limit a job. A QOS can replace the limits of the accounts."""
     queueing = spec.queueing
     names = [f"qos/{queueing.qos or DEFAULT_QOS}"]
-    if isinstance(partition := settings.get(f"partition/{queueing.partition}"), Partition) and partition.qos:
+    partition = settings.get(f"partition/{queueing.partition}")
+    if isinstance(partition, Partition) and partition.qos:
         names.append(f"qos/{partition.qos}")
     if all(settings.get(name) is None for name in names):
         names += [f"association/{queueing.account}:{owner}", *account_names(settings, queueing.account)]
@@ -86,7 +90,8 @@ def draws(settings: Settings, owner: str, spec: JobSpec, index: int) -> Iterator
     """Yield the amounts that a job's task counts towards limits and licences."""
     is_first = spec.gang is None or index == 0
     for licence, count in spec.queueing.licences.items():
-        if isinstance(value := settings.get(f"licence/{licence}"), Licence) and (is_first or not spec.has_leader):
+        value = settings.get(f"licence/{licence}")
+        if isinstance(value, Licence) and (is_first or not spec.has_leader):
             yield Draw(f"licence/{licence}", count, value.count)
     counts = {"tasks": 1, "jobs": int(is_first)}
     for name, maxima in _limits(settings, owner, spec):

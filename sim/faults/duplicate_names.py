@@ -51,7 +51,8 @@ def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) ->
     )
     for id_ in (*(id_ for id_, container in former.containers.items() if container.result is None), *in_ranges):
         world.checks.container_ended(name, id_, None)
-    world.hosts[name], copy = new, former.ledger.copy()
+    copy = former.ledger.copy()
+    world.hosts[name] = new
     isolated_world = _IsolatedWorld(world, former)
     former.world = cast("WorldView[Host]", isolated_world)
     world.isolated_hosts.append(former)

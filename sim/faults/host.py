@@ -139,7 +139,8 @@ class Host:
     _latest_s: float = 0.0
 
     def __post_init__(self) -> None:
-        self.ledger, self.workers = HostLedger(self), Workers(self)
+        self.ledger = HostLedger(self)
+        self.workers = Workers(self)
         self.store = self._new_store()
 
     def _new_store(self) -> SimulatedStore:
@@ -351,7 +352,8 @@ class Host:
         self._queue.append(_Queued(outcome, on_response))
         if not self._busy:
             self._busy = True
-            self.world.kernel.after(0.05 if self.slow else 0.0005, self._commit, self._generation)
+            delay_s = 0.05 if self.slow else 0.0005
+            self.world.kernel.after(delay_s, self._commit, self._generation)
 
     def _commit(self, generation: int) -> None:
         if generation != self._generation or self._crash_if_due():
@@ -521,7 +523,8 @@ class Host:
 
     def _run_container(self, id_: AllocationId) -> None:
         container = self.containers[id_]
-        container.running, container.started_unix_s = True, self.unix()
+        container.running = True
+        container.started_unix_s = self.unix()
         run_s, container.outcome = self.draw_run(container.allocation)
         self._schedule_exit(container, run_s)
         self.post(ContainerStarted(id_, container.started_unix_s))
@@ -570,7 +573,8 @@ class Host:
             self.world.note(self.name, f"container {action.id} is frozen for job {action.job}")
             assert container.timer is not None
             container.timer.cancel()
-            container.frozen, container.left_s = True, container.due_s - self.world.kernel.now
+            container.frozen = True
+            container.left_s = container.due_s - self.world.kernel.now
             self.world.checks.frozen(self.name, container.allocation, action.job)
         self._deliver(generation, ContainerFrozen(action.id, reason))
 

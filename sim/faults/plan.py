@@ -31,7 +31,8 @@ PARTITIONS = {"high": 10, "higher": 20}
 PREEMPTED_MAX = 2
 VOLUME = Files(volumes=(Volume(PERSONAL_VOLUMES_ROOT, "/data", "data"),))
 """The mount of the single user volume in simulations with volumes."""
-SHORT, SHORT_RUN_S = ("short",), 0.03
+SHORT = ("short",)
+SHORT_RUN_S = 0.03
 """The command of arrays that run in ranges, and the mean run time of most of their tasks."""
 SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
@@ -263,22 +264,22 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
     """
     requests = list(plan.requests)
     faults = list(plan.faults)
-    specs = ((at, request.spec) for at, request in enumerate(requests) if request.spec is not None)
-    batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
-    for at, spec in rng.sample(batch, min(len(batch), 3)):
+    specs = ((index, request.spec) for index, request in enumerate(requests) if request.spec is not None)
+    batch = [(index, spec) for index, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
+    for index, spec in rng.sample(batch, min(len(batch), 3)):
         step = rng.choice((1, 1, 3))
         throttle = rng.choice((0, 3)) if plan.features.throttles else 0
         array = ArrayRange(0, step * rng.choice((ARRAY_TASKS_MIN, 120)), step, throttle)
         if plan.faults:
             at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random())
         else:
-            at_s = requests[at].at_s
+            at_s = requests[index].at_s
         short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
-        later_s = at_s - requests[at].at_s
-        requests[at] = replace(requests[at], spec=short, at_s=at_s)
-        requests = [
-            replace(request, at_s=request.at_s + later_s) if request.of == at else request for request in requests
-        ]
+        later_s = at_s - requests[index].at_s
+        requests[index] = replace(requests[index], spec=short, at_s=at_s)
+        for position, request in enumerate(requests):
+            if request.of == index:
+                requests[position] = replace(request, at_s=request.at_s + later_s)
         faults.append(Fault(at_s + rng.random(), "worker death", (rng.choice(plan.nodes),)))
     labels = tuple((*node_labels, (RANGES, RANGES_FOR_ALL)) for node_labels in plan.labels)
     return replace(plan, requests=tuple(requests), faults=_sorted_by_time(*faults), labels=labels)
@@ -298,9 +299,15 @@ def _volume_labels(features: FaultKinds) -> tuple[tuple[str, str], ...]:
 
 
 def _config(rng: random.Random, features: FaultKinds) -> SchedulerConfig:
+    if features.in_order:
+        queue_policy = "fcfs"
+    elif features.conservative:
+        queue_policy = "conservative"
+    else:
+        queue_policy = "easy"
     return SchedulerConfig(
         policy=rng.choice(("best-fit", "spread")),
-        queue_policy="fcfs" if features.in_order else "conservative" if features.conservative else "easy",
+        queue_policy=queue_policy,
         estimate_s=10.0,
         hold_ttl_s=3.0,
         handover_s=4.0,
@@ -420,12 +427,15 @@ def _lost_hosts(
     migrate.
     """
     kinds = ("host loss", "host cut off", "host cut off", "record moves")
-    return tuple(
-        Fault(rng.uniform(1.0, fault_phase_s), rng.choice(kinds), (name,), rng.choice((0.2, 4.0, 15.0)))
-        for name in rng.sample(names, len(names) - 1)
-        for _ in range(rng.randint(1, 3))
-        if features.protected
-    )
+    faults = []
+    for name in rng.sample(names, len(names) - 1):
+        for _ in range(rng.randint(1, 3)):
+            if features.protected:
+                at_s = rng.uniform(1.0, fault_phase_s)
+                kind = rng.choice(kinds)
+                duration_s = rng.choice((0.2, 4.0, 15.0))
+                faults.append(Fault(at_s, kind, (name,), duration_s))
+    return tuple(faults)
 
 
 def _enabled_kinds(*kinds: tuple[str, bool]) -> list[str]:
@@ -454,24 +464,23 @@ def _client_requests(
     for number in range(jobs):
         at_s = rng.uniform(0.1, fault_phase_s * rng.choice((0.2, 0.9)))
         spec = _spec(rng, features, number)
-        earlier = [at for at, request in enumerate(requests) if request.spec is not None]
+        earlier = [index for index, request in enumerate(requests) if request.spec is not None]
         if features.dependencies and earlier and rng.random() < 0.6:
             after = _after(rng, earlier)
         else:
             after = ()
+        job_index = len(requests)
         requests.append(ClientRequest(at_s, rng.choice(homes), spec, after=after))
         if features.holds and rng.random() < 0.4:
-            requests.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=len(requests) - 1, act="hold"))
+            requests.append(ClientRequest(at_s + rng.choice((0.0, 0.5, 5.0)), "", of=job_index, act="hold"))
         if features.requeues and rng.random() < 0.4:
-            of = max(at for at, request in enumerate(requests) if request.spec is not None)
-            requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=of, act="requeue"))
+            requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=job_index, act="requeue"))
         if spec.kind is JobKind.SERVICE or (features.cancels and rng.random() < 0.3):
             if spec.kind is JobKind.SERVICE:
                 later_s = fault_phase_s + 1
             else:
                 later_s = at_s + rng.choice((0.05, 1.0, 10.0))
-            of = max(at for at, request in enumerate(requests) if request.spec is not None)
-            requests.append(ClientRequest(later_s, "", of=of))
+            requests.append(ClientRequest(later_s, "", of=job_index))
     return tuple(requests)
 
 
@@ -497,12 +506,11 @@ def _with_volume(
     """Make some jobs mount a personal volume, if the plan enables volumes."""
     if not features.volumes:
         return requests
-    return tuple(
-        replace(request, spec=msgspec.structs.replace(request.spec, files=VOLUME))
-        if request.spec is not None and request.spec.gang is None and rng.random() < 0.4
-        else request
-        for request in requests
-    )
+    changed = list(requests)
+    for index, request in enumerate(requests):
+        if request.spec is not None and request.spec.gang is None and rng.random() < 0.4:
+            changed[index] = replace(request, spec=msgspec.structs.replace(request.spec, files=VOLUME))
+    return tuple(changed)
 
 
 def _after(rng: random.Random, earlier: list[int]) -> tuple[tuple[After, int], ...]:
@@ -517,7 +525,9 @@ def _spec(rng: random.Random, features: FaultKinds, number: int) -> JobSpec:
     array = None
     if features.arrays and rng.random() < 0.5:
         last = rng.choice((3, 10, 30))
-        array = ArrayRange(0, last, rng.choice((1, 1, 3)), rng.choice((1, 4)) if features.throttles else 0)
+        step = rng.choice((1, 1, 3))
+        throttle = rng.choice((1, 4)) if features.throttles else 0
+        array = ArrayRange(0, last, step, throttle)
     constraints: tuple[Constraint, ...] = ()
     if features.constraints and rng.random() < 0.4:
         constraints = (Constraint("zone", Operator.IN, (rng.choice("ab"),)),)

@@ -62,10 +62,12 @@ def remove_chunks(items: Callable[[], Sequence[T]], try_keeping: Callable[[list[
     """
     chunk_size = max(len(items()), 1)
     while chunk_size:
-        at = 0
-        while at < len(current := items()):
-            if not try_keeping([*current[:at], *current[at + chunk_size :]]):
-                at += chunk_size
+        start = 0
+        current = items()
+        while start < len(current):
+            if not try_keeping([*current[:start], *current[start + chunk_size :]]):
+                start += chunk_size
+            current = items()
         chunk_size //= 2
 
 
@@ -81,7 +83,7 @@ class _Search:
     def size(self) -> int:
         """Return a measure of the plan's size, which is used to detect progress."""
         plan = self.plan
-        spans = sum(len(request.spec.array) if request.spec and request.spec.array else 0 for request in plan.requests)
+        spans = sum(len(request.spec.array) for request in plan.requests if request.spec and request.spec.array)
         return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + spans
 
     def round(self) -> None:
@@ -119,7 +121,9 @@ def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
 
     A service keeps its cancellation. It would otherwise run forever, which is also a violation.
     """
-    ends = {at for at, request in enumerate(plan.requests) if request.of in remaining and _ends_service(plan, request)}
+    ends = {
+        index for index, request in enumerate(plan.requests) if request.of in remaining and _ends_service(plan, request)
+    }
     new_of: dict[int, int] = {}
     requests: list[ClientRequest] = []
     for old in sorted({*remaining, *ends}):
@@ -148,13 +152,13 @@ def _fewer_features(plan: Plan) -> Iterator[Plan]:
 
 def _smaller_arrays(plan: Plan) -> Iterator[Plan]:
     """Yield plans in which one array is shortened or replaced by a single task."""
-    for at, request in enumerate(plan.requests):
+    for index, request in enumerate(plan.requests):
         spec = request.spec
         if spec is not None and spec.array is not None:
             shorter = (None, *(ArrayRange(0, last) for last in (1, 3) if last + 1 < len(spec.array)))
             for array in shorter:
                 simpler = replace(request, spec=replace_fields(spec, array=array))
-                yield replace(plan, requests=(*plan.requests[:at], simpler, *plan.requests[at + 1 :]))
+                yield replace(plan, requests=(*plan.requests[:index], simpler, *plan.requests[index + 1 :]))
 
 
 def _fewer_nodes(plan: Plan) -> Iterator[Plan]:

@@ -118,8 +118,8 @@ class Workers:
         allocation = range_.work.allocation(range_.waiting.popleft())
         self._host.world.checks.starting(self._host.name, allocation, in_range=True)
         run_s, result = self._host.draw_run(allocation)
-        then = self._finish_task if run_s < LONG_RUNNING_S else self._promote_task
-        timer = self._kernel.after(min(run_s, LONG_RUNNING_S), then, range_, allocation.id.index)
+        on_timer = self._finish_task if run_s < LONG_RUNNING_S else self._promote_task
+        timer = self._kernel.after(min(run_s, LONG_RUNNING_S), on_timer, range_, allocation.id.index)
         range_.running[allocation.id.index] = timer, self._kernel.now + run_s, result
 
     def _finish_task(self, range_: _Range, index: int) -> None:

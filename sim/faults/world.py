@@ -162,15 +162,16 @@ class World:
         finish.
         """
         nodes, tasks = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
-        able = sum(
-            fits(spec.request * tasks, self.permitted(host.name))
-            and first_unmet(spec.constraints, {**dict(host.labels), "node": host.name}) is None
-            for host in self.hosts.values()
-            if not host.lost and (not spec.files.volumes or host.name in self.volumes.values())
-        )
+        suitable_nodes = 0
+        for host in self.hosts.values():
+            if host.lost or (spec.files.volumes and host.name not in self.volumes.values()):
+                continue
+            labels = {**dict(host.labels), "node": host.name}
+            if fits(spec.request * tasks, self.permitted(host.name)) and first_unmet(spec.constraints, labels) is None:
+                suitable_nodes += 1
         if spec.queueing.licences.get(LICENCE, 0) * nodes * tasks > LICENCES:
             return False
-        if able < nodes or (spec.queueing.singleton and not self._can_singleton_start(spec)):
+        if suitable_nodes < nodes or (spec.queueing.singleton and not self._can_singleton_start(spec)):
             return False
         return all(self._can_end(dependency.job) for dependency in spec.queueing.after)
 
@@ -409,11 +410,12 @@ class World:
 
 def describe_item(item: Item) -> str:
     """Format a message item as one line with its type and fields, omitting bulky fields such as specs and reports."""
-    facts = [
-        f"{name}={', '.join(map(str, value)) if name == 'ids' else value}"
-        for name, value in msgspec.structs.asdict(item).items()
-        if name not in ("spec", "report", "request", "constraints", "owner")
-    ]
+    facts = []
+    for name, value in msgspec.structs.asdict(item).items():
+        if name == "ids":
+            facts.append(f"ids={', '.join(map(str, value))}")
+        elif name not in ("spec", "report", "request", "constraints", "owner"):
+            facts.append(f"{name}={value}")
     return f"{type(item).__name__} {' '.join(facts)}"
 
 
@@ -453,7 +455,10 @@ def _lines(result: WorldResult) -> Iterator[str]:
     plan = result.plan
     yield f"seed {plan.seed}: {len(plan.nodes)} nodes, {len(plan.homes)} homes; {', '.join(plan.features.names())}"
     yield ", ".join(f"{value} {name}" for name, value in result.figures.items())
-    yield "all guarantees held" if result.passed else f"{len(result.violations)} guarantee violations:"
+    if result.passed:
+        yield "all guarantees held"
+    else:
+        yield f"{len(result.violations)} guarantee violations:"
     yield from (f"  {violation}" for violation in result.violations[:20])
     if not result.passed:
         yield f"to reproduce: {result.command}"

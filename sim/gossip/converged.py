@@ -81,7 +81,8 @@ class _ClusterTemplate:
     def copy_digests(self) -> Buckets:
         """Return a copy of the digests, which are the same on all nodes."""
         copy = Buckets()
-        copy._digests, copy._buckets = self.digests._digests.copy(), self.digests._buckets.copy()
+        copy._digests = self.digests._digests.copy()
+        copy._buckets = self.digests._buckets.copy()
         copy.root = self.digests.root
         return copy
 

@@ -231,4 +231,5 @@ def event_of(node: SimNode, effect: object, number_of: Callable[[str], int]) -> 
         member_up = MemberUp(member.name, number, member.boot_epoch)
     else:
         member_up = None
-    return to_member_event(member.name, change.new.name if change.new is not None else "FORGOTTEN", member_up)
+    status_name = change.new.name if change.new is not None else "FORGOTTEN"
+    return to_member_event(member.name, status_name, member_up)

@@ -168,20 +168,19 @@ def to_cluster(live: Live) -> Cluster:
             kinds.setdefault((node.report.allocatable, _shared_labels(node.report.labels)), []).append(node.node)
     if not kinds:
         raise BadValue("snapshot", "a cluster without live nodes", "At least one node must be alive.")
-    return Cluster(
-        tuple(
-            NodeType(
-                name=names[0],
-                cpu=f"{allocatable.cpu_milli}m",
-                memory=allocatable.memory_bytes // MIB * MIB,
-                count=len(names),
-                gpus=dict(allocatable.extra).get(GPU, 0),
-                labels=dict(labels),
-                names=tuple(names),
-            )
-            for (allocatable, labels), names in kinds.items()
+    node_types = []
+    for (allocatable, labels), names in kinds.items():
+        node_type = NodeType(
+            name=names[0],
+            cpu=f"{allocatable.cpu_milli}m",
+            memory=allocatable.memory_bytes // MIB * MIB,
+            count=len(names),
+            gpus=dict(allocatable.extra).get(GPU, 0),
+            labels=dict(labels),
+            names=tuple(names),
         )
-    )
+        node_types.append(node_type)
+    return Cluster(tuple(node_types))
 
 
 def _shared_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
@@ -199,11 +198,10 @@ def _node_type(entry: dict[str, object], taken: set[str]) -> NodeType:
         raise ValueError(f"node {name}: {_describe_error(error)}") from None
     except ValueError as error:
         raise ValueError(f"node {name}: {error}") from None
-    if smallest <= 0 or node.name in taken:
-        raise ValueError(
-            f"node {node.name}: "
-            f"{'the name is defined twice' if smallest > 0 else 'cpu and memory must be greater than 0'}"
-        )
+    if smallest <= 0:
+        raise ValueError(f"node {node.name}: cpu and memory must be greater than 0")
+    if node.name in taken:
+        raise ValueError(f"node {node.name}: the name is defined twice")
     return node
 
 

@@ -161,7 +161,10 @@ class FleetSearch:
 
     def _exchange(self) -> None:
         divisor = 1
-        while self._may_continue() and divisor <= 2 * max(best := self._best()):
+        while self._may_continue():
+            best = self._best()
+            if divisor > 2 * max(best):
+                break
             swaps = [fleet for fleet in self._swaps(best, divisor) if self._is_open(fleet)]
             self._try(swaps[:BATCH])
             if self._best() != best:

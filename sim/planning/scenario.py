@@ -144,14 +144,14 @@ class Scenario(Record):
         )
 
 
-def _with_speeds(work: Workload, speeds: dict[str, float], then: OnStart | None) -> tuple[Workload, OnStart]:
+def _with_speeds(work: Workload, speeds: dict[str, float], next_callback: OnStart | None) -> tuple[Workload, OnStart]:
     """Return a copy of the workload, and a callback that sets a job's run time in it from its slowest node."""
     copy = work.select(range(len(work)))
 
     def on_start(job: int, nodes: tuple[str, ...]) -> None:
         copy.run_s[job] = work.run_s[job] / min(speeds[name] for name in nodes)
-        if then is not None:
-            then(job, nodes)
+        if next_callback is not None:
+            next_callback(job, nodes)
 
     return copy, on_start
 
@@ -199,10 +199,9 @@ def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
 def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> AnySetting:
     if not isinstance(setting, Partition):
         return setting
-    constraints = tuple(
-        replace(constraint, values=(*constraint.values, *added))
-        if (constraint.label, constraint.operator) == (NODE, Operator.IN) and set(kind.names) & set(constraint.values)
-        else constraint
-        for constraint in setting.constraints
-    )
-    return replace(setting, constraints=constraints)
+    constraints = list(setting.constraints)
+    for index, constraint in enumerate(setting.constraints):
+        lists_nodes = constraint.label == NODE and constraint.operator == Operator.IN
+        if lists_nodes and set(kind.names) & set(constraint.values):
+            constraints[index] = replace(constraint, values=(*constraint.values, *added))
+    return replace(setting, constraints=tuple(constraints))

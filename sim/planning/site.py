@@ -44,9 +44,8 @@ def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings)
     yield Alternative(BASELINE, "", now)
     largest = sorted(cluster.types, key=lambda node_type: -node_type.cpu_milli * node_type.count)[:MORE_TYPES_MAX]
     for kind in largest:
-        types = tuple(
-            node_type.with_count(node_type.count + 1) if node_type is kind else node_type for node_type in cluster.types
-        )
+        enlarged = kind.with_count(kind.count + 1)
+        types = tuple(enlarged if node_type is kind else node_type for node_type in cluster.types)
         question = f"What if there were one more node like {kind.name}?"
         yield Alternative(f"1 more {kind.name}", question, now.with_size(Cluster(types)))
     yield from _outage_scenario(source, now)

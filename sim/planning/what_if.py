@@ -153,13 +153,13 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
     now = _Forecast(live, Changes(), horizon_s)
-    then = _Forecast(live, changes, horizon_s)
-    complete = [copy.run(watch) for copy in (now, then)]
-    until_s = max(now.kernel.now, then.kernel.now)
+    changed = _Forecast(live, changes, horizon_s)
+    complete = [copy.run(watch) for copy in (now, changed)]
+    until_s = max(now.kernel.now, changed.kernel.now)
     if all(complete):
-        for copy in (now, then):
+        for copy in (now, changed):
             copy.kernel.run_until(until_s)
-    return Comparison(now.future(complete[0]), then.future(complete[1]))
+    return Comparison(now.future(complete[0]), changed.future(complete[1]))
 
 
 def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
@@ -376,9 +376,8 @@ class _Forecast(Machines):
         for name in self._changes.remove:
             ran = (key for key, node in self._ran.items() if node == name and self._jobs[key[0]][0] == name)
             ids = tuple(AllocationId(*key, self._attempts[key]) for key in ran)
-            for message in encode(
-                [Gone(ids[at : at + BATCH_MAX]) for at in range(0, len(ids), BATCH_MAX)], MESSAGE_BYTES
-            ):
+            batches = [ids[start : start + BATCH_MAX] for start in range(0, len(ids), BATCH_MAX)]
+            for message in encode([Gone(batch) for batch in batches], MESSAGE_BYTES):
                 self.post(self.hosts[name], MessagesReceived(name, message))
 
     def _submit(self) -> None:

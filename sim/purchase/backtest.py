@@ -25,7 +25,8 @@ from sim.results.validation import NEGLIGIBLE_S
 COVERAGE = 0.9
 PERIODS_MIN = 8
 PERIOD_S = 28 * DAY_S
-ERRORS_MIN, ERRORS_MAX = 4, 12
+ERRORS_MIN = 4
+ERRORS_MAX = 12
 """The number of recent periods from which an interval is computed. Older ones may have had other rules."""
 PERIOD_JOBS_MIN = 10
 OFFSET_SHARE = 0.1
@@ -111,10 +112,10 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
         if len(jobs) < PERIOD_JOBS_MIN:
             continue
         recorded_s = metric.statistic([work.recorded_waits_s[job] or 0.0 for job in jobs])
-        simulated_s = {
-            name: metric.statistic([(starts[job] or 0.0) - work.submit_s[job] for job in jobs])
-            for name, starts in starts_s.items()
-        }
+        simulated_s = {}
+        for name, starts in starts_s.items():
+            waits_s = [(starts[job] or 0.0) - work.submit_s[job] for job in jobs]
+            simulated_s[name] = metric.statistic(waits_s)
         if 2 * index >= count and len(levels) >= ERRORS_MIN:
             best = min(history, key=lambda name: Errors(offset_s, history[name]).factor)
             predictions.append(_predict(Errors(offset_s, history[best]), simulated_s[best], recorded_s))

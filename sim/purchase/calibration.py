@@ -169,9 +169,11 @@ def recorded_delays(scenario: Scenario) -> list[float]:
     work = scenario.source.workload
     delays_s = [0.0] * len(work)
     for jobs, hosts in independent_groups(scenario):
-        starts = {
-            job: work.submit_s[job] + wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None
-        }
+        starts = {}
+        for job in jobs:
+            wait_s = work.recorded_waits_s[job]
+            if wait_s is not None:
+                starts[job] = work.submit_s[job] + wait_s
         free_since = {job: work.submit_s[job] for job in starts}
         resources = [(work.needs, sum(host.processors for host in hosts))]
         if work.details:

@@ -105,7 +105,12 @@ class Attribution:
 
     def _waits_s(self, starts_s: Sequence[float | None]) -> dict[int, float]:
         submit_s = self._unlimited.workload.submit_s
-        return {job: at_s - submit_s[job] for job in range(len(submit_s)) if (at_s := starts_s[job]) is not None}
+        waits_s = {}
+        for job, submitted_s in enumerate(submit_s):
+            start_s = starts_s[job]
+            if start_s is not None:
+                waits_s[job] = start_s - submitted_s
+        return waits_s
 
     def shortage(self, targets: Sequence[WaitTarget], parts: Sequence[range]) -> Shortage | None:
         """Return the main shortage behind the targets that some part of the jobs misses even without limits."""
@@ -148,8 +153,7 @@ class Attribution:
     def recorded(self, allowed_s: Sequence[float]) -> Causes | None:
         """Attribute the recorded waits. Return None if there are none, or if they are negligible."""
         work = self._scenario.source.workload
-        jobs = range(len(work)) if work.recorded_waits_s else ()
-        waits = {job: wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None}
+        waits = {job: wait_s for job, wait_s in enumerate(work.recorded_waits_s) if wait_s is not None}
         mean_wait_s = mean(list(waits.values()))
         if mean_wait_s < NEGLIGIBLE_S:
             return None
@@ -189,17 +193,21 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     for _, change, job in sorted(events):
         details = work.details_of(job)
         amounts = work.needs[job], details.memory_mib, details.gpus
-        owners = [f"user {details.user}", *[f"account {details.account}"] * bool(details.account)]
+        owners = [f"user {details.user}"]
+        if details.account:
+            owners.append(f"account {details.account}")
         if not change:
             short = [name for name, need, left in zip(RESOURCES, amounts, free[job], strict=True) if need > left]
             observed.append((job, short, {owner: running.get(owner, (0, 0)) for owner in owners}))
             continue
         free[job][:] = [left - change * need for left, need in zip(free[job], amounts, strict=True)]
         for owner in owners:
-            (count, used) = running.get(owner, (0, 0))
-            peak = peaks.get(owner, (0, 0))
-            now = running[owner] = count + change, used + change * amounts[0]
-            peaks[owner] = max(peak[0], now[0]), max(peak[1], now[1])
+            count, used = running.get(owner, (0, 0))
+            count += change
+            used += change * work.needs[job]
+            running[owner] = count, used
+            peak_count, peak_used = peaks.get(owner, (0, 0))
+            peaks[owner] = max(peak_count, count), max(peak_used, used)
     shortages: Counter[str] = Counter()
     for job, short, levels in observed:
         capped = [
@@ -208,7 +216,9 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
             if count and peaks[owner][1] < WHOLE_CLUSTER * cores[job]
             if count == peaks[owner][0] or used + work.needs[job] > peaks[owner][1]
         ]
-        shortages.update([] if capped else [GPUS] if GPUS in short else short[:1])
+        if short and not capped:
+            resource = GPUS if GPUS in short else short[0]
+            shortages[resource] += 1
     return {name: count / len(samples) for name, count in shortages.items()}
 
 

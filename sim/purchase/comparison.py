@@ -32,7 +32,9 @@ class HistoryComparison(NamedTuple):
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary."""
-        models = {name: {"now": now._asdict(), "then": then._asdict()} for name, (now, then) in self.models.items()}
+        models = {
+            name: {"now": now._asdict(), "then": changed._asdict()} for name, (now, changed) in self.models.items()
+        }
         return {"validation": self.validation.document(), "models": models, "warnings": self.warnings}
 
 
@@ -41,17 +43,17 @@ def compare_history(
 ) -> HistoryComparison:
     """Replay the scenario on both clusters. Calibrated models are added unless the plain replay is accurate."""
     work = today.source.workload
-    then = today.with_size(changed)
+    resized = today.with_size(changed)
     progress("replaying the history")
     starts = today.replay().starts_s
     validation = compare_waits(work, starts)
-    models = {PLAIN: (_waits(work, starts), _waits(work, then.replay().starts_s))}
+    models = {PLAIN: (_waits(work, starts), _waits(work, resized.replay().starts_s))}
     calibration = None if validation.verdict == GOOD else calibrate(today, starts, progress)
     if calibration:
         for model in calibration.models:
             if model.name not in models:
                 progress(f"replaying the history in the {model.name} model")
-                models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(then))
+                models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(resized))
     warnings = calibration.warnings() if calibration else []
     lost = models[PLAIN][1].not_started - models[PLAIN][0].not_started
     if lost > 0:

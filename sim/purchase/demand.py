@@ -21,7 +21,10 @@ from sim.replay.jobs import AGENTS
 from sim.replay.workload import DAY_S, Job, Workload
 from sim.traces.batch_trace import NOT_STARTED, BatchTrace
 
-CPU, MEMORY, GPUS = RESOURCES = "cpu", "memory", "gpus"
+CPU = "cpu"
+MEMORY = "memory"
+GPUS = "gpus"
+RESOURCES = (CPU, MEMORY, GPUS)
 BATCH = "batch"
 SERVICES = "services"
 UNSERVED_MAX = 1_000_000
@@ -72,12 +75,8 @@ class Demand:
                 if isinstance(resolved, str):
                     continue
                 partition = resolved.spec.queueing.partition
-            is_detailed = queue is not None
-            amounts = (
-                details.cpu_milli / 1000 or work.needs[job],
-                details.memory_mib * is_detailed,
-                details.gpus * is_detailed,
-            )
+            cores = details.cpu_milli / 1000 or work.needs[job]
+            amounts = (cores, 0, 0) if queue is None else (cores, details.memory_mib, details.gpus)
             whole, last = self._rates.setdefault((partition, details.account), [[0.0] * 3, [0.0] * 3])
             for index, amount in enumerate(amounts):
                 whole[index] += amount * run_s / span_s
@@ -97,7 +96,9 @@ class Demand:
         members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
         used = sorted({partition for partition, _ in self._rates if partition in members})
         loads = []
-        for partition in ["", *used] if len(used) != 1 or len(members[used[0]]) < len(hosts) else used:
+        is_one_pool = len(used) == 1 and len(members[used[0]]) >= len(hosts)
+        partitions = used if is_one_pool else ["", *used]
+        for partition in partitions:
             nodes = members.get(partition, set(hosts))
             inside = {
                 name for name, _ in self._rates if set() < members.get(name, set(hosts)) <= nodes or not partition
@@ -108,15 +109,14 @@ class Demand:
                 sum(host.memory_mib * speed for host, speed in sizes),
                 sum(host.gpus * speed for host, speed in sizes),
             )
+            demands = [
+                (whole, last, growth_factor(growth, account, 1.0))
+                for (name, account), (whole, last) in self._rates.items()
+                if name in inside
+            ]
             for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
-                mean, recent = (
-                    sum(
-                        rates[period][index] * growth_factor(growth, account, 1.0)
-                        for (name, account), rates in self._rates.items()
-                        if name in inside
-                    )
-                    for period in (0, 1)
-                )
+                mean = sum(whole[index] * factor for whole, _, factor in demands)
+                recent = sum(last[index] * factor for _, last, factor in demands)
                 if mean and capacity:
                     has_risen = recent > RISEN_FACTOR * mean or recent >= capacity > mean
                     load = round(max(mean, recent) / capacity, 9)  # Rounding errors must not hide a load of 100%.
@@ -179,7 +179,9 @@ def with_unserved(source: BatchTrace) -> Workload:
             details = details._replace(carried=True)
         for _ in range(job.count_of_jobs):
             work.append(Job(0, submit_s, run_s, max(job.limit_s, run_s), job.need, user))
-            work.details += [details] * bool(ran.details)
-            work.recorded_waits_s += [job.waited_s or end_s - submit_s] * bool(ran.recorded_waits_s)
+            if ran.details:
+                work.details.append(details)
+            if ran.recorded_waits_s:
+                work.recorded_waits_s.append(job.waited_s or end_s - submit_s)
     work.sort()
     return work

@@ -23,7 +23,8 @@ UNKNOWN_JOBS_MAX = 1 / 3
 IMPOSSIBLE_MAX = 0.05
 ESTIMATED_MAX = 0.1
 """The share by which jobs that never started may raise the demand although no recorded wait misses the target."""
-EXCESS_MAX, RUNS_MIN = 0.02, 50
+EXCESS_MAX = 0.02
+RUNS_MIN = 50
 """Suspended jobs and rounded times cause a small excess."""
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
@@ -235,12 +236,13 @@ def _paired_waits(
     work: Workload, starts_s: Sequence[float | None], metric: WaitTarget
 ) -> tuple[list[float], list[float]]:
     """Return the recorded and the simulated waits of the metric's jobs that have both."""
-    pairs = [
-        (recorded_s, start_s - work.submit_s[job])
-        for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
-        if recorded_s is not None and start_s is not None and metric.applies(work, job)
-    ]
-    return [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+    recorded = []
+    simulated = []
+    for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False)):
+        if recorded_s is not None and start_s is not None and metric.applies(work, job):
+            recorded.append(recorded_s)
+            simulated.append(start_s - work.submit_s[job])
+    return recorded, simulated
 
 
 def _lacks_gpu_requests(scenario: Scenario, quantifier: Callable[[Iterable[bool]], bool] = all) -> bool:

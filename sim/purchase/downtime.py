@@ -69,7 +69,8 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
         if lost_s < GAP_MIN_S:
             continue
         deadline_s = max(begin_s, deadlines_s[started - 1])
-        periods.append(Downtime(begin_s, next_s, lost_s, deadline_s if deadline_s < next_s else None))
+        drained_by_s = deadline_s if deadline_s < next_s else None
+        periods.append(Downtime(begin_s, next_s, lost_s, drained_by_s))
     return periods
 
 

@@ -84,10 +84,10 @@ class Draw:
         self._queued = work.select(self._order)
         self._queued.submit_s = [self._uptime.from_real(self._ready_s[job]) for job in self._order]
         self._span_s = covered_s(work)
-        self._rows = [
-            [[job for job in jobs if metric.applies(work, job)] for metric in metrics]
-            for jobs in (range(len(work)), *split(work, periods.edges_s))
-        ]
+        self._rows: list[list[list[int]]] = []
+        """The jobs of each metric, first for the whole history and then for each period."""
+        for jobs in (range(len(work)), *split(work, periods.edges_s)):
+            self._rows.append([[job for job in jobs if metric.applies(work, job)] for metric in metrics])
         if periods.representatives:
             rows = [self._rows[1 + part] for part in periods.representatives]
             whole = [list(chain(*column)) for column in zip(*rows, strict=True)]
@@ -123,10 +123,10 @@ class Draw:
         return waits_s
 
     def measure(self, waits_s: Sequence[float | None]) -> Measured:
-        rows_s = [
-            [metric.statistic(_known(waits_s, jobs)) for metric, jobs in zip(self._metrics, row, strict=True)]
-            for row in self._rows
-        ]
+        rows_s = []
+        for row in self._rows:
+            jobs_by_metric = zip(self._metrics, row, strict=True)
+            rows_s.append([metric.statistic(_known(waits_s, jobs)) for metric, jobs in jobs_by_metric])
         falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in self._rows[0])
         means_s = [mean(_known(waits_s, jobs)) for jobs in self._rows[0]]
         return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind, means_s=means_s)

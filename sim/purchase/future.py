@@ -39,11 +39,12 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     factor = (1 + request.service_growth) ** share
     counts = Counter(replica.service for replica in today.services)
     # A service with one replica gets a larger one, because a second replica would double even a slow growth.
-    requests = [
-        replica.request
-        for name, replica in {instance.service: instance for instance in today.services}.items()
-        for _ in range(ceil(counts[name] * (factor - 1) - ROUNDING) if counts[name] > 1 else 0)
-    ]
+    requests = []
+    request_by_service = {replica.service: replica.request for replica in today.services}
+    for name, replica_request in request_by_service.items():
+        if counts[name] > 1:
+            added_replicas = ceil(counts[name] * (factor - 1) - ROUNDING)
+            requests += [replica_request] * added_replicas
     moving = []
     for replica in today.services:
         if counts[replica.service] == 1:
@@ -54,7 +55,9 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
             moving.append(replica)
             requests.append(wanted)
     scenario = _released(today, moving)
-    return Future(_without_nodes(scenario, retired) if retired else scenario, _largest_first(requests), growth)
+    if retired:
+        scenario = _without_nodes(scenario, retired)
+    return Future(scenario, _largest_first(requests), growth)
 
 
 def _scaled(request: Resources, factor: float) -> Resources:
@@ -170,7 +173,8 @@ def _with_sizes(scenario: Scenario, sizes: Mapping[str, Resources]) -> Scenario:
 
 
 def _size(kind: NodeType) -> Resources:
-    return Resources(kind.cpu_milli, kind.memory_bytes, ((GPU, kind.gpus),) if kind.gpus else ())
+    extra = ((GPU, kind.gpus),) if kind.gpus else ()
+    return Resources(kind.cpu_milli, kind.memory_bytes, extra)
 
 
 def _resized(kind: NodeType, name: str, size: Resources) -> NodeType:

@@ -138,9 +138,10 @@ def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confid
         if job.record.spec.kind is JobKind.SERVICE:
             running = sum(task.state is State.RUNNING for _, task in job.tasks)
             runs += [(job.record.submitted_unix_s, inf, request.cpu_milli, request.memory_bytes)] * running
-    days = min(
-        TREND_DAYS_MAX, int((live.taken_unix_s - min((run[0] for run in runs), default=inf)) / DAY_S) if runs else 0
-    )
+    if not runs:
+        return None
+    first_unix_s = min(submitted_unix_s for submitted_unix_s, *_ in runs)
+    days = min(TREND_DAYS_MAX, int((live.taken_unix_s - first_unix_s) / DAY_S))
     if days < TREND_DAYS_MIN:
         return None
     times_s = [live.taken_unix_s - day * DAY_S for day in range(days, -1, -1)]

@@ -61,13 +61,12 @@ def parse_offer(text: str) -> Offer:
 def partition_members(scenario: Scenario) -> dict[str, list[str]]:
     """Return the names of the nodes in each partition."""
     labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
-    return {
-        name.partition("/")[2]: [
-            node_labels[NODE] for node_labels in labels if first_unmet(value.constraints, node_labels) is None
-        ]
-        for name, value in scenario.effective_settings
-        if isinstance(value, Partition)
-    }
+    members = {}
+    for name, value in scenario.effective_settings:
+        if isinstance(value, Partition):
+            partition = name.partition("/")[2]
+            members[partition] = [node[NODE] for node in labels if first_unmet(value.constraints, node) is None]
+    return members
 
 
 class Expansion:
@@ -95,12 +94,12 @@ class Expansion:
         for offer, kind in zip(self.offers, added, strict=True):
             for partition in offer.partitions:
                 members[partition] += [spec.name for spec in kind.specs()]
-        settings = [
-            (name, replace(value, constraints=(Constraint(NODE, Operator.IN, tuple(members[name.partition("/")[2]])),)))
-            if isinstance(value, Partition)
-            else (name, value)
-            for name, value in scenario.settings
-        ]
+        settings = list(scenario.settings)
+        for index, (name, value) in enumerate(scenario.settings):
+            if isinstance(value, Partition):
+                partition = name.partition("/")[2]
+                membership = Constraint(NODE, Operator.IN, tuple(members[partition]))
+                settings[index] = (name, replace(value, constraints=(membership,)))
         return scenario._replace(cluster=Cluster((*scenario.cluster.types, *added)), settings=settings)
 
     def _partitions_of(self, offer: Offer) -> tuple[str, ...]:

@@ -68,10 +68,11 @@ def judge(
         excess = max(wait_s / max(1.0, metric.target.bound) for metric, wait_s in pairs)
         return Forecast(tuple(waits_s), Score(unrunnable, excess, mean_wait_s, met), (), unstable)
 
-    whole, *periods = (
-        forecast([median_high(values_s) for values_s in zip(*rows_s, strict=True)])
-        for rows_s in zip(*(draw.rows_s for draw in draws), strict=True)
-    )
+    forecasts = []
+    for rows_s in zip(*(draw.rows_s for draw in draws), strict=True):
+        medians_s = [median_high(values_s) for values_s in zip(*rows_s, strict=True)]
+        forecasts.append(forecast(medians_s))
+    whole, *periods = forecasts
     samples = []
     avoidable = []
     for draw, floor in zip(draws, floors, strict=True):

@@ -152,9 +152,11 @@ def _rows(plan: PurchasePlan) -> dict[str, Option]:
         if SPREADSHEET in plan.options:
             options[SPREADSHEET] = plan.options[SPREADSHEET]
     budget = inf if plan.request.budget is None else plan.request.budget + ROUNDING
-    return {
-        f"{name} (over budget)" if option.purchase.cost > budget else name: option for name, option in options.items()
-    }
+    rows = {}
+    for name, option in options.items():
+        label = f"{name} (over budget)" if option.purchase.cost > budget else name
+        rows[label] = option
+    return rows
 
 
 def _options(plan: PurchasePlan) -> Table | None:

@@ -414,9 +414,14 @@ class _Planner(Study):
         nodes = {spec.name for spec in self.today.cluster.specs} | {
             replica.node for replica in services if replica.node
         }
+        span_s = work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0
+        if left_out and bought.cluster:
+            left_out_example = describe_oversized(bought.source, bought.cluster.types)
+        else:
+            left_out_example = ""
         return Basis(
             jobs=len(self.recorded.source.workload),
-            span_s=work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
+            span_s=span_s,
             nodes=len(nodes),
             cores=self.today.processors,
             gpus=sum(host.gpus for host in hosts),
@@ -427,9 +432,7 @@ class _Planner(Study):
             replicas=len(services),
             nodes_retired=len(retired_nodes(self.today, self.request.retire)),
             knows_memory=self.today.source.knows_memory,
-            left_out_example=describe_oversized(bought.source, bought.cluster.types)
-            if left_out and bought.cluster
-            else "",
+            left_out_example=left_out_example,
             bad_lines=self.recorded.source.bad.count,
         )
 
@@ -449,8 +452,10 @@ class _Planner(Study):
         if self.future.requests or (self.today.services and self.failures):
             notes.append("Service replicas can run on any node that has room for their requests.")
         if self.today.services:
-            grows = "A service with one replica grows in size. The others get more replicas."
-            notes.append(grows if request.service_growth else "Services do not grow. --service-growth changes this.")
+            if request.service_growth:
+                notes.append("A service with one replica grows in size. The others get more replicas.")
+            else:
+                notes.append("Services do not grow. --service-growth changes this.")
         if not len(self.today.source.workload):
             return notes
         return [*notes, *self._batch_assumptions()]

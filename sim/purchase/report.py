@@ -32,10 +32,10 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     parts.append({"kind": "divider", "title": "Appendix"})
     parts += [_table(*table) for table in appendix_tables(plan)]
     parts.append({"kind": "answers", "pairs": appendix})
-    about = f"For {describe_load(plan)}. Costs are in the currency of the quoted prices."
+    subtitle = f"For {describe_load(plan)}. Costs are in the currency of the quoted prices."
     return page(
         f"Capacity plan for {title}",
-        about,
+        subtitle,
         parts,
         [*plan.assumptions, *(note.removeprefix("assumed: ") for note in notes)],
     )
@@ -48,19 +48,14 @@ def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequenc
 
 def _order(plan: PurchasePlan) -> list[Part]:
     best = plan.recommendation
-    rows: list[list[Any]] = [
-        [
-            node.name,
-            count,
-            node.cpu_milli // 1000,
-            f"{node.memory_bytes / 2**30:,.0f} GiB",
-            node.gpus,
-            money(node.price),
-            money(node.price * count),
-        ]
-        for node in (offer.node for offer in plan.request.offers)
-        if (count := plan.recommendation.add.get(node.name))
-    ]
+    rows: list[list[Any]] = []
+    for offer in plan.request.offers:
+        node = offer.node
+        count = best.add.get(node.name)
+        if count:
+            cores = node.cpu_milli // 1000
+            memory = f"{node.memory_bytes / 2**30:,.0f} GiB"
+            rows.append([node.name, count, cores, memory, node.gpus, money(node.price), money(node.price * count)])
     columns = ["nodes", "cores each", "memory each", "GPUs each", "price each", "price"]
     total = ["total", sum(best.add.values()), "", "", "", "", money(best.price)]
     if best.cost > best.price:

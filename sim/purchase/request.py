@@ -39,7 +39,8 @@ class WaitTarget(NamedTuple):
 
     @property
     def label(self) -> str:
-        return METRICS[self.target.figure] + (f" in partition {self.partition}" if self.partition else "")
+        scope = f" in partition {self.partition}" if self.partition else ""
+        return METRICS[self.target.figure] + scope
 
     def is_met(self, wait_s: float) -> bool:
         return self.target.met({self.target.figure: wait_s})

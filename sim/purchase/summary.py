@@ -67,7 +67,9 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
             text = f"no node has room for {plural(unrunnable, 'service replica')}"
         else:
             text = "all services fit"
-        return text + " while nodes are down" * (plan.basis.failures is not None)
+        if plan.basis.failures is not None:
+            text += " while nodes are down"
+        return text
     text = describe_waits(plan.metrics, forecast.waits_s)
     stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"
     if unrunnable and not any(forecast.waits_s):
@@ -79,12 +81,14 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
 
 def describe_load(plan: PurchasePlan) -> str:
     request = plan.request
-    parts = [
-        f"{abs(growth):.0%} {'more' if growth > 0 else 'fewer'} jobs{f' from {account}' if account else ''}"
-        for account, growth in request.growth.items()
-        if growth
-    ]
-    parts += [f"{request.service_growth:.0%} more resources for services"] * bool(request.service_growth)
+    parts = []
+    for account, growth in request.growth.items():
+        if growth:
+            direction = "more" if growth > 0 else "fewer"
+            origin = f" from {account}" if account else ""
+            parts.append(f"{abs(growth):.0%} {direction} jobs{origin}")
+    if request.service_growth:
+        parts.append(f"{request.service_growth:.0%} more resources for services")
     if parts:
         text = f"{' and '.join(parts)} in {plural(request.months, 'month')}"
     else:
@@ -131,7 +135,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines += _trend_cautions(plan)
     if best.add:
         lines += _busy_periods(plan)
-    lines.append(f"With {'the purchase and ' * bool(best.add)}{describe_load(plan)}, {_waits(plan, best.forecast)}.")
+    opening = "With the purchase and" if best.add else "With"
+    lines.append(f"{opening} {describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
     lines += _chance(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
@@ -141,7 +146,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines += _other_budget(plan)
     elif not plan.is_feasible:
         closest = min(plan.tried, key=lambda purchase: (purchase.forecast.score, not purchase.add, purchase.cost))
-        lines += [f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}."] * bool(closest.add)
+        if closest.add:
+            lines.append(f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}.")
         offered = {"", *(name for offer in request.offers for name in offer.partitions)}
         lines += dict.fromkeys(
             f"Partition {load.partition} is overloaded, and no offered node type joins it."
@@ -222,9 +228,9 @@ def _busy_periods(plan: PurchasePlan) -> list[str]:
 def _headline(plan: PurchasePlan) -> list[str]:
     best = plan.recommendation
     request = plan.request
-    within = " within the budget" * (request.budget is not None)
+    within = "" if request.budget is None else " within the budget"
     if plan.verdict == LOW_CONFIDENCE:
-        cost = f" for {money(best.price)}" * bool(best.add)
+        cost = f" for {money(best.price)}" if best.add else ""
         if plan.chances:
             return [
                 f"No purchase{within} has an {LIKELY:.0%} chance of meeting the targets.",
@@ -246,9 +252,9 @@ def _headline(plan: PurchasePlan) -> list[str]:
         return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
     if plan.is_feasible:
         return ["Buy nothing."]
-    return [
-        f"No purchase{within} meets the targets." if within else "No number of the offered nodes meets the targets."
-    ]
+    if within:
+        return [f"No purchase{within} meets the targets."]
+    return ["No number of the offered nodes meets the targets."]
 
 
 def _verdicts(plan: PurchasePlan) -> list[str]:
@@ -411,10 +417,10 @@ def _spread(plan: PurchasePlan) -> list[str]:
         f"{format_wait(high_s)} (90% interval)."
         for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
     ]
+    if plan.basis.jobs_left_out and not plan.is_feasible:
+        return []  # The waits would omit the jobs that cannot run.
     if not (plan.request.targets and plan.is_feasible):
-        return (
-            [] if plan.basis.jobs_left_out and not plan.is_feasible else lines
-        )  # The waits would omit the jobs that cannot run.
+        return lines
     met, tried = plan.confidence.history
     if tried > 1:
         lines.append(f"The targets are met in {met} of the {tried} periods of the history, with the same growth.")

@@ -43,7 +43,9 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
     """Return a warning if no job or replica could run on an offer's nodes, or else an empty string."""
     source = today.source
     alone = Cluster((offer.node.with_count(_ample_count(today, offer.node.cpu_milli)),))
-    if len(place_services(Scenario(source, alone), requests := future.requests)[1]) < len(requests):
+    requests = future.requests
+    _, unplaced = place_services(Scenario(source, alone), requests)
+    if len(unplaced) < len(requests):
         return ""
     if not len(source.workload):
         if not requests:

@@ -195,6 +195,10 @@ class AgentsQueue(JobResolver):
         spec = resolved.spec
         not_before_unix_s = self._deferred_until_unix_s(now_s, resolved)
         start_s = just_after_s(self.policy, not_before_unix_s) if not_before_unix_s else now_s
+        if self._has_reservations:
+            constraints = self.policy.constraints(spec, start_s)
+        else:
+            constraints = resolved.constraints
         pending = PendingJob(
             job=_id_of(job),
             boot_epoch=1,
@@ -206,7 +210,7 @@ class AgentsQueue(JobResolver):
             since_s=since_s,
             clock_s=now_s,
             request=spec.request,
-            constraints=self.policy.constraints(spec, start_s) if self._has_reservations else resolved.constraints,
+            constraints=constraints,
             estimate_s=spec.time_limit_s or 0.0,
             nodes=resolved.nodes if resolved.nodes > 1 else 0,
             draws=resolved.draws,

@@ -42,16 +42,14 @@ HOME = "home"
 
 def supports(rules: Rules) -> bool:
     """Return whether the rules use EASY without outages, reservations, licences, preemption or budgets."""
-    return (
-        rules.queue_policy == "easy"
-        and not rules.outages
-        and not any(
-            isinstance(value, Reservation | Licence)
-            or (isinstance(value, Preemption) and value.mode is PreemptMode.REQUEUE)
-            or (isinstance(value, Limited) and value.minutes_max)
-            for _, value in rules.settings
-        )
-    )
+    if rules.queue_policy != "easy" or rules.outages:
+        return False
+    for _, setting in rules.settings:
+        preempts = isinstance(setting, Preemption) and setting.mode is PreemptMode.REQUEUE
+        has_budget = isinstance(setting, Limited) and setting.minutes_max
+        if isinstance(setting, Reservation | Licence) or preempts or has_budget:
+            return False
+    return True
 
 
 _JobKey = tuple[int, float, Details]
@@ -221,12 +219,13 @@ class FastQueue(JobResolver):
 
     def _quota_amounts(self, draws: Draws) -> list[tuple[_Quota, int]]:
         if draws not in self._amounts:
-            self._amounts[draws] = [
-                (self._quotas.setdefault((name, dimension), _Quota(maximum)), amount)
-                for name, amounts in draws
-                for dimension, maximum in quota_limits(self.policy.settings, name).items()
-                if (amount := amounts.get(dimension))
-            ]
+            quota_amounts = []
+            for name, amounts in draws:
+                for dimension, maximum in quota_limits(self.policy.settings, name).items():
+                    if amount := amounts.get(dimension):
+                        quota = self._quotas.setdefault((name, dimension), _Quota(maximum))
+                        quota_amounts.append((quota, amount))
+            self._amounts[draws] = quota_amounts
         return self._amounts[draws]
 
     def _block(self, kind: _JobClass) -> bool:

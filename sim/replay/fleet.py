@@ -150,7 +150,8 @@ class IndexedFleet:
         nodes = [Node(spec) for spec in self._specs]
         for number, node in enumerate(nodes):
             cpu, memory = self._index.free(number)
-            node.cpu_milli, node.memory_mib = min(cpu, node.spec.cpu_milli), min(memory, node.spec.memory_mib)
+            node.cpu_milli = min(cpu, node.spec.cpu_milli)
+            node.memory_mib = min(memory, node.spec.memory_mib)
         return nodes
 
     def place(self, demand: Demand) -> Placement | None:

@@ -35,30 +35,30 @@ class Fragmentation:
         kinds = list(mix)
         total = sum(kind.weight for kind in kinds) or 1.0
         self._levels = sorted({kind.cpu_milli for kind in kinds})
-        self._one: list[list[float]] = [[0.0] * (WHOLE_MILLI + 1)]
-        self._many: list[list[float]] = [[0.0] * (DEVICES_MAX + 1)]
+        self._single_gpu: list[list[float]] = [[0.0] * (WHOLE_MILLI + 1)]
+        self._multi_gpu: list[list[float]] = [[0.0] * (DEVICES_MAX + 1)]
         for level in self._levels:
-            one = [0.0] * (WHOLE_MILLI + 1)
-            many = [0.0] * (DEVICES_MAX + 1)
+            single_gpu = [0.0] * (WHOLE_MILLI + 1)
+            multi_gpu = [0.0] * (DEVICES_MAX + 1)
             for kind in kinds:
                 if kind.cpu_milli <= level and kind.gpus == 1:
-                    one[kind.gpu_milli] += kind.weight / total
+                    single_gpu[kind.gpu_milli] += kind.weight / total
                 elif kind.cpu_milli <= level and kind.gpus > 1:
-                    many[min(kind.gpus, DEVICES_MAX)] += kind.weight / total
-            self._one.append(list(accumulate(one)))
-            self._many.append(list(accumulate(many)))
+                    multi_gpu[min(kind.gpus, DEVICES_MAX)] += kind.weight / total
+            self._single_gpu.append(list(accumulate(single_gpu)))
+            self._multi_gpu.append(list(accumulate(multi_gpu)))
 
     def measure(self, cpu_milli: int, devices: Sequence[int]) -> float:
         """Return F in thousandths of a device, from 0 (every task can use all capacity) to the total free capacity."""
         level = bisect_right(self._levels, cpu_milli)
-        one = self._one[level]
-        largest = one[max(devices, default=0)]
-        several = self._many[level][devices.count(WHOLE_MILLI)]
+        single_gpu = self._single_gpu[level]
+        largest = single_gpu[max(devices, default=0)]
+        several = self._multi_gpu[level][devices.count(WHOLE_MILLI)]
         unusable_share = 1.0 - largest - several
         total = 0.0
         for free in devices:
             if free == WHOLE_MILLI:
                 total += free * unusable_share
             elif free:
-                total += free * (unusable_share + largest - one[free] + several)
+                total += free * (unusable_share + largest - single_gpu[free] + several)
         return total

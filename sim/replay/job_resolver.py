@@ -79,7 +79,8 @@ class JobResolver:
     def refusals(self, work: Workload) -> Counter[str]:
         """Count the jobs that would be rejected at submission, by reason, without running the replay."""
         jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
-        return Counter(reason for job in jobs if isinstance(reason := self.resolve(0.0, *job), str))
+        results = (self.resolve(0.0, *job) for job in jobs)
+        return Counter(result for result in results if isinstance(result, str))
 
     def request_of(self, work: Workload, job: int) -> tuple[Resources, int]:
         """Return the resources per node and the node count of a job that is not rejected."""

@@ -84,7 +84,8 @@ def replay_jobs(
     if not isinstance(planner, JobResolver):  # A resolver rejects individual jobs instead.
         check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
-    planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))
+    if not planner:
+        planner = agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors)
     first: dict[int, float] = {}
     now_s, events, complete = _play(workload, planner, clairvoyant, starts, first, watch or (lambda _done, _now: True))
     if isinstance(planner, AgentsQueue):

@@ -44,7 +44,8 @@ POINTS = 800
 SAMPLE = 1000
 """The number of tasks that are sampled from an endless source to give the policy its expected mix of demands."""
 NEARLY_FULL = 0.95
-RESTART_S, RESTART_DOUBLINGS_MAX = 10.0, 6
+RESTART_S = 10.0
+RESTART_DOUBLINGS_MAX = 6
 """Like real home nodes, restart a repeatedly killed task with exponential backoff."""
 
 

@@ -143,16 +143,19 @@ class Tally:
     def add(self, task: int, request: float) -> None:
         self._requests[task] = request
         self._shares[task] = [rule.share(task, request) for rule in self._rules]
-        self._sums = [one + other for one, other in zip(self._sums, self._shares[task], strict=True)]
+        self._sums = [total + share for total, share in zip(self._sums, self._shares[task], strict=True)]
 
     def drop(self, task: int) -> None:
         del self._requests[task]
-        self._sums = [one - other for one, other in zip(self._sums, self._shares.pop(task), strict=True)]
+        self._sums = [total - share for total, share in zip(self._sums, self._shares.pop(task), strict=True)]
 
     def learn(self, used: Mapping[int, float]) -> None:
         for rule in self._rules:
             rule.learn(used)
-        requests, self._requests, self._shares, self._sums = self._requests, {}, {}, [0.0] * len(self._rules)
+        requests = self._requests
+        self._requests = {}
+        self._shares = {}
+        self._sums = [0.0] * len(self._rules)
         for task, request in requests.items():
             self.add(task, request)
 
@@ -228,10 +231,8 @@ class UsageGossip:
         self._nodes = [node.agent for node in nodes]
         self._elsewhere = PeerProfiles()
         for node in self._nodes[1:]:
-            node.cpu.levels.peer_levels, node.memory.peer_peaks = (
-                self._nodes[0].cpu.levels.peer_levels,
-                self._nodes[0].memory.peer_peaks,
-            )
+            node.cpu.levels.peer_levels = self._nodes[0].cpu.levels.peer_levels
+            node.memory.peer_peaks = self._nodes[0].memory.peer_peaks
 
     def exchange(self, step: int) -> None:
         if step % STEPS_PER_HOUR:

@@ -61,7 +61,8 @@ class PackedNodes:
         self._by_capacity: Counter[int] = Counter()
         for index, free in enumerate(self.free):
             self._by_capacity[free - index] |= 1 << index
-        self._millicore, self._cpu_guard = self._units.get("cpu", 0), self._guards.get("cpu", 0)
+        self._millicore = self._units.get("cpu", 0)
+        self._cpu_guard = self._guards.get("cpu", 0)
         all_flags = sum(self._flags.values())
         self._groups: dict[int, list[int]] = {}
         """The nodes that have any free CPU, fullest first, for each combination of partitions."""

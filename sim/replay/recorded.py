@@ -16,7 +16,8 @@ from scheduler.overcommit.relatives import Relatives
 from sim.replay.nodes import Demand
 from sim.replay.usage import STEP_S, Step
 
-LIFE_S, LIFE_S_MAX = 12 * 3600.0, 72 * 3600.0
+LIFE_S = 12 * 3600.0
+LIFE_S_MAX = 72 * 3600.0
 """The mean and maximum lifetime of a task that is generated from a recording."""
 
 

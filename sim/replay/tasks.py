@@ -197,7 +197,8 @@ def _play(run: _Run, visits: Sequence[Visit], watch: Watch | None, landed: bool)
         run.advance_to(arrive_s)
         slot = run.arrive(demand)
         if landed:
-            run.tasks.append(Landed(arrive_s, leave_s, demand, run.specs[slot[0]].name if slot else ""))
+            node_name = run.specs[slot[0]].name if slot else ""
+            run.tasks.append(Landed(arrive_s, leave_s, demand, node_name))
         if slot is not None and leave_s < inf:
             heappush(leaving, (max(leave_s, arrive_s), run.count, demand, slot))
         if run.is_sample_due(len(visits)):
@@ -257,6 +258,8 @@ class _Run:
         allocated = _allocated(nodes)
         at_the_end = allocated.gpu if self.has_gpus else allocated.cpu
         passed_s = self._now_s - (self._began_s or 0.0)
+        allocated_fraction = self._area / passed_s / self.capacity if self.timed and passed_s else at_the_end
+        mean_fill = self._mean_fill(nodes) if self.timed and self.tasks and passed_s else ()
         return PlacementOutcome(
             policy=self.policy,
             seed=self.seed,
@@ -265,7 +268,7 @@ class _Run:
             placed=self.placed,
             refused=self.count - self.placed,
             allocated=allocated,
-            allocated_fraction=self._area / passed_s / self.capacity if self.timed and passed_s else at_the_end,
+            allocated_fraction=allocated_fraction,
             peak_fraction=self.peak / self.capacity,
             arrived_fraction=self.arrived / self.capacity,
             nodes_used=sum(node.cpu_milli < node.spec.cpu_milli or _used_gpu(node) > 0 for node in nodes),
@@ -274,7 +277,7 @@ class _Run:
             fill=[(node.spec.name, _fill(node, self.has_gpus)) for node in nodes],
             fragmented_fraction=compute_fragmentation(nodes, self._demands[: self.count]),
             tasks=self.tasks,
-            mean_fill=self._mean_fill(nodes) if self.timed and self.tasks and passed_s else (),
+            mean_fill=mean_fill,
         )
 
     def _mean_fill(self, nodes: Sequence[Node]) -> list[tuple[str, float]]:

@@ -152,18 +152,20 @@ def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[
     Raises BadTrace if the file contains no series or, with `strict`, at the first bad line.
     """
     findings = Findings(path, strict)
-    rows = read_with_format_detection(findings, lambda: _read_rows(findings)) or findings.refuse(
-        "no usage series found"
-    )
-    scales = _scales([step for _, step in rows], findings)
+    rows = read_with_format_detection(findings, lambda: _read_rows(findings))
+    if not rows:
+        findings.refuse("no usage series found")
+    cpu_scale, memory_scale = _scales([step for _, step in rows], findings)
     steps: dict[str, list[Step]] = {}
     for name, (age_s, cpu, memory) in rows:
-        step = Step(age_s, cpu * scales[0], memory * scales[1])
+        step = Step(age_s, cpu * cpu_scale, memory * memory_scale)
         if max(step.cpu, step.memory) > SHARE_MAX:
             findings.leave_out(f"usage is more than {SHARE_MAX:g} times the request")
         else:
             steps.setdefault(name, []).append(step)
-    return Series(list(steps.values()), seed) if steps else findings.refuse("no usage series found"), findings
+    if not steps:
+        findings.refuse("no usage series found")
+    return Series(list(steps.values()), seed), findings
 
 
 def _read_rows(findings: Findings) -> list[tuple[str, Step]]:
@@ -193,7 +195,9 @@ def _scales(steps: list[Step], findings: Findings) -> tuple[float, float]:
         findings.assume(
             "usage values are read as percentages, because tasks would otherwise use many times their requests"
         )
-        return (0.01 if max(columns[0]) > 2 else 1.0), (0.01 if max(columns[1]) > 2 else 1.0)
+        cpu_scale = 0.01 if max(columns[0]) > 2 else 1.0
+        memory_scale = 0.01 if max(columns[1]) > 2 else 1.0
+        return cpu_scale, memory_scale
     largest = max(map(max, columns))
     if largest > 2:
         findings.assume(f"a usage of 1 means a task's full request, and the largest value is {largest:g} times that")

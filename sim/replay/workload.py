@@ -118,7 +118,7 @@ class Workload:
     def recorded_runs(self) -> list[tuple[float, float, int]]:
         """Return (start, end, processors) for each job that has a recorded start."""
         jobs = zip(self.submit_s, self.recorded_waits_s, self.run_s, self.needs, strict=False)
-        return [(at + wait, at + wait + run, need) for at, wait, run, need in jobs if wait is not None]
+        return [(submit + wait, submit + wait + run, need) for submit, wait, run, need in jobs if wait is not None]
 
 
 def peak_processors(ran: Iterable[tuple[float, float, int]]) -> int:
@@ -195,7 +195,8 @@ def _size(rng: random.Random, processors: int) -> int:
 def _run_s(rng: random.Random, need: int) -> int:
     short = min(1.0, max(0.0, SHORT_SHARE + SHORT_SHARE_PER_PROCESSOR * need))
     while True:
-        log_run = rng.gammavariate(*(SHORT_RUN if rng.random() < short else LONG_RUN))
+        distribution = SHORT_RUN if rng.random() < short else LONG_RUN
+        log_run = rng.gammavariate(*distribution)
         if log_run <= LOG_RUN_MAX:
             return max(1, int(math.exp(log_run)))
 

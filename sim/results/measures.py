@@ -99,6 +99,9 @@ def summarise(schedule: Schedule) -> Summary:
     users, fairness = _fairness(owners, slowdowns)
     waits_sorted = sorted(waits)
     slowdowns_sorted = sorted(slowdowns)
+    max_wait_s = waits_sorted[-1] if waits else 0
+    utilisation = used_core_s / (schedule.processors * span_s) if span_s else 0
+    mean_queue = fsum(waits) / span_s if span_s else 0
     return Summary(
         policy=schedule.policy,
         clairvoyant=schedule.clairvoyant,
@@ -112,11 +115,11 @@ def summarise(schedule: Schedule) -> Summary:
         p50_wait_s=percentile(waits_sorted, 50),
         p95_wait_s=percentile(waits_sorted, 95),
         p99_wait_s=percentile(waits_sorted, 99),
-        max_wait_s=waits_sorted[-1] if waits else 0,
+        max_wait_s=max_wait_s,
         mean_turnaround_s=mean(list(map(add, waits, runs))),
         makespan_s=span_s,
-        utilisation=used_core_s / (schedule.processors * span_s) if span_s else 0,
-        mean_queue=fsum(waits) / span_s if span_s else 0,
+        utilisation=utilisation,
+        mean_queue=mean_queue,
         users=users,
         fairness=fairness,
     )

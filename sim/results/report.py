@@ -48,7 +48,7 @@ ROWS: Rows = {
 }
 
 
-def page(title: str, about: str, parts: Iterable[Part], notes: Sequence[str] = (), begin_unix_s: float = 0.0) -> str:
+def page(title: str, subtitle: str, parts: Iterable[Part], notes: Sequence[str] = (), begin_unix_s: float = 0.0) -> str:
     """Render a report page.
 
     `notes` lists assumptions about the input and the data that was skipped. `begin_unix_s` is the time at which the run
@@ -56,7 +56,7 @@ def page(title: str, about: str, parts: Iterable[Part], notes: Sequence[str] = (
     treats them as plain text.
     """
     data = json.dumps(
-        {"title": title, "about": about, "notes": list(notes), "parts": list(parts), "begin": begin_unix_s},
+        {"title": title, "about": subtitle, "notes": list(notes), "parts": list(parts), "begin": begin_unix_s},
         separators=(",", ":"),
     )
     return PAGE.read_text(encoding="utf-8").replace("/*DATA*/", data.replace("<", "\\u003c"))
@@ -78,22 +78,22 @@ def batch_report(
     names = [_name(schedule) for schedule in schedules]
     processors = schedules[0].processors
     summaries = [summarise(schedule) for schedule in schedules]
-    about = f"{len(schedules[0].workload):,} jobs on {processors:,} processors; {', '.join(names)}"
+    subtitle = f"{len(schedules[0].workload):,} jobs on {processors:,} processors; {', '.join(names)}"
     timelines = [timeline(schedule) for schedule in schedules]
-    busy = [
-        [(step.time_s, step.busy / schedule.processors) for step in steps]
-        for schedule, steps in zip(schedules, timelines, strict=True)
-    ]
+    busy = []
+    for schedule, steps in zip(schedules, timelines, strict=True):
+        busy.append([(step.time_s, step.busy / schedule.processors) for step in steps])
     queue = [[(step.time_s, step.waiting) for step in steps] for steps in timelines]
     ended = [list(outcomes(schedule)) for schedule in schedules]
     waited = [_quantiles([job.wait_s for job in jobs]) for jobs in ended]
     slowdowns = [_quantiles([job.bounded_slowdown for job in jobs]) for jobs in ended]
     shown = 1 if answers else len(names)
+    opening: Part = {"kind": "answers", "pairs": answers} if answers else _wait_summary(names, summaries)
     return page(
         title,
-        about,
+        subtitle,
         [
-            {"kind": "answers", "pairs": answers} if answers else _wait_summary(names, summaries),
+            opening,
             *waits,
             _table(names, summaries, ROWS),
             _plot(title="Utilisation", label="time", x_unit="moment", y_unit="share", names=names, series=busy, top=1),
@@ -129,12 +129,10 @@ def batch_report(
 def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
     """Return the report's opening summary of wait times."""
     jobs = f"{summaries[0].jobs:,} jobs wait on {summaries[0].processors:,} processors"
-    lines = [
-        f"{name}: mean wait {format_wait(summary.mean_wait_s)}, 95th percentile {format_wait(summary.p95_wait_s)}, "
-        "utilisation "
-        f"{summary.utilisation:.0%}."
-        for name, summary in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s)
-    ]
+    lines = []
+    for name, summary in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s):
+        waits = f"mean wait {format_wait(summary.mean_wait_s)}, 95th percentile {format_wait(summary.p95_wait_s)}"
+        lines.append(f"{name}: {waits}, utilisation {summary.utilisation:.0%}.")
     if len(names) == 1:
         question = f"How long do {jobs}?"
     else:
@@ -156,19 +154,19 @@ PLACED_ROWS: Rows = {
 def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = ()) -> str:
     """Return an HTML report that compares placement policies on the same arrivals."""
     names = [run.policy for run in runs]
-    about = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
+    subtitle = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
     curves = [run.curve for run in runs]
-    heats = [
-        _heat_map(f"Mean allocation per node ({run.policy})", run.mean_fill)
-        if run.mean_fill
-        else _heat_map(f"Final allocation per node ({run.policy})", run.fill)
-        for run in runs
-    ]
+    heats = []
+    for run in runs:
+        if run.mean_fill:
+            heats.append(_heat_map(f"Mean allocation per node ({run.policy})", run.mean_fill))
+        else:
+            heats.append(_heat_map(f"Final allocation per node ({run.policy})", run.fill))
     axis, unit = ("time", "seconds") if runs[0].timed else ("total demand, relative to capacity", "share")
     plot = _plot(
         title="Allocation as tasks arrive", label=axis, x_unit=unit, y_unit="share", names=names, series=curves, top=1
     )
-    return page(title, about, [_table(names, runs, PLACED_ROWS), plot, *heats], notes)
+    return page(title, subtitle, [_table(names, runs, PLACED_ROWS), plot, *heats], notes)
 
 
 OVERCOMMIT_ROWS: Rows = {
@@ -208,13 +206,10 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
     for field, text in parts.items():
         curves = [[(point.time_s, getattr(point, field)) for point in run.curve] for run in runs]
         plots.append(_plot(title=text, label="time", x_unit="seconds", y_unit="share", names=names, series=curves))
-    heats = [
-        _heat_map(
-            f"Mean memory usage per node ({name})",
-            [(_use_text(node), node.memory_used) for node in run.nodes],
-        )
-        for name, run in zip(names, runs, strict=True)
-    ]
+    heats = []
+    for name, run in zip(names, runs, strict=True):
+        cells = [(_use_text(node), node.memory_used) for node in run.nodes]
+        heats.append(_heat_map(f"Mean memory usage per node ({name})", cells))
     return page(
         title, f"{runs[0].tasks:,} tasks; percentages are relative to node capacity", [table, *plots, *heats], notes
     )
@@ -247,17 +242,21 @@ def _heat_map(title: str, cells: Sequence[tuple[str, float]]) -> Part:
 
 def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list[Outcome]]) -> Iterable[Part]:
     for name, schedule, jobs in zip(names, schedules, ended, strict=True):
-        of_nodes = bool(schedule.ran)
-        count = schedule.processors
-        grid: Grid | None = busy_nodes(schedule.ran, count) if of_nodes else busy_processors(jobs, count)
+        grid: Grid | None
+        if schedule.ran:
+            grid = busy_nodes(schedule.ran, schedule.processors)
+            noun = "node"
+            caption = ""
+        else:
+            grid = busy_processors(jobs, schedule.processors)
+            noun = "processor"
+            caption = "Each job is drawn on the lowest-numbered processors that were free when it started."
         if grid is not None:
             yield {
                 "kind": "grid",
-                "title": f"Utilisation per {'node' if of_nodes else 'processor'} over time ({name})",
-                "text": ""
-                if of_nodes
-                else "Each job is drawn on the lowest-numbered processors that were free when it started.",
-                "noun": "node" if of_nodes else "processor",
+                "title": f"Utilisation per {noun} over time ({name})",
+                "text": caption,
+                "noun": noun,
                 "start": grid.start_s,
                 "end": grid.end_s,
                 "edges": grid.edges,

@@ -57,7 +57,8 @@ class Validation(NamedTuple):
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary. Waits are null if none were recorded."""
-        waits = {name: getattr(self, name) if self.jobs else None for name in self._fields if name.endswith("_s")}
+        wait_fields = [name for name in self._fields if name.endswith("_s")]
+        waits = {name: getattr(self, name) if self.jobs else None for name in wait_fields}
         partitions = {name: validation.document() for name, validation in self.partitions}
         return {"jobs": self.jobs, **waits, "verdict": self.verdict, "partitions": partitions}
 
@@ -75,12 +76,14 @@ class Validation(NamedTuple):
 
     def lines(self) -> list[str]:
         """Return the verdict and one line per partition, or nothing if the trace records no waits."""
-        partitions = [
-            f"validation: partition {name}: {validation.verdict} (recorded {format_wait(validation.recorded_mean_wait_s)}, "
-            f"replayed {format_wait(validation.replayed_mean_wait_s)})"
-            for name, validation in self.partitions[:PARTITIONS_SHOWN]
-            if len(self.partitions) > 1
-        ]
+        partitions = []
+        if len(self.partitions) > 1:
+            for name, validation in self.partitions[:PARTITIONS_SHOWN]:
+                recorded = format_wait(validation.recorded_mean_wait_s)
+                replayed = format_wait(validation.replayed_mean_wait_s)
+                partitions.append(
+                    f"validation: partition {name}: {validation.verdict} (recorded {recorded}, replayed {replayed})"
+                )
         if not self.jobs:
             return []
         return [f"validation: {self.verdict}. {self.describe()}", *partitions]

@@ -14,7 +14,8 @@ from sim.text_files import Findings
 GROUPS_SHOWN = 8
 """The maximum number of partitions, and of users, in a table."""
 ALL = "all"
-NOTABLE_S, NOTABLE = 60.0, 0.05
+NOTABLE_S = 60.0
+NOTABLE = 0.05
 """A mean wait counts as changed only if the difference exceeds both this many seconds and this fraction."""
 
 
@@ -39,14 +40,22 @@ def _finished(schedule: Schedule) -> Iterable[tuple[int, float]]:
     """Return the index and the start time of each finished job."""
     run_s = schedule.workload.run_s
     until_s = inf if schedule.complete else schedule.until_s
-    return ((job, at) for job, at in enumerate(schedule.starts_s) if at is not None and at + run_s[job] <= until_s)
+    return (
+        (job, start_s)
+        for job, start_s in enumerate(schedule.starts_s)
+        if start_s is not None and start_s + run_s[job] <= until_s
+    )
 
 
 def waits_columns(schedules: Sequence[Schedule]) -> dict[str, Groups]:
     """Return the wait statistics of each schedule, preceded by the recorded waits of the first schedule's jobs."""
     work = schedules[0].workload
     jobs = _finished(schedules[0]) if work.recorded_waits_s else ()
-    recorded = [(work.details_of(job), wait_s) for job, _ in jobs if (wait_s := work.recorded_waits_s[job]) is not None]
+    recorded = []
+    for job, _ in jobs:
+        wait_s = work.recorded_waits_s[job]
+        if wait_s is not None:
+            recorded.append((work.details_of(job), wait_s))
     actual = {"in fact": _grouped(recorded)} if recorded else {}
     return {**actual, **{schedule.policy: waits_of(schedule) for schedule in schedules}}
 
@@ -80,15 +89,13 @@ def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
 def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
     """Return rows of (name, job count, mean waits) for all jobs and for the partitions and users with the most jobs."""
     names = sorted(baseline, key=lambda name: -baseline[name].jobs)
-    partitions, users = ([name for name in names if name.startswith(kind)] for kind in ("partition", "user"))
-    return [
-        [
-            name,
-            baseline[name].jobs,
-            *(format_wait(column[name].mean_s) if name in column else "" for column in columns.values()),
-        ]
-        for name in (ALL, *partitions[:GROUPS_SHOWN], *users[:GROUPS_SHOWN])
-    ]
+    partitions = [name for name in names if name.startswith("partition")]
+    users = [name for name in names if name.startswith("user")]
+    rows = []
+    for name in (ALL, *partitions[:GROUPS_SHOWN], *users[:GROUPS_SHOWN]):
+        means = [format_wait(column[name].mean_s) if name in column else "" for column in columns.values()]
+        rows.append([name, baseline[name].jobs, *means])
+    return rows
 
 
 def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, Any]:
@@ -97,35 +104,37 @@ def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, An
     return {"kind": "table", "title": "Mean wait", "columns": ["", "jobs", *columns], "rows": rows}
 
 
-def describe_change(now: Groups, then: Groups) -> str:
+def describe_change(now: Groups, changed: Groups) -> str:
     """Describe the effect of a change on the mean wait, overall and for the most affected partition."""
     all_now = now[ALL]
-    all_then = then[ALL]
-    if not all_then.jobs:
+    all_changed = changed[ALL]
+    if not all_changed.jobs:
         return "No job would run."
-    sentence = f"On average, jobs would wait {_compare_waits(all_now, all_then)}"
+    sentence = f"On average, jobs would wait {_compare_waits(all_now, all_changed)}"
     differences = {
-        name: abs(then[name].mean_s - waits.mean_s)
+        name: abs(changed[name].mean_s - waits.mean_s)
         for name, waits in now.items()
-        if name.startswith("partition ") and name in then and not _is_same(waits, then[name])
+        if name.startswith("partition ") and name in changed and not _is_same(waits, changed[name])
     }
     if differences and len([name for name in now if name.startswith("partition ")]) > 1:
         most_affected = max(differences, key=lambda name: differences[name])
-        sentence += f"; in {most_affected} {_compare_waits(now[most_affected], then[most_affected])}"
-    if lost := all_now.jobs - all_then.jobs:
-        sentence += f"; {lost:,} job{'s'[: lost != 1]} {'more' if lost > 0 else 'fewer'} would not run".replace("-", "")
+        sentence += f"; in {most_affected} {_compare_waits(now[most_affected], changed[most_affected])}"
+    if lost := all_now.jobs - all_changed.jobs:
+        noun = "job" if lost == 1 else "jobs"
+        direction = "more" if lost > 0 else "fewer"
+        sentence += f"; {abs(lost):,} {noun} {direction} would not run"
     return f"{sentence}."
 
 
-def _compare_waits(now: Waits, then: Waits) -> str:
+def _compare_waits(now: Waits, changed: Waits) -> str:
     before = format_wait(now.mean_s)
-    after = format_wait(then.mean_s)
+    after = format_wait(changed.mean_s)
     if before == after:
         return f"as long as now ({before})"
-    if _is_same(now, then):
+    if _is_same(now, changed):
         return f"about as long as now ({after} instead of {before})"
     return f"{after} instead of {before}"
 
 
-def _is_same(now: Waits, then: Waits) -> bool:
-    return abs(then.mean_s - now.mean_s) <= max(NOTABLE_S, NOTABLE * now.mean_s)
+def _is_same(now: Waits, changed: Waits) -> bool:
+    return abs(changed.mean_s - now.mean_s) <= max(NOTABLE_S, NOTABLE * now.mean_s)

@@ -19,7 +19,10 @@ SPARSE_LEAD = 0.8
 """The highest submission rate, relative to the rest of a trace, of a lead-in that precedes the exported period."""
 WINDOW_JOBS_MIN = 20
 DUPLICATE = "duplicate rows"
-NEVER_RAN, NOT_FINISHED, NO_RUN_TIME = NOT_STARTED = "never ran", "never ran, or has not finished", "no run time"
+NEVER_RAN = "never ran"
+NOT_FINISHED = "never ran, or has not finished"
+NO_RUN_TIME = "no run time"
+NOT_STARTED = (NEVER_RAN, NOT_FINISHED, NO_RUN_TIME)
 UNDER_A_SECOND = "ran for less than a second"
 GAVE_UP_S = 300.0
 """A job that was cancelled after a shorter wait counts as a mistake, and not as demand."""
@@ -283,11 +286,10 @@ def batch_trace(
         ]
     workload.sort()
     if unserved is not None:
+        ordered = sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))
         unserved = [
-            unserved_job._replace(
-                submit_s=max(0, unserved_job.submit_s - first_s), details=_normalize_names(unserved_job.details)
-            )
-            for unserved_job in sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))
+            job._replace(submit_s=max(0, job.submit_s - first_s), details=_normalize_names(job.details))
+            for job in ordered
         ]
     begin_unix_s = first_s if first_s > SECONDS_SINCE_1970 else 0.0
     return BatchTrace(workload, processors, findings, findings.left_out, begin_unix_s, unserved)

@@ -127,7 +127,8 @@ def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = Fals
     """
     if mapping is not None:
         return read_mapped_visits(path, read_mapping(mapping), strict)
-    if matches_format(head := first_lines(path)):
+    head = first_lines(path)
+    if matches_format(head):
         visits, findings = read_mapped_visits(path, mapping_of(head, TASKS), strict)
         report_note(head, findings)
         return visits, findings
@@ -137,9 +138,11 @@ def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = Fals
 def _row(task: EndedTask) -> Iterator[object]:
     run_s = _run_s(task)
     yield from (task.job, task.index, task.name, task.owner, task.account, task.kind, int(_is_batch(task)))
-    yield from (task.state, task.node, task.attempt, "" if task.exit_code is None else task.exit_code)
+    exit_code = "" if task.exit_code is None else task.exit_code
+    yield from (task.state, task.node, task.attempt, exit_code)
     yield from (_time(task.submitted_unix_s), _time(task.started_unix_s), _time(task.ended_unix_s))
-    yield from (run_s if run_s else "", "" if task.time_limit_s is None else task.time_limit_s)
+    yield run_s or ""
+    yield "" if task.time_limit_s is None else task.time_limit_s
     yield from (_processors(task), task.cpu_milli, task.memory_bytes, task.gang)
     yield from (round(task.cpu_ns / 1e9, 3), task.memory_peak_bytes, int(run_s > 0))
     ranks = max(1, task.gang)

@@ -61,7 +61,8 @@ class JobRecords:
                 raise ValueError(f"job {record.job[:QUOTED_CHARS_MAX]} has no processors")
             self._runs.append(record)
             return
-        self.findings.leave_out(UNDER_A_SECOND if 0 < record.start_s == record.end_s else NEVER_RAN)
+        reason = UNDER_A_SECOND if 0 < record.start_s == record.end_s else NEVER_RAN
+        self.findings.leave_out(reason)
         if record.start_s > 0 or record.is_held:
             return
         ready_s = max(record.submit_s, record.eligible_s)

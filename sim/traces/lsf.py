@@ -21,9 +21,12 @@ START = 10
 USER = 11
 QUEUE = 12
 DEPENDENCY = 14
-REQUIREMENT, REQUESTED_HOSTS = 13, 22
+REQUIREMENT = 13
+REQUESTED_HOSTS = 22
 """The field indexes of an LSF job's resource requirement and of the start of its host lists."""
-PROJECT, INDEX, OPTIONS = 24, 29, 48
+PROJECT = 24
+INDEX = 29
+OPTIONS = 48
 """The offsets of the fields after the host lists, relative to the job's status field."""
 RUN_LIMIT_S_MAX = 10 * 366 * 86_400
 _RUSAGE = re.compile(r"rusage\[([^\]]*)\]")

@@ -95,7 +95,8 @@ MEMORIES = {"bytes": 1 / MIB, "KiB": 1 / 1024, "MiB": 1.0, "GiB": 1024.0, "TiB":
             "MB": 1e6 / MIB, "GB": 1e9 / MIB, PERCENT: 10.24}  # fmt: skip
 """Factors that convert to MiB. With `percent`, `scale` is the number of GiB that equals 100%."""
 COUNTS = {"": 1.0}
-OF_REQUEST, CORE_S = "of-request", "core-s"
+OF_REQUEST = "of-request"
+CORE_S = "core-s"
 """Units of usage: a fraction of the task's request, and core-seconds over the task's lifetime."""
 # Unit suffixes as written by Kubernetes and other tools.
 UNIT_SUFFIXES = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
@@ -246,9 +247,8 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
             return values.read(table, parser.parse_row), list(parser.unserved.values())
 
     rows, unserved = read_with_format_detection(findings, read)
-    trace = batch_trace(
-        findings, deduplicate(findings, rows), processors, unserved if mapping.start and mapping.end else None
-    )
+    known_unserved = unserved if mapping.start and mapping.end else None
+    trace = batch_trace(findings, deduplicate(findings, rows), processors, known_unserved)
     if DUPLICATE in trace.left_out and not mapping.id:
         findings.assume(
             "rows that are equal in every column, including the job ID, count as one job; if they are separate jobs, "
@@ -273,7 +273,9 @@ def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldR
         names = {str(column): (str(column),) for column in wanted}
         optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition, mapping.qos
         optional = [str(column.column) for column in optional_columns if column is not None]
-        optional += map(str, [*mapping.alike, *(mapping.id if mapping.event is None else ())])
+        optional += map(str, mapping.alike)
+        if mapping.event is None:
+            optional += map(str, mapping.id)
         with open_table(findings, names, optional, mapping.delimiter) as table:
             yield table, _FieldReaders(mapping, table.columns, findings, table.separator)
         return
@@ -310,9 +312,8 @@ class _FieldReaders:
         self.gpus = reader_for("gpus")
         self.cpu_used = reader_for("cpu_used")
         self.memory_used = reader_for("memory_used")
-        self.units = {
-            name: trace_column.unit for name in ("cpu_used", "memory_used") if (trace_column := getattr(mapping, name))
-        }
+        usage_columns = {"cpu_used": mapping.cpu_used, "memory_used": mapping.memory_used}
+        self.units = {name: column.unit for name, column in usage_columns.items() if column}
         self.submit = reader_for("submit")
         self.start = reader_for("start")
         self.run = reader_for("run")
@@ -361,8 +362,10 @@ class _FieldReaders:
         cpu = self.cpu(row)
         memory = self.memory(row) if self.memory else 0
         for name, amount in (("cpu", cpu), ("memory", memory)):
+            if amount == inf:
+                raise ValueError(f"{name}: the value is empty")
             if amount > AMOUNT_MAX:
-                raise ValueError(f"{name}: the value is empty" if amount == inf else f"{name}: {amount:g} is too large")
+                raise ValueError(f"{name}: {amount:g} is too large")
         gpus = self.gpus(row) if self.gpus else 0
         if gpus in (0, inf):
             return Demand(round(cpu), round(memory))
@@ -406,7 +409,12 @@ class _FieldReaders:
             unit = self.units.get(name, "")
             if unit == CORE_S:
                 amount = amount / lasted_s if 0 < lasted_s < inf else inf
-            shares.append(1.0 if amount == inf else amount if unit == OF_REQUEST else amount / max(1, requested))
+            if amount == inf:
+                shares.append(1.0)
+            elif unit == OF_REQUEST:
+                shares.append(amount)
+            else:
+                shares.append(amount / max(1, requested))
         return shares[0], shares[1]
 
     def round_up(self, noun: str, count: float) -> int:
@@ -618,7 +626,8 @@ class _JobParser:
         else:
             user = -1
         self._count += 1
-        job = Job(self._count, submit_s, run_s, max(estimate_s, run_s) if estimated else run_s, need, user)
+        limit_s = max(estimate_s, run_s) if estimated else run_s
+        job = Job(self._count, submit_s, run_s, limit_s, need, user)
         began_s = start_s if isfinite(start_s) else None
         return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, self._details(row, need))
 
@@ -631,7 +640,8 @@ class _JobParser:
             need = self._values.round_up("processors", requested)
             limit_s = self._values.estimate(row) if self._values.estimate else inf
             details = self._details(row, need) or job.details
-            job = Unserved(submit_s, limit_s if isfinite(limit_s) else 0, need, details, waited_s=waited_s)
+            known_limit_s = limit_s if isfinite(limit_s) else 0
+            job = Unserved(submit_s, known_limit_s, need, details, waited_s=waited_s)
         key = self._key(row, submit_s, inf)
         self.unserved[key if isinstance(key, tuple) else len(self.unserved)] = job
 

@@ -132,7 +132,8 @@ class _PodParser:
             raise ValueError(f"gpu_milli: {milli} is not between 1 and {WHOLE_MILLI}")
         models = tuple(filter(None, map(str.strip, spec.split("|"))))
         amounts = _amount("cpu_milli", cpu, self._findings), _amount("memory_mib", memory, self._findings)
-        return Demand(*amounts, count, milli if count else 0, models)
+        gpu_milli = milli if count else 0
+        return Demand(*amounts, count, gpu_milli, models)
 
 
 def _amount(name: str, text: str, findings: Findings) -> int:

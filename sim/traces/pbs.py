@@ -138,5 +138,7 @@ def _torque_total(pairs: Mapping[str, str], per_node: re.Pattern[str], default: 
     for part in filter(None, pairs.get("Resource_List.nodes", "").split("+")):
         nodes = part.partition(":")[0]
         amount = per_node.search(part)
-        total += (int(nodes) if nodes.isdecimal() else 1) * (int(amount[1]) if amount else default)
+        node_count = int(nodes) if nodes.isdecimal() else 1
+        amount_per_node = int(amount[1]) if amount else default
+        total += node_count * amount_per_node
     return total

@@ -159,7 +159,8 @@ def _read_rows(
         findings.assume("all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps")
         return _read_rows(findings, cluster, is_jobcomp, decimal_ids=True)
     if reader.steps:
-        findings.ignore("job steps" if rows else "job steps, whose IDs contain a period", reader.steps)
+        kind = "job steps" if rows else "job steps, whose IDs contain a period"
+        findings.ignore(kind, reader.steps)
     return reader, rows
 
 
@@ -189,7 +190,12 @@ def _shifted(row: TraceRow, job: Job) -> TraceRow:
 
 def _report_unused_columns(findings: Findings, names: Sequence[str]) -> None:
     known = set(chain(*COLUMNS.values()))
-    if unused := [name for name in names if not ((key := normalize_name(name)) in known or IRRELEVANT.fullmatch(key))]:
+    unused = []
+    for name in names:
+        key = normalize_name(name)
+        if key not in known and not IRRELEVANT.fullmatch(key):
+            unused.append(name)
+    if unused:
         findings.assume(f"these columns may affect scheduling but are not simulated: {', '.join(unused)}")
 
 
@@ -211,7 +217,8 @@ class _Reader:
         self._rows = RowBuilder()
         self.steps = self.decimals = 0
         self.unserved: dict[tuple[str, int], Unserved] = {}
-        self.core_s, self.rounded_s = Counter[str](), Counter[str]()
+        self.core_s = Counter[str]()
+        self.rounded_s = Counter[str]()
         """By partition, the core time of all jobs, and of those that received more than twice their request."""
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
@@ -233,10 +240,12 @@ class _Reader:
         if self._is_of_other_cluster(row):
             self._findings.leave_out(f"not of the cluster {self._cluster}")
             return None
-        if run_s <= 0 or need <= 0:
-            if run_s <= 0:
-                self._note_unserved(row, need)
-            self._findings.leave_out("no processors" if run_s > 0 else self._reason_for_no_run_time(row, run_s))
+        if run_s <= 0:
+            self._note_unserved(row, need)
+            self._findings.leave_out(self._reason_for_no_run_time(row, run_s))
+            return None
+        if need <= 0:
+            self._findings.leave_out("no processors")
             return None
         limit_s = self._limit_s(self._cell(row, "limit"))
         submit_s = self._time_s(self._cell(row, "submit"))

@@ -261,7 +261,8 @@ class _Reader:
             return None
         if limit_s <= 0:
             self.unestimated += 1
-        return Job(job, submit_s, run_s, limit_s if limit_s > run_s else run_s, need, user)
+        estimate_s = limit_s if limit_s > run_s else run_s
+        return Job(job, submit_s, run_s, estimate_s, need, user)
 
     def _machine(self, fields: int) -> int:
         _check_field_count(fields)

@@ -46,9 +46,11 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
     try:
         pickled = dump_value(values, CHUNK_BYTES)
     except Exception as error:  # noqa: BLE001 (the client re-raises it)
-        pickled, (exception, text) = dump_value([]), describe(error)
+        pickled = dump_value([])
+        exception, text = describe(error)
     module_state.compare()
-    record = (pickled, exception, text, seconds, module_versions() if has_versions else {}, *events.take())
+    versions = module_versions() if has_versions else {}
+    record = (pickled, exception, text, seconds, versions, *events.take())
     return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not text
 
 
@@ -105,7 +107,8 @@ def run_task() -> int:
         with open(CALLS, "rb") as source:
             records = run_calls(*pickle.load(source))  # noqa: S301
     else:
-        needs, index = pickle.loads(_read_section(0)), int(os.environ.get("FOFOCA_TASK_INDEX", 0))  # noqa: S301
+        needs = pickle.loads(_read_section(0))  # noqa: S301
+        index = int(os.environ.get("FOFOCA_TASK_INDEX", 0))
         records = run_batch(needs, [_read_section(1), _read_section(2 + index)], os.path.exists(KEEP_GOING))
     exit_code = 0
     with open(RESULT, "w+b") as file:

@@ -115,7 +115,9 @@ def _rebound(function: Any, args: Iterable[object], old: object, new: object) ->
     """Return a call that receives `new` instead of `old`, as `self` or as an argument."""
     if hasattr(function, "__func__") and function.__self__ is old:
         function = type(function)(function.__func__, new)
-    return new if function is old else function, [new if item is old else item for item in args]
+    if function is old:
+        function = new
+    return function, [new if argument is old else argument for argument in args]
 
 
 def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = None) -> object:
@@ -126,11 +128,14 @@ def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = Non
         return value.__code__
     if isinstance(value, (type, type(sys))):
         return value.__name__
-    if id(value) in (seen := {} if seen is None else seen) or depth > 100:
+    if seen is None:
+        seen = {}
+    if id(value) in seen or depth > 100:
         return None
     seen[id(value)] = value  # This also keeps a temporary object from passing its ID to another.
     if isinstance(value, (list, tuple, dict, set, frozenset)):
-        items = (_comparable(item, depth + 1, seen) for item in (value.items() if isinstance(value, dict) else value))
+        members = value.items() if isinstance(value, dict) else value
+        items = (_comparable(item, depth + 1, seen) for item in members)
         if isinstance(value, (set, frozenset)):
             return frozenset(items)
         return tuple(items)

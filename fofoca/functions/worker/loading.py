@@ -136,7 +136,13 @@ class ValueUnpickler(Unpickler):
         target = super().find_class(module, name)
         new = self.new
         if module.startswith("cloudpickle") and name == "_class_setstate":
-            return lambda kind, state: target(kind, state) if any(kind is definition for definition in new) else kind
+
+            def set_state_if_new(kind: object, state: object) -> object:
+                if any(kind is definition for definition in new):
+                    return target(kind, state)
+                return kind
+
+            return set_state_if_new
         if module.startswith("cloudpickle") and name in ("_make_skeleton_class", "_make_skeleton_enum"):
             known = list(sys.modules[module]._DYNAMIC_CLASS_TRACKER_BY_CLASS)
 

@@ -89,7 +89,10 @@ def _process_specific(source: bytes, known: set[str]) -> set[str]:
             variables.update(assigned)
             derived.update(assigned)
         elif isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            derived.add(prefix.rstrip(".") if statement.name.endswith("init__") else statement.name)
+            if statement.name.endswith("init__"):
+                derived.add(prefix.rstrip("."))
+            else:
+                derived.add(statement.name)
         else:
             for child in ast.iter_child_nodes(statement):
                 visit(child, f"{statement.name}." if isinstance(statement, ast.ClassDef) else prefix)

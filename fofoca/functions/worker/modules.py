@@ -38,7 +38,8 @@ class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> Any:
         # Tracebacks and `inspect` read the file that the code names.
         is_same = os.access(self.path, os.R_OK) and _read(self.path) == self.source
-        return compile(self.source, self.path if is_same else self.sent_path, "exec", dont_inherit=True)
+        filename = self.path if is_same else self.sent_path
+        return compile(self.source, filename, "exec", dont_inherit=True)
 
 
 class _Finder:

@@ -29,7 +29,8 @@ class _Output:
     def write(self, data: Any) -> None:
         view = pickle.PickleBuffer(data).raw()
         if not self.name and self.file.tell() + len(view) > self._bytes_max:
-            self.name, start = f"{RESULT}.{next(_result_numbers)}", self.content()
+            start = self.content()
+            self.name = f"{RESULT}.{next(_result_numbers)}"
             os.makedirs(path_of(DIRECTORY), exist_ok=True)
             self.file = open(path_of(self.name), "wb")  # noqa: SIM115 (`_dump_with` closes it)
             self.file.write(start)

@@ -116,7 +116,8 @@ def _stub_classes(methods: list[Method]) -> Iterator[str]:
 def _signature(method: Method, keywords: list[str], result: str) -> str:
     parameters = ["self", *(f"{name}: {annotation}" for name, annotation in method.arguments.items())]
     if method.body:
-        parameters.append(f"body: {method.body} = ..." if method.is_body_optional else f"body: {method.body}")
+        default = " = ..." if method.is_body_optional else ""
+        parameters.append(f"body: {method.body}{default}")
     parameters.append("/")
     if keywords:
         parameters += ["*", *keywords]

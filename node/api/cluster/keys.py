@@ -64,11 +64,15 @@ async def change(context: RequestContext, *, keys: KeyRotation, store: Store) ->
     elif keys.is_secondary(value):
         risks = await _reencrypt_secrets(context.services, keys, store, value)
         risks += _lockout_risks(context, await keys.table(), value)
-        context.check_risks(*([] if context.flag("force") else risks))
-    table = await (keys.use if operation == "use" else keys.remove)(value)
-    context.record_event(
-        NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if operation == 'use' else 'was removed'}"
-    )
+        if context.flag("force"):
+            risks = []
+        context.check_risks(*risks)
+    if operation == "use":
+        table = await keys.use(value)
+        context.record_event(NoticeKind.KEYS_CHANGED, f"key {value} is now the primary key")
+    else:
+        table = await keys.remove(value)
+        context.record_event(NoticeKind.KEYS_CHANGED, f"key {value} was removed")
     return _keys_document(context, table, value)
 
 
@@ -167,7 +171,10 @@ def _is_loopback(host: str) -> bool:
 def _keys_document(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
     # A failover agent responds with the keys of the host that runs it.
     hosts = [row for row in table.nodes if not context.services.hosts.status(row.node).is_taken_over]
-    rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in hosts]
+    rows = []
+    for row in hosts:
+        primary_id = row.ids[0] if row.ids else None
+        rows.append(NodeKeysDocument(row.node, primary_id, row.ids, row.why))
     named = {row.node for row in hosts}
     for name, host in context.services.hosts.statuses().items():
         if name not in named and not host.is_removed:

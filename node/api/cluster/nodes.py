@@ -218,14 +218,22 @@ async def drain(context: RequestContext) -> DrainedDocument:
         for allocation in stranded
     )
     node = context.services.node
-    warnings = [
-        f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, so it will stay down until you "
-        f"run `fofoca node uncordon {node}` or move the volumes with `fofoca node drain {node} --move-volumes`"
-        if volumes
-        else f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
-        for (owner, name, volumes), count in services.items()
-    ]
-    codes = ["local-volumes" if volumes else "no-capacity" for _, _, volumes in services]
+    warnings = []
+    codes = []
+    for (owner, name, volumes), count in services.items():
+        if volumes:
+            codes.append("local-volumes")
+            warnings.append(
+                f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, "
+                f"so it will stay down until you run `fofoca node uncordon {node}` "
+                f"or move the volumes with `fofoca node drain {node} --move-volumes`"
+            )
+        else:
+            codes.append("no-capacity")
+            warnings.append(
+                f"no other node has capacity for {owner}'s {name} ({count} to move), "
+                "so it will stop and wait for capacity"
+            )
     return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings, warning_codes=codes)
 
 

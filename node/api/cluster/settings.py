@@ -34,10 +34,10 @@ _decode = msgspec.json.Decoder(dict[str, Any]).decode
 
 def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
     """Define the API struct for a kind of setting, with constraints as strings."""
-    fields = [
-        (field.name, tuple[str, ...] if field.name == "constraints" else field.type, _default_of(field))
-        for field in msgspec.structs.fields(KINDS[kind])
-    ]
+    fields = []
+    for field in msgspec.structs.fields(KINDS[kind]):
+        field_type = tuple[str, ...] if field.name == "constraints" else field.type
+        fields.append((field.name, field_type, _default_of(field)))
     name = f"{KINDS[kind].__name__}{'Document' if more else 'Body'}"
     return msgspec.defstruct(
         name, [*more, *fields], kw_only=True, namespace={"__doc__": KINDS[kind].__doc__}, **options

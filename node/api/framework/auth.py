@@ -28,7 +28,8 @@ from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from scheduler.model.spec.user import HostUser
 
-ACCOUNT, LOCAL_UID = "account", "uid"
+ACCOUNT = "account"
+LOCAL_UID = "uid"
 """The connection state keys for a local caller's account and UID. The account is None if it may not use this node."""
 FROM_TASK = "task"
 """The connection state key that marks the socket for tasks, which accepts only their tokens."""
@@ -204,7 +205,8 @@ def _local_principal(account: HostUser | None, uid: object) -> Principal:
         name = check_user_name(account.name)
     except InvalidValue as error:
         raise NotPermitted(f"This account cannot be a user of the cluster: {error}") from None
-    return Principal(name, Role.ADMIN if account.uid in (0, os.geteuid()) else Role.USER, account)
+    role = Role.ADMIN if account.uid in (0, os.geteuid()) else Role.USER
+    return Principal(name, role, account)
 
 
 def check_local(headers: Mapping[str, str]) -> None:

@@ -229,4 +229,6 @@ class _Exchange:
             return b""
         if not self._chunked:
             return body
-        return (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + (b"" if more else b"0\r\n\r\n")
+        chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
+        terminator = b"" if more else b"0\r\n\r\n"
+        return chunk + terminator

@@ -61,12 +61,17 @@ def host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument
         if validity is not None and (route.host in uploaded or route.host not in fallbacks):
             state = "valid" if validity.end_unix_s > unix_s else "expired"
         attempt = attempts.get(route.host) if is_served and route.host not in uploaded else None
+        issuer: Literal["operator", "acme", "internal"] = "internal"
+        if route.host in uploaded:
+            issuer = "operator"
+        elif settings.acme_url:
+            issuer = "acme"
         document = HostNameDocument(
             **route._asdict(),
             shadowed=bool(route.service) and route not in active and not problem,
             problem=problem,
             certificate=state,
-            issuer="operator" if route.host in uploaded else "acme" if settings.acme_url else "internal",
+            issuer=issuer,
             expires_unix_s=validity.end_unix_s if validity else None,
             certificate_error=attempt.error if attempt else "",
             retry_unix_s=attempt.retry_unix_s if attempt and attempt.error else None,

@@ -54,6 +54,8 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
     """
 
     def is_listed(name: str, removed_unix_s: float) -> bool:
+        if job_homes is not None:
+            return name in job_homes
         archive = services.jobs.archive
         is_in_archive = archive is not None and archive.catalogue.removals.get(name) == removed_unix_s
         return removed_unix_s > since_unix_s and not is_in_archive
@@ -61,11 +63,7 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
     removed = services.hosts.records.removed()
     present = services.homes.states() if removed else {}
     since_unix_s = time.time() - LISTED_AFTER_REMOVAL_S
-    return [
-        name
-        for name, host in removed.items()
-        if name not in present and (is_listed(name, host.since_unix_s) if job_homes is None else name in job_homes)
-    ]
+    return [name for name, host in removed.items() if name not in present and is_listed(name, host.since_unix_s)]
 
 
 def dependents(services: Services) -> Dependents:
@@ -119,7 +117,8 @@ def _reservations(services: Services) -> Reservations:
 
 def _facts(services: Services, node: NodeStatus, leader: str, reservations: Reservations) -> NodeFacts:
     name = node.name
-    announced = services.peers.address_of(name) or (services.address if name == services.node else "")
+    own_address = services.address if name == services.node else ""
+    announced = services.peers.address_of(name) or own_address
     host = services.hosts.status(name)
     # The scheduler has a failover agent's last report until the returned host sends its own.
     is_foreign = host.is_taken_over or bool(failover_host(node.report))
@@ -162,9 +161,10 @@ def _failed_host_report(host: HostProfile, failover_node: str) -> Report:
 
 
 def _document(facts: NodeFacts) -> NodeDocument:
-    stand_in = failover_host(facts.report)
+    failover_node = failover_host(facts.report)
     failed_host = facts.failed_host
-    report = _failed_host_report(failed_host, stand_in) if failed_host else facts.report
+    report = _failed_host_report(failed_host, failover_node) if failed_host else facts.report
+    closed_for, closed_by, closed_unix_s = report.closed_for
     return to_document(
         NodeDocument,
         report,
@@ -172,7 +172,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         address=failed_host.api_address if failed_host else facts.address,
         number=facts.number or None,
         state=facts.state,
-        stand_in=stand_in if facts.home.is_reachable else "",
+        stand_in=failover_node if facts.home.is_reachable else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
         committed=_amounts(report.committed),
@@ -184,10 +184,10 @@ def _document(facts: NodeFacts) -> NodeDocument:
         permitted=Ratios(cpu=report.cpu_ratio_permille / 1000, memory=report.memory_ratio_permille / 1000),
         labels=dict(report.labels),
         leader=facts.leads,
-        closed_for=report.closed_for[0],
+        closed_for=closed_for,
         suspect=_describe_failing(*report.failing) if report.failing else "",
-        closed_by=report.closed_for[1],
-        closed_unix_s=report.closed_for[2],
+        closed_by=closed_by,
+        closed_unix_s=closed_unix_s,
         orphans=dict(report.orphans),
         reservations=facts.reservations,
         **_outlook(report.outlook),

@@ -89,11 +89,13 @@ def _due(entries: Mapping[str, _Entry]) -> list[str]:
 
 def _query_key(context: RequestContext) -> object:
     """Return the cache key of a request. Times count as minutes before now, so a moving window has a constant key."""
-    values = {
-        parameter.name: round((time.time() - (context.seconds(parameter.name) or 0.0)) / 60)
-        if parameter.values == "timestamp"
-        else context.request.query_params[parameter.name]
-        for parameter in context.parameters
-        if parameter != CACHE and context.is_given(parameter.name)
-    }
+    values: dict[str, int | str] = {}
+    for parameter in context.parameters:
+        if parameter == CACHE or not context.is_given(parameter.name):
+            continue
+        if parameter.values == "timestamp":
+            age_s = time.time() - (context.seconds(parameter.name) or 0.0)
+            values[parameter.name] = round(age_s / 60)
+        else:
+            values[parameter.name] = context.request.query_params[parameter.name]
     return context.request.scope["path"], context.principal.role, values

@@ -194,7 +194,8 @@ class Resource:
             route = self._route(scope["method"])
             context = self._context(Request(scope, receive), route)
             # A mutating request must never be cancelled partway through.
-            with self._while_token_valid(context.request) if scope["method"] in READS else nullcontext():
+            token_guard = self._while_token_valid(context.request) if scope["method"] in READS else nullcontext()
+            with token_guard:
                 response = await self._handle(route, context)
         except ClientDisconnect:
             return
@@ -233,7 +234,10 @@ class Resource:
 
     @property
     def _allowed(self) -> list[str]:
-        return sorted([*self._routes, "OPTIONS", *(["HEAD"] if "GET" in self._routes else [])])
+        methods = [*self._routes, "OPTIONS"]
+        if "GET" in self._routes:
+            methods.append("HEAD")
+        return sorted(methods)
 
     def _context(self, request: Request, route: Route) -> RequestContext:
         query = request.scope["query_string"]

@@ -70,37 +70,38 @@ async def admit(
     """
     request = _request(context, kind, owner or context.principal.name)
     is_list = not isinstance(work, JobSpec | Change)
-    items = [work] if isinstance(work, JobSpec | Change) else work
+    submissions = [work] if isinstance(work, JobSpec | Change) else work
     changes: list[Change] = []
     warnings: list[str] = []
-    for index, item in enumerate(items):
-        change = item if isinstance(item, Change) else Change(item)
-        with _as_invalid_value(f"[{index}]." if is_list and kind is Work.JOB else ""):
+    for index, submission in enumerate(submissions):
+        change = submission if isinstance(submission, Change) else Change(submission)
+        field_prefix = f"[{index}]." if is_list and kind is Work.JOB else ""
+        with _as_invalid_value(field_prefix):
             spec, spec_warnings = await _admit_change(context, kind, request, change)
         changes.append(replace(change, new=spec))
         warnings += spec_warnings
 
     is_plan = dry_run or (context.declares("plan") and context.flag("plan"))
-    waits: list[str] = []
+    wait_reasons: list[str] = []
     if kind is not Work.SITE:
         defined = [change.new for change in changes if change.source is Source.DEFINITION]
         if not is_plan:
             await require_uploads(context.services, request.owner, defined)
-        waits += await _reasons_to_wait(context, request, changes, is_list=is_list)
+        wait_reasons += await _reasons_to_wait(context, request, changes, is_list=is_list)
         # The volumes of a schedule may have changed since it was defined.
         if kind is Work.SCHEDULE:
             starting = [change.new for change in changes if change.grows]
         else:
             starting = defined
-        waits += await _check_subdirectories(context, request.owner, starting, dry_run=dry_run)
+        wait_reasons += await _check_subdirectories(context, request.owner, starting, dry_run=dry_run)
         warnings += image_warnings(context.services, starting)
 
     async with _host_names(request, changes, is_plan=is_plan) as ingress_warnings:
         with _as_invalid_value():
             result = await commit([change.new for change in changes])
-    waits += ingress_warnings
+    wait_reasons += ingress_warnings
     distinct_warnings = list(dict.fromkeys(warnings))
-    return result, [*waits[:WARNINGS_MAX], *distinct_warnings[:WARNINGS_MAX]]
+    return result, [*wait_reasons[:WARNINGS_MAX], *distinct_warnings[:WARNINGS_MAX]]
 
 
 def _request(context: RequestContext, kind: Work, owner: str) -> Request:
@@ -129,7 +130,8 @@ async def _admit_change(
             is_own = request.owner == context.principal.name
             if kind is Work.SCHEDULE or is_own:
                 spec = _with_host_user(context, spec)
-            spec, warnings = _with_allowed_groups(_with_network_mode(context, spec))
+            spec = _with_network_mode(context, spec)
+            spec, warnings = _with_allowed_groups(spec)
             if spec.user is not None and not is_own:
                 warnings.append(_shared_account_warning(spec.user.name, request.owner))
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
@@ -164,16 +166,13 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
     """Return the spec with its host user (never root) filled in."""
     account = context.principal.account
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
+    writes_output_file = spec.script is not None and spec.script.stdout != os.devnull
     if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
         if context.principal.is_sandboxed and context.services.policy.inherit_sandbox:
             spec = replace(spec, security=replace(spec.security, sandbox=True))
-    elif (
-        spec.image == HOST_IMAGE
-        and context.principal.admin
-        and (spec.script is None or spec.script.stdout == os.devnull)
-    ):
-        # That account cannot write a script's output file into the submitter's directory.
+    elif spec.image == HOST_IMAGE and context.principal.admin and not writes_output_file:
+        # The admin account cannot write a script's output file into the submitter's directory.
         spec = replace(spec, user=context.services.admission.admin_account)
     return spec
 
@@ -197,9 +196,10 @@ def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
     """Return the spec with no more groups of its host account than all nodes accept, and a warning if it lacks some."""
     if spec.user is None or len(spec.user.groups) < GROUPS_MAX:
         return spec, []
-    text = f"the job runs with only the first {GROUPS_MAX} groups of your account, so it cannot access files of other"
+    text = f"the job runs with only the first {GROUPS_MAX} groups of your account"
+    warning = JobWarning(f"{text}, so it cannot access files of other groups", "")
     user = replace(spec.user, groups=spec.user.groups[:GROUPS_MAX])
-    return replace(spec, user=user), [JobWarning(f"{text} groups", "")]
+    return replace(spec, user=user), [warning]
 
 
 # --- Steps that need I/O
@@ -219,7 +219,8 @@ async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: b
         advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
         warnings.append(JobWarning(advice, ""))
     # The owner's deployments take turns, so that none relies on a claim that a refusal then withdraws.
-    async with request.services.merge_locks.setdefault(f"host names {request.owner}", trio.Lock()):
+    lock = request.services.merge_locks.setdefault(f"host names {request.owner}", trio.Lock())
+    async with lock:
         unclaimed = ingress.check(request.owner, specs, operator=request.is_operator)
         async with ingress.claiming(request.owner, [] if is_plan else unclaimed):
             yield warnings
@@ -238,9 +239,9 @@ async def _reasons_to_wait(
     for change in changes:
         if change.old is None or change.source is Source.STORED or change.is_running_job:
             continue
-        known = context.services.jobs.warnings(request.owner, change.old)
+        old_reasons = context.services.jobs.warnings(request.owner, change.old)
         for reason in context.services.jobs.warnings(request.owner, change.new):
-            if warning_code(reason) == WarningCode.BEYOND_LIMIT or reason not in known:
+            if warning_code(reason) == WarningCode.BEYOND_LIMIT or reason not in old_reasons:
                 reasons.append(reason)
     return reasons
 
@@ -263,11 +264,11 @@ async def _check_subdirectories(
         for mount in spec.files.volumes:
             may_appear = spec.queueing.after or spec.project or (spec.workflow and _volume_of(mount) in written)
             narrowed = replace(spec, files=replace(spec.files, volumes=(mount,)))
-            absent = await context.services.jobs.subdirectory_warnings(owner, narrowed)
+            mount_warnings = await context.services.jobs.subdirectory_warnings(owner, narrowed)
             if mount.read_only and not may_appear:
-                dangers |= dict.fromkeys(f"{warning[0].upper()}{warning[1:]}." for warning in absent)
+                dangers |= dict.fromkeys(f"{warning[0].upper()}{warning[1:]}." for warning in mount_warnings)
             else:
-                warnings += absent
+                warnings += mount_warnings
     if (warnings or dangers) and context.declares("strict") and context.flag("strict"):
         raise WouldWait([*warnings, *dangers][:WARNINGS_MAX])
     if dangers:

@@ -59,8 +59,8 @@ def run_checks(request: Request, change: Change) -> Lowered:
     """Return the admitted spec of a change, with warnings. Raises the error of the first check that refuses it."""
     warnings: list[JobWarning] = []
     for check in CHECKS:
-        is_bound = request.is_regular_user or check.binds_operators
-        if not is_bound or not change.affects(check.fields):
+        applies_to_caller = request.is_regular_user or check.binds_operators
+        if not applies_to_caller or not change.affects(check.fields):
             continue
         lowered = check.apply(request, change)
         if lowered is None:
@@ -94,7 +94,8 @@ def _published_ports(request: Request, change: Change) -> None:
         return
     # A published port applies to every node, so it would take requests from the ingress nodes.
     for published in change.new.networking.publish:
-        if published.protocol is Protocol.TCP and (published.host_port or published.port) in (80, 443):
+        host_port = published.host_port or published.port
+        if published.protocol is Protocol.TCP and host_port in (80, 443):
             remedy = f"Publish another port.{ingress_hint(change.new, published)}"
             raise InvalidValue("networking.publish", published.text, f"The ingress uses ports 80 and 443. {remedy}")
 

@@ -89,12 +89,10 @@ async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable)
     by_node |= {node: _decode(body) for node, body in responses.items() if body is not None}
     unresponsive = sorted(set(others) - set(by_node))
     descriptions = [_describe_task(node, task) for node, tasks in sorted(by_node.items()) for task in tasks]
-    return "; ".join(
-        [
-            *_truncate(descriptions),
-            *([f"no response from {', '.join(_truncate(unresponsive))}"] if unresponsive else []),
-        ]
-    )
+    parts = list(_truncate(descriptions))
+    if unresponsive:
+        parts.append(f"no response from {', '.join(_truncate(unresponsive))}")
+    return "; ".join(parts)
 
 
 def _truncate(descriptions: Iterable[str]) -> list[str]:

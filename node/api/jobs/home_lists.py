@@ -42,7 +42,8 @@ class HomeLists:
     async def fetch(self, homes: Sequence[str]) -> dict[str, Pages]:
         """Return the list of each home node that responds, or whose replicated ledger is readable."""
         call_homes = RollingCalls(self._context, Pages, lambda pages: pages != [b"[]"])
-        lists = await call_homes(homes, self._while_reachable if self._context.flag("whole") else self._promptly)
+        fetch_list = self._while_reachable if self._context.flag("whole") else self._promptly
+        lists = await call_homes(homes, fetch_list)
         return {home: pages for home, pages in lists.items() if pages is not None}
 
     async def _promptly(self, home: str) -> Pages | None:

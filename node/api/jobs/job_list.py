@@ -234,12 +234,12 @@ async def _fallback_lists(
 
 def _within_period(rows: list[Row], job_filter: JobFilter) -> list[Row]:
     """Apply the filter's lower bounds on time, which are not part of a cached page's key."""
-    return [
-        row
-        for row, job in zip(rows, _decode_times(join_rows(rows)), strict=True)
-        if job.submitted_unix_s >= job_filter.since_unix_s
-        and not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
-    ]
+    selected = []
+    for row, job in zip(rows, _decode_times(join_rows(rows)), strict=True):
+        finished_earlier = 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
+        if job.submitted_unix_s >= job_filter.since_unix_s and not finished_earlier:
+            selected.append(row)
+    return selected
 
 
 async def _check_complete(
@@ -277,15 +277,15 @@ async def jobs_from_executors(
     return list(jobs.values())
 
 
-def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDocument:
+def _merge_views(first: JobSummaryDocument, second: JobSummaryDocument) -> JobSummaryDocument:
     """Merge two nodes' partial views of the same job."""
-    listed = tuple(sorted((*one.listed, *other.listed), key=lambda task: (task.index, task.attempt)))
-    starts = [view.started_unix_s for view in (one, other) if view.started_unix_s]
+    listed = tuple(sorted((*first.listed, *second.listed), key=lambda task: (task.index, task.attempt)))
+    starts = [view.started_unix_s for view in (first, second) if view.started_unix_s]
     return msgspec.structs.replace(
-        one,
-        state="running" if "running" in (one.state, other.state) else one.state,
-        tasks=dict(Counter(one.tasks) + Counter(other.tasks)),
-        frozen=one.frozen + other.frozen,
+        first,
+        state="running" if "running" in (first.state, second.state) else first.state,
+        tasks=dict(Counter(first.tasks) + Counter(second.tasks)),
+        frozen=first.frozen + second.frozen,
         started_unix_s=min(starts, default=0.0),
         submitted_unix_s=min(starts, default=0.0),
         listed=listed,

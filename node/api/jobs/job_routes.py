@@ -90,7 +90,9 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
 
 def idempotency_key(context: RequestContext) -> str:
     """Return the request's idempotency key, or "" if there is none."""
-    key = (context.declares("key") and context.text("key")) or context.request.headers.get("idempotency-key", "")
+    key = context.text("key") if context.declares("key") else ""
+    if not key:
+        key = context.request.headers.get("idempotency-key", "")
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise InvalidValue("Idempotency-Key", key, f"Use at most {KEY_LENGTH_MAX} printable ASCII characters.")
     return key
@@ -150,7 +152,8 @@ async def requeue(context: RequestContext) -> JobStateDocument:
 
 async def _apply_event(context: RequestContext, event: Event) -> JobStateDocument:
     await context.services.jobs.request(event)
-    return JobStateDocument(context.job.id, context.services.jobs.machine.job(context.job.id, 0, 0).state)
+    view = context.services.jobs.machine.job(context.job.id, first=0, count=0)
+    return JobStateDocument(context.job.id, view.state)
 
 
 @route("GET /v1/jobs/{id}/explain", TASKS, at=at_home_with_task_details)

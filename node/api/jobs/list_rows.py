@@ -87,9 +87,11 @@ def for_caller(context: RequestContext, batches: Iterable[list[Row] | LongRow]) 
 def _redact(context: RequestContext, rows: list[Row]) -> list[Row]:
     if context.principal.operator:
         return rows
-    return [
-        row_of(redact_for_caller(context, _decode_summary(row[2]))) if may_name_jobs(row[2]) else row for row in rows
-    ]
+    redacted = list(rows)
+    for index, (_, _, encoded) in enumerate(rows):
+        if may_name_jobs(encoded):
+            redacted[index] = row_of(redact_for_caller(context, _decode_summary(encoded)))
+    return redacted
 
 
 def _build_long_row(context: RequestContext, job: LongRow) -> Batches:
@@ -144,9 +146,9 @@ def _selecting_decoder(fields: frozenset[str]) -> msgspec.json.Decoder[Any]:
     # The decoder is fastest if it has the fields in the order of the row.
     selected = fields.union(ALWAYS_SENT)
     types: dict[str, Any] = {name: msgspec.Raw for name in JobSummaryDocument.__struct_fields__ if name in selected}
-    asked = {name: msgspec.Raw for name in AskedDocument.__struct_fields__ if f"asked.{name}" in selected}
-    if asked:
-        types.setdefault("asked", _optional_fields(asked))
+    request_types = {name: msgspec.Raw for name in AskedDocument.__struct_fields__ if f"asked.{name}" in selected}
+    if request_types:
+        types.setdefault("asked", _optional_fields(request_types))
     return msgspec.json.Decoder(_optional_fields(types))
 
 

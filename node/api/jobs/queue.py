@@ -55,7 +55,8 @@ async def show(context: RequestContext) -> Any:
     result = await at_leader(context, handle_locally)
     if context.forwarded or not context.flag("asked") or (isinstance(result, Response) and result.status_code != 200):
         return result
-    queue = msgspec.json.decode(result.body if isinstance(result, Response) else msgspec.json.encode(result))
+    encoded = result.body if isinstance(result, Response) else msgspec.json.encode(result)
+    queue = msgspec.json.decode(encoded)
     # Only the home nodes have the jobs' specifications.
     jobs = await fetch_summaries(context, {row["job"]: row["home"] for row in queue["jobs"]})
     return {**queue, "jobs": [row | _details(jobs.get(row["job"])) for row in queue["jobs"]]}
@@ -82,7 +83,8 @@ async def shares(context: RequestContext) -> Any:
     """Show fair share and the usage of limits, budgets and licences. Users see only the rows that affect them."""
 
     async def handle_locally() -> SharesView:
-        return context.services.jobs.machine.shares(None if context.principal.operator else context.principal.name)
+        owner = None if context.principal.operator else context.principal.name
+        return context.services.jobs.machine.shares(owner)
 
     return await at_leader(context, handle_locally)
 

@@ -34,7 +34,8 @@ from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
 from scheduler.settings.change import job_update
 
-BUSY_WAIT_S, BUSY_POLL_S = 10.0, 0.1
+BUSY_WAIT_S = 10.0
+BUSY_POLL_S = 0.1
 """How long an update waits for starting tasks and for other updates of the same job, and how often it checks."""
 WAIT_S = BUSY_WAIT_S + 20.0
 """The extra time allowed for the home node, which includes twice its timeout for executing nodes."""

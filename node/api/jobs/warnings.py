@@ -32,19 +32,18 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
     Raises WouldWait if there are warnings and the request is strict.
     """
     warnings: list[str] = []
-    for index, spec in enumerate([work] if isinstance(work, JobSpec) else work):
+    specs = [work] if isinstance(work, JobSpec) else work
+    for index, spec in enumerate(specs):
         job_warnings = [
             *await _scheduler_warnings(context, owner, spec),
             *await dependency_warnings(context, [spec]),
         ]
         job_warnings.append(context.services.admission.notify_warning(spec))
-        warnings += [
-            warning
-            if isinstance(work, JobSpec)
-            else JobWarning(f"[{index}]: {warning}", warning_code(warning), warning_subject(warning))
-            for warning in job_warnings
-            if warning
-        ]
+        for warning in filter(None, job_warnings):
+            if isinstance(work, JobSpec):
+                warnings.append(warning)
+            else:
+                warnings.append(JobWarning(f"[{index}]: {warning}", warning_code(warning), warning_subject(warning)))
         if len(warnings) >= WARNINGS_MAX:
             break
     if warnings and context.declares("strict") and context.flag("strict"):

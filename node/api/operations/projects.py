@@ -212,16 +212,16 @@ def _document(
 ) -> ProjectDocument:
     stored = context.services.operations.projects.get(f"{owner}/{name}")
     versions = stored.versions if stored is not None else ()
+    current = max((version.number for version in versions if version.is_current(_services(views))), default=None)
+    version_documents = []
+    for version in versions:
+        members = {key: member.version for key, member in version.members.items()}
+        version_documents.append(ProjectVersionDocument(version.number, version.unix_s, members))
     return ProjectDocument(
         name,
         owner,
-        max((version.number for version in versions if version.is_current(_services(views))), default=None),
-        [
-            ProjectVersionDocument(
-                version.number, version.unix_s, {key: one.version for key, one in version.members.items()}
-            )
-            for version in versions
-        ],
+        current,
+        version_documents,
         services,
         last_deployment_failed=stored is not None and stored.has_failed,
     )

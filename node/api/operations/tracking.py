@@ -166,11 +166,19 @@ async def _visible(context: RequestContext) -> Operation:
 def _document(operation: Operation, activity: str = "", *, after: int | None = 0) -> OperationDocument:
     error = operation.error
     rules = operation.rules
-    state: Any = "succeeded" if error is None else "failed" if operation.has_failed else "cancelled"
+    state: Any
+    if not operation.is_finished:
+        state = "running" if error is None else "undoing"
+    elif error is None:
+        state = "succeeded"
+    elif operation.has_failed:
+        state = "failed"
+    else:
+        state = "cancelled"
     regular = [rule.when in (When.SUCCESS, When.ALWAYS) for rule in rules]
     return OperationDocument(
         **{name: getattr(operation, name) for name in ("id", "owner", "kind", "subject", "node", "created_unix_s")},
-        state=state if operation.is_finished else "running" if error is None else "undoing",
+        state=state,
         step=sum(regular[: operation.position + 1]),
         steps=sum(regular),
         doing="" if operation.is_finished else rules[operation.position].title,

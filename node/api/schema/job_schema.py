@@ -238,7 +238,8 @@ def _with_keys(body: object, path: str, field: str) -> str:
     items = _value_at(body, before) if marker else None
     if isinstance(items, dict):
         for key, item in items.items():
-            if isinstance(holder := _value_at(item, after), dict) and field in holder:
+            holder = _value_at(item, after)
+            if isinstance(holder, dict) and field in holder:
                 return f"{before}.{key}{after}"
     return path
 

@@ -36,7 +36,8 @@ from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
 from scheduler.views import JobSummary, JobView, TaskView
 
-WORDS_MAX, WORD_LENGTH_MAX = 20, 100
+WORDS_MAX = 20
+WORD_LENGTH_MAX = 100
 """Limits on the number and length of the command arguments shown in listings."""
 
 
@@ -103,6 +104,12 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     array = spec.array
     script = spec.script or Script()
     user = spec.user
+    dependencies = tuple(map(format_dependency, queueing.after))
+    if queueing.singleton:
+        dependencies += ("singleton",)
+    submit_line = ""
+    if spec.script:
+        submit_line = next((line for name, line in spec.env if name == SUBMIT_LINE), "")
     return AskedDocument(
         kind=spec.kind,
         # exactly the default, so that it is omitted
@@ -118,7 +125,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         reservation=queueing.reservation,
         qos=queueing.qos,
         begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
-        after=(*map(format_dependency, queueing.after), *(("singleton",) if queueing.singleton else ())),
+        after=dependencies,
         after_any=queueing.after_any,
         licences=queueing.licences,
         constraints=tuple(map(format_constraint, spec.constraints)),
@@ -138,7 +145,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         uid=user.uid if user is not None else None,
         gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
-        submit_line=next((line for name, line in spec.env if name == SUBMIT_LINE), "") if spec.script else "",
+        submit_line=submit_line,
         workflow=spec.workflow,
         project=spec.project,
         original_job=spec.original_job,
@@ -146,7 +153,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:
-    asked = request_summary(view.spec)
+    requested = request_summary(view.spec)
     words = tuple(view.spec.words)
     return to_document(
         JobDocument,
@@ -154,8 +161,8 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         counts={state.value: count for state, count in view.counts.items() if count},
         tasks=[_task(task, view.id, view.spec) for task in view.tasks],
         priority=view.spec.priority,
-        asked=asked,
-        full_command=msgspec.UNSET if asked.command == words else words,
+        asked=requested,
+        full_command=msgspec.UNSET if requested.command == words else words,
         last_failure=_failure(view.last_failure),
         warnings=warnings or msgspec.UNSET,
     )
@@ -177,18 +184,24 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
     else:
         original_id = 0
     terms = terms_at(task.former_terms, task.started_unix_s)
+    element_id = msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array)
+    ports = tuple(
+        PortDocument(protocol=protocol, host_port=host_port, port=port)
+        for protocol, host_port, port in task.reach.ports
+    )
+    frozen_for = task.condition.frozen_for
     return to_document(
         TaskDocument,
         task,
-        job_id=msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array),
+        job_id=element_id,
         original_job_id=original_id or msgspec.UNSET,
         addresses=task.reach.addresses,
-        ports=tuple(PortDocument(protocol=p, host_port=at, port=port) for p, at, port in task.reach.ports),
+        ports=ports,
         health=task.condition.health,
         health_reason=task.condition.why,
         frozen=task.condition.frozen,
-        frozen_for=task.condition.frozen_for.job if task.condition.frozen_for is not None else None,
-        frozen_unix_s=task.condition.frozen_for.since_unix_s if task.condition.frozen_for else msgspec.UNSET,
+        frozen_for=frozen_for.job if frozen_for is not None else None,
+        frozen_unix_s=frozen_for.since_unix_s if frozen_for else msgspec.UNSET,
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
@@ -211,19 +224,19 @@ def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocum
     if result is None:
         return None
     frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
-    asked: TermsDocument = {}
+    requested: TermsDocument = {}
     if terms := terms_at(former, result.started_unix_s):
-        asked |= _payer_fields(terms)
-        asked |= cast("TermsDocument", _request_fields(terms.request))
+        requested |= _payer_fields(terms)
+        requested |= cast("TermsDocument", _request_fields(terms.request))
     if result.last_request:
-        asked["cpu_milli"], asked["memory_bytes"] = result.last_request
+        requested["cpu_milli"], requested["memory_bytes"] = result.last_request
     mean_request = result.mean_request or msgspec.UNSET
     return to_document(
         ResultDocument,
         result,
         frozen_s=frozen_s,
         mean_request=mean_request,
-        asked=asked or msgspec.UNSET,
+        asked=requested or msgspec.UNSET,
         billing_weights=msgspec.UNSET if result.weights is None else dict(result.weights),
     )
 
@@ -235,13 +248,15 @@ def _request_fields(request: Resources) -> dict[str, Any]:
 
 def explanation(explained: Explanation) -> ExplanationDocument:
     """Convert an explanation to its document, with a flat list of reasons."""
+    position = explained.position + 1 if explained.position >= 0 else None
+    start_in_s = None if explained.start_in_s is None else round(explained.start_in_s, 3)
     return to_document(
         ExplanationDocument,
         explained,
         id=explained.job,
         reasons=reasons(explained),
-        position=explained.position + 1 if explained.position >= 0 else None,
-        start_in_s=None if explained.start_in_s is None else round(explained.start_in_s, 3),
+        position=position,
+        start_in_s=start_in_s,
         tasks=[msgspec.structs.asdict(task) for task in explained.placed],
         last_failure=_failure(explained.last_failure),
         evictions=explained.evictions or msgspec.UNSET,
@@ -257,12 +272,14 @@ def explained_tasks(
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
     failure = document.last_failure
     evictions = tuple(f"task {task.index}: {eviction.describe()}" for task in view.tasks for eviction in task.evictions)
+    selection_state = document.state
+    if single_task is not None:
+        selection_state = single_task.state
+        description = f"task {single_task.index}: {single_task.reason or single_task.state.value}"
     return msgspec.structs.replace(
         document,
-        state=single_task.state if single_task is not None else document.state,
-        summary=f"task {single_task.index}: {single_task.reason or single_task.state.value}"
-        if single_task is not None
-        else description,
+        state=selection_state,
+        summary=description,
         reasons=document.reasons if pending else [],
         pending_tasks=pending,
         unschedulable=document.unschedulable if pending else "",

@@ -61,12 +61,14 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
 
 def _request(previous: Resources, env: dict[str, str], nodes: int, tasks: Ratio) -> Resources:
     """Return the new resource request per node."""
+    total_gpus = env.get("SLURM_GPUS", "").rpartition(":")[2]
     if "SLURM_GPUS_PER_NODE" in env:
         gpus = UNCHANGED
     elif "SLURM_GPUS_PER_TASK" in env or GPU in env.get("SLURM_TRES_PER_TASK", ""):
         gpus = tasks
-    elif (total := env.get("SLURM_GPUS", "").rpartition(":")[2]).isdecimal():
-        gpus = (-(-int(total) // nodes), previous.get(GPU) or 1)
+    elif total_gpus.isdecimal():
+        gpus_per_node = -(-int(total_gpus) // nodes)
+        gpus = (gpus_per_node, previous.get(GPU) or 1)
     else:
         gpus = UNCHANGED
     if "SLURM_CPUS_PER_GPU" in env:

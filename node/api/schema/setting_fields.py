@@ -27,7 +27,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
         raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
     if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
         parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
-        body = body | {"constraints": [one for constraints in parsed for one in constraints]}
+        body = body | {"constraints": [constraint for constraints in parsed for constraint in constraints]}
     try:
         value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
     except msgspec.ValidationError as error:

@@ -73,9 +73,13 @@ def _list(text: str) -> ArrayRange:
     """Parse an array in list form, such as `1-5,7%2`."""
     listed, percent, at_once = text.strip().partition("%")
     ranges = parse_ranges(listed, "array")
-    if (percent and not (re.fullmatch(r"[0-9]{1,10}", at_once) and int(at_once))) or ranges[-1][1] > TASK_INDEX_MAX:
+    first = ranges[0][0]
+    last = ranges[-1][1]
+    is_throttle_valid = re.fullmatch(r"[0-9]{1,10}", at_once) and int(at_once) > 0
+    if (percent and not is_throttle_valid) or last > TASK_INDEX_MAX:
         raise InvalidValue("array", text, ARRAY_EXPECTED)
-    array = ArrayRange(ranges[0][0], ranges[-1][1], 1, int(at_once or 0), ranges if len(ranges) > 1 else ())
+    listed_ranges = ranges if len(ranges) > 1 else ()
+    array = ArrayRange(first, last, step=1, throttle=int(at_once or 0), listed=listed_ranges)
     if len(array) > MAX_TASKS_PER_JOB:
         raise InvalidValue("array", text, f"An array can have at most {MAX_TASKS_PER_JOB:,} tasks.")
     return array
@@ -115,7 +119,8 @@ class _ConstraintParser:
             if sign == "&":
                 clauses = tuple(dict.fromkeys(clauses + more))
             else:
-                clauses = tuple(dict.fromkeys(tuple(dict.fromkeys(one + two)) for one in clauses for two in more))
+                combined = (tuple(dict.fromkeys(left + right)) for left in clauses for right in more)
+                clauses = tuple(dict.fromkeys(combined))
             if len(clauses) > CONSTRAINT_CLAUSES_MAX:
                 raise ValueError(
                     "The expression is too complex. Use fewer alternatives that combine several conditions."
@@ -145,7 +150,8 @@ class _ConstraintParser:
 
 
 def _compared(match: re.Match[str]) -> Constraint:
-    return Constraint(match[1], Operator.IN if match[2] == "=" else Operator.NOT_IN, (match[3],))
+    operator = Operator.IN if match[2] == "=" else Operator.NOT_IN
+    return Constraint(match[1], operator, (match[3],))
 
 
 def _listed(match: re.Match[str]) -> Constraint:
@@ -170,7 +176,8 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
         if constraint.operator is Operator.IN:
             values.setdefault(constraint.label, []).extend(constraint.values)
     merged = [Constraint(label, Operator.IN, tuple(dict.fromkeys(listed))) for label, listed in values.items()]
-    first, *others = *merged, *(constraint for constraint in clause if constraint.operator is not Operator.IN)
+    unmerged = [constraint for constraint in clause if constraint.operator is not Operator.IN]
+    first, *others = merged + unmerged
     if not others:
         return first
     return msgspec.structs.replace(first, others=tuple(others))
@@ -179,4 +186,8 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
 def format_array(array: ArrayRange) -> str:
     """Format an array as an expression such as `0-9:3%2`."""
     text = format_ranges(array.listed or ((array.first, array.last),))
-    return text + (f":{array.step}" if array.step > 1 else "") + (f"%{array.throttle}" if array.throttle else "")
+    if array.step > 1:
+        text += f":{array.step}"
+    if array.throttle:
+        text += f"%{array.throttle}"
+    return text

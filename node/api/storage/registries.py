@@ -32,11 +32,8 @@ async def show(context: RequestContext, *, registries: SharedRegistries) -> list
 @route("PUT /v1/registries/{host}", operators="allow registries")
 async def put(context: RequestContext, body: RegistryOrder, *, registries: SharedRegistries) -> RegistryDocument:
     """Allow a registry or change its connection settings. A password is verified before it is stored."""
-    changes = {
-        field: value
-        for field in body.__struct_fields__
-        if field != "password" and (value := getattr(body, field)) is not None
-    }
+    fields = msgspec.structs.asdict(body)
+    changes = {field: value for field, value in fields.items() if field != "password" and value is not None}
     entry = msgspec.structs.replace(registries.find(context.path("host")), **changes)
     allowed = await registries.allow(entry, body.password)
     context.record_event(NoticeKind.REGISTRY_CHANGED, f"allowed registry {allowed.host}")

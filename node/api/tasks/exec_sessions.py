@@ -192,7 +192,8 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         is_task=caller.is_task,
     )
     try:
-        response = await call_node(services, home, OPEN_AS if body.user else OPEN, request, HOME_EXTRA_TIMEOUT_S)
+        open_call = OPEN_AS if body.user else OPEN
+        response = await call_node(services, home, open_call, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
         raise (HomeUnreachable(home, requested_id, error.why) if error.node == home else error) from None
     return SessionDocument(response)
@@ -343,7 +344,8 @@ async def _open(services: Services, request: _Open) -> str:
     require_account(caller, job.spec, f"run commands or copy files in job {job.id}")
     node, id = find_running(services, caller, request.job, request.index)
     start = _Start(id, request.user, request.exec_request, request.access)
-    token = await call_node(services, node, START_AS if request.exec_request.user else START, start)
+    start_call = START_AS if request.exec_request.user else START
+    token = await call_node(services, node, start_call, start)
     return f"{token}~{node}"
 
 

@@ -122,7 +122,8 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
         start = offsets[stream]
         chunk, ended = await logs.read(request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole)
         if chunk.offset > start:
-            gaps.append(LogGap(stream, start, chunk.offset, REFUSED if chunk.refused else DROPPED))
+            reason = REFUSED if chunk.refused else DROPPED
+            gaps.append(LogGap(stream, start, chunk.offset, reason))
         text = chunk.data
         offsets[stream] = chunk.offset + len(chunk.data)
         if request.stamped:

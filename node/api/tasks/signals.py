@@ -98,8 +98,12 @@ def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tupl
         elif spec.has_leader and task.index:
             if whom != "script":
                 yield task, "steps"
+        elif whom == "script":
+            yield task, "command"
+        elif whom == "steps":
+            yield task, "steps"
         else:
-            yield task, "command" if whom == "script" else "steps" if whom == "steps" else "all"
+            yield task, "all"
 
 
 def _name(text: str) -> str:

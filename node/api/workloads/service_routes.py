@@ -156,15 +156,16 @@ async def list_versions(context: RequestContext) -> list[ServiceVersionDocument]
     versions = []
     for version in service.versions:
         outcome = "healthy" if version.well else "unproven"
-        versions.append(
-            ServiceVersionDocument(
-                number=version.number,
-                current=version.number == service.version,
-                outcome="failed" if version.number == service.failed else outcome,
-                image_digest=version.spec.image_digest,
-                definition=definition(service, version.spec),
-            )
+        if version.number == service.failed:
+            outcome = "failed"
+        version_document = ServiceVersionDocument(
+            number=version.number,
+            current=version.number == service.version,
+            outcome=outcome,
+            image_digest=version.spec.image_digest,
+            definition=definition(service, version.spec),
         )
+        versions.append(version_document)
     return versions
 
 
@@ -374,7 +375,9 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     stored = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
     nodes = (instance.node for instance in view.instances)
-    warnings = [*view.warnings, *(ignored_image(context.services, spec, nodes) if spec is not None else ())]
+    warnings = list(view.warnings)
+    if spec is not None:
+        warnings += ignored_image(context.services, spec, nodes)
     service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
     }
@@ -418,10 +421,10 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
     """
     status = context.services.hosts.status
     reason = "its node is not responding"
-    instances = (
-        msgspec.structs.replace(instance, why=reason) if status(instance.node).state == "suspect" else instance
-        for instance in view.instances
-    )
+    instances = list(view.instances)
+    for index, instance in enumerate(view.instances):
+        if status(instance.node).state == "suspect":
+            instances[index] = msgspec.structs.replace(instance, why=reason)
     return msgspec.structs.replace(view, instances=tuple(instances))
 
 
@@ -476,9 +479,12 @@ async def _with_consent(
     owner = key.rpartition("/")[0]
     mounts = spec.files.volumes if spec is not None else ()
     # A request's volume names are not resolved yet, and those of a stored spec are.
-    names = {
-        volume.folder.partition("/")[0] if volume.name == PERSONAL_VOLUMES_ROOT else volume.name for volume in mounts
-    }
+    names = set()
+    for mount in mounts:
+        if mount.name == PERSONAL_VOLUMES_ROOT:
+            names.add(mount.folder.partition("/")[0])
+        else:
+            names.add(mount.name)
     async with AsyncExitStack() as locks:
         for volume in sorted(names):
             lock = context.services.merge_locks.setdefault(f"volume {owner}/{volume}", trio.Lock())
@@ -514,9 +520,9 @@ def _key(context: RequestContext, image: str = "") -> str:
 def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:
     """Return the key of the service to deploy, in the project given by its labels."""
     owner, name = owner_and_name(context)
-    return service_key(
-        owner, name if context.forwarded else context.services.services.machine.service_to_deploy(owner, name, spec)
-    )
+    if not context.forwarded:
+        name = context.services.services.machine.service_to_deploy(owner, name, spec)
+    return service_key(owner, name)
 
 
 def owner_and_name(context: RequestContext) -> tuple[str, str]:

@@ -95,7 +95,8 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
             return await (sites.define(admitted) if asleep else sites.ensure_awake(admitted, wait_s))
 
     view, _ = await admit(context, Work.SITE, site.spec, commit, owner=site.owner)
-    return Response(msgspec.json.encode(document(view)), 200 if known else 201, media_type="application/json")
+    status = 200 if known else 201
+    return Response(msgspec.json.encode(document(view)), status, media_type="application/json")
 
 
 @route("GET /v1/sites", OWNER, CACHE, headers=MISSING, door=True)
