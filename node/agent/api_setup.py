@@ -71,11 +71,12 @@ def services(
 
 def _admission_rules(config: AgentConfig, parts: SchedulerParts) -> AdmissionRules:
     homes = read_roots(config.files.volumes).get(HOMES)
+    admin_account = account_of(config.host.admin_uid) if config.host.admin_uid else None
     return AdmissionRules(
         host_network=config.host.allows_network,
         pids_max=config.runtime.pids_max,
         strict_defaults=bool(config.limits.strict_defaults),
-        admin_account=account_of(config.host.admin_uid) if config.host.admin_uid else None,
+        admin_account=admin_account,
         homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,

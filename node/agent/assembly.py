@@ -236,16 +236,22 @@ class Assembly:
             grants=self._grants(gossip.key_ring, volumes, instance_volumes, mounts="volumes" in runtime.features),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
-            protection=HighAvailability(
-                local=local_etcd,
-                gossip=gossip,
-                peers=peers,
-                emit=events.local.emit,
-                removed=hosts.removed(),
-                unfit_for_storage=hosts.unfit_for_storage if self._config.node.diskless else hosts.unfit_for_etcd,
-            )
-            if local_etcd
-            else None,
+            protection=self._high_availability(local_etcd, gossip, peers, events.local.emit, hosts),
+        )
+
+    def _high_availability(
+        self, local_etcd: LocalMember | None, gossip: GossipService, peers: Peers, emit: EventSink, hosts: HostList
+    ) -> HighAvailability | None:
+        if local_etcd is None:
+            return None
+        unfit_hosts = hosts.unfit_for_storage if self._config.node.diskless else hosts.unfit_for_etcd
+        return HighAvailability(
+            local=local_etcd,
+            gossip=gossip,
+            peers=peers,
+            emit=emit,
+            removed=hosts.removed(),
+            unfit_for_storage=unfit_hosts,
         )
 
     def _version_monitor(

@@ -259,10 +259,10 @@ class NodeContainers:
             dedicated = None
         if self._config.limits.dedicated_cores and self._core_mode(base) != DEDICATED:
             if dedicated:
-                why = "the node offers more cores than its host has"
+                reason = "the node offers more cores than its host has"
             else:
-                why = "there is no cpuset controller"
-            log.warning("batch scripts will share cores although limits.dedicated_cores is set", why=why)
+                reason = "there is no cpuset controller"
+            log.warning("batch scripts will share cores although limits.dedicated_cores is set", why=reason)
         return Limiter(
             base.limit_policy,
             pool,
@@ -298,11 +298,10 @@ class NodeContainers:
         if network is not None:
             built_in |= network.labels()
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
-        built_in |= {
-            SERVICES: INSTANCES,
-            IMAGES: ",".join((ARGUMENTS, INIT, *([PREFETCH] if "rootfs" in runtime.features else ()))),
-        }
-        built_in |= {RANGES: RANGES_FOR_ALL}
+        image_features = [ARGUMENTS, INIT]
+        if "rootfs" in runtime.features:
+            image_features.append(PREFETCH)
+        built_in |= {SERVICES: INSTANCES, IMAGES: ",".join(image_features), RANGES: RANGES_FOR_ALL}
         if mode := self._core_mode(base):
             built_in |= {CPU_BINDING: mode}
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}

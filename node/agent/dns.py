@@ -138,8 +138,10 @@ class NodeDns:
         while True:
             self._containers_changed = trio.Event()
             size_bytes = await self.save_snapshot()
-            await trio.sleep(RETRY_S if size_bytes is None else PAUSE_S + size_bytes / SNAPSHOT_BYTES_PER_S)
-            with trio.move_on_after(SNAPSHOT_INTERVAL_S if self._network.attachments() else inf):
+            pause_s = RETRY_S if size_bytes is None else PAUSE_S + size_bytes / SNAPSHOT_BYTES_PER_S
+            await trio.sleep(pause_s)
+            interval_s = SNAPSHOT_INTERVAL_S if self._network.attachments() else inf
+            with trio.move_on_after(interval_s):
                 await self._containers_changed.wait()
 
     async def save_snapshot(self) -> int | None:

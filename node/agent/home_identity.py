@@ -222,20 +222,29 @@ class HomeIdentity:
         empty = not number.before
         meta = self._rows.get(META, {})
         needs_peers = empty and not self._never_started
+        renumbered = not empty and {number.before, last_number(self._rows) or number.before} != {number.now}
+        lacks_commits = "the ledger was restored or repaired" if MAY_LACK_COMMITS in meta else ""
+        behind = self._is_behind()
+        copied = ""
+        # A ledger in etcd has a single writer, which can be on any host, so local files are no evidence about it.
+        if not self._in_etcd and not empty and TIMELINES in meta:
+            copied = self._describe_copy_evidence()
+        left_behind = ""
+        seen_by_peers = ""
+        if needs_peers:
+            left_behind = self._describe_leftovers()
+            seen_by_peers = self._describe_peer_evidence(number.now, members)
+        elif not self._in_etcd and not self._never_started:
+            seen_by_peers = self._peer_evidence
         return StartEvidence(
             empty=empty,
             never_started=self._never_started,
-            renumbered=not empty and {number.before, last_number(self._rows) or number.before} != {number.now},
-            lacks_commits="the ledger was restored or repaired" if MAY_LACK_COMMITS in meta else "",
-            behind=self._is_behind(),
-            # A ledger in etcd has a single writer, which can be on any host, so local files are no evidence about it.
-            copied="" if self._in_etcd or empty or TIMELINES not in meta else self._describe_copy_evidence(),
-            left_behind=self._describe_leftovers() if needs_peers else "",
-            seen_by_peers=self._describe_peer_evidence(number.now, members)
-            if needs_peers
-            else ""
-            if self._in_etcd or self._never_started
-            else self._peer_evidence,
+            renumbered=renumbered,
+            lacks_commits=lacks_commits,
+            behind=behind,
+            copied=copied,
+            left_behind=left_behind,
+            seen_by_peers=seen_by_peers,
             peers_unavailable=needs_peers and not members.homes.complete,
         )
 

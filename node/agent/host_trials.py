@@ -19,7 +19,8 @@ from node.base.host.preflight.checks import Finding, Severity, finding
 from node.base.host.preflight.host_view import HostView
 from node.ledger.managed_etcd import etcd_program
 from node.network.bridges import NetworkError
-from node.network.container_network import ContainerNetwork, NetworkSettings
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import NetworkSettings
 from node.network.nftables import Nftables
 
 CLONE_NEWNET = 0x40000000

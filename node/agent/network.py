@@ -18,10 +18,11 @@ from node.base.errors import InvalidConfig
 from node.containers.runtime.runtime import Runtime
 from node.network import docker, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
+from node.network.container_network import ContainerNetwork, open_network
 from node.network.dns.standby import take_sockets
 from node.network.hidden_addresses import reveal_address
 from node.network.host_networks import bridge_in_use
+from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.nftables import Nftables
 from node.network.peer_networks import KEY, PeerNetworks
 from node.network.pools import AddressRange

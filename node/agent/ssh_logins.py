@@ -32,12 +32,14 @@ def job_to_join(running: Iterable[Allocation], uid: int, is_origin: Callable[[st
 
     A job that also runs on the node where the connection began takes precedence, because some MPI launchers use SSH.
     """
-    own = [
-        allocation
-        for allocation in running
-        if (user := allocation.spec.user) and (user.uid, user.name) == (uid, allocation.owner)
-    ]
-    return next(reversed([allocation for allocation in own if any(map(is_origin, allocation.gang_nodes))] or own), None)
+    own = []
+    for allocation in running:
+        user = allocation.spec.user
+        if user and user.uid == uid and user.name == allocation.owner:
+            own.append(allocation)
+    on_origin = [allocation for allocation in own if any(map(is_origin, allocation.gang_nodes))]
+    candidates = on_origin or own
+    return candidates[-1] if candidates else None
 
 
 class SshLogins:

@@ -135,10 +135,10 @@ class BackupCollector:
             await etcd.close()
         # The definitions in a former node's ledger are outdated, and could bring back a deleted service.
         outdated = {*REPLICATED_TABLES, SITES}
-        return {
-            home: rows if home in homes else {table: rows[table] for table in rows.keys() - outdated}
-            for home, rows in ledgers.items()
-        }
+        for home, rows in ledgers.items():
+            if home not in homes:
+                ledgers[home] = {table: rows[table] for table in rows.keys() - outdated}
+        return ledgers
 
     async def _read_node(self, home: str) -> Content | str:
         """Return the rows of a node's ledger file, or the reason why they cannot be read."""

@@ -143,10 +143,12 @@ async def run_process(
     stderr_bytes_max: int = 64 << 10,
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a program, and return its exit code and the end of its output. Cancellation kills it. Raises OSError."""
+    input_stream = subprocess.PIPE if stdin else subprocess.DEVNULL
+    output_stream = subprocess.PIPE if stdout_bytes_max else subprocess.DEVNULL
     process = await start_process(
         command,
-        stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
-        stdout=subprocess.PIPE if stdout_bytes_max else subprocess.DEVNULL,
+        stdin=input_stream,
+        stdout=output_stream,
         stderr=subprocess.PIPE,
         env=env,
         cwd=cwd,

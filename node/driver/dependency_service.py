@@ -109,7 +109,8 @@ class DependencyService:
         if self._archive is not None:
             ids = {int(name.rpartition("/")[2]) for name in inputs}
             await self._archive.recall(self._machine, ids, self._driver.post)
-        return {name: archives for name in inputs if (archives := self._machine.archives_of_input(name))}
+        by_input = {name: self._machine.archives_of_input(name) for name in inputs}
+        return {name: archives for name, archives in by_input.items() if archives}
 
     async def _on_unknown_jobs(self, _sender: str, request: tuple[str, list[int]]) -> list[int]:
         owner, ids = request
@@ -143,11 +144,12 @@ class DependencyService:
                 self._unconfirmed = True
                 await self._driver.request(ReencryptSecrets(batch))
                 self._unconfirmed = False
-            outdated = (
-                workload.label
-                for workload in (self._machine.workloads(finished=True) if replacements else ())
-                if any(file.sealed in replacements for file in encrypted_files(workload.spec))
-            )
+            if not replacements:
+                return []
+            outdated = []
+            for workload in self._machine.workloads(finished=True):
+                if any(file.sealed in replacements for file in encrypted_files(workload.spec)):
+                    outdated.append(workload.label)
             return list(dict.fromkeys(outdated))
 
     async def _replacements(self) -> dict[bytes, bytes]:

@@ -59,16 +59,19 @@ class DiskSpace:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 return f"its disk refuses writes ({error.strerror})", str(error)
             shortage = str(error)
-        shortage = shortage or ("" if self._reserve.refill() else "the ledger's reserved space is in use")
-        return DISK_FULL if shortage else "", shortage
+        if shortage:
+            return DISK_FULL, shortage
+        if not self._reserve.refill():
+            return DISK_FULL, "the ledger's reserved space is in use"
+        return "", ""
 
     def require(self) -> None:
         """Raise DiskFull if the disk cannot take new work."""
         if self.fault and self.fault != DISK_FULL:
             raise DiskFull(f"This node is not accepting new work: {self.fault}. Use another node.")
-        shortage = self._shortage() or (
-            "" if self._reserve.is_intact() else "the ledger's reserved space in ledger.spare is in use"
-        )
+        shortage = self._shortage()
+        if not shortage and not self._reserve.is_intact():
+            shortage = "the ledger's reserved space in ledger.spare is in use"
         if shortage:
             raise DiskFull(f"The disk of this node is full ({shortage}). Free some space, or use another node.")
 

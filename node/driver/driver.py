@@ -150,8 +150,10 @@ class SchedulerDriver:
                 return None
             replies = [self.received(sender, message) for message in messages]
             return next((reply for reply in reversed(replies) if reply is not None), None)
-        replies_here = any(isinstance(action, Send) and action.to == sender for action in outcome.actions)
-        return self.enqueue(outcome, trio.Event() if replies_here else None).done
+        has_reply = any(isinstance(action, Send) and action.to == sender for action in outcome.actions)
+        replied = trio.Event() if has_reply else None
+        self.enqueue(outcome, done=replied)
+        return replied
 
     async def request(self, event: Event) -> object:
         """Pass an event to the scheduler, and return its result once the outcome is durable.
@@ -164,23 +166,30 @@ class SchedulerDriver:
             (answer,) = await self.change_objects({key: lambda: event}, ())
             return answer
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
-        if isinstance(blocker := self._write_error(), LedgerUnreachable):
-            raise LedgerUnreachable(f"{blocker} Nothing was {'submitted' if is_submission else 'changed'}.")
+        write_error = self._write_error()
+        if isinstance(write_error, LedgerUnreachable):
+            verb = "submitted" if is_submission else "changed"
+            raise LedgerUnreachable(f"{write_error} Nothing was {verb}.")
         pending = self.enqueue(self._handle(event), done=trio.Event())
-        if not is_submission:
-            blocker = await self._wait_durable(pending)
-            if blocker is not None:
-                raise OutcomeUnknown(
-                    f"{blocker} The request will be carried out as soon as it can be written, unless the agent stops "
-                    "or another node takes over first."
-                )
-            return pending.outcome.answer
+        if is_submission:
+            return await self._commit_submission(pending)
+        write_error = await self._wait_durable(pending)
+        if write_error is not None:
+            raise OutcomeUnknown(
+                f"{write_error} The request will be carried out as soon as it can be written, unless the agent stops "
+                "or another node takes over first."
+            )
+        return pending.outcome.answer
+
+    async def _commit_submission(self, pending: _PendingOutcome) -> object:
+        """Return a submission's result once it is durable. If the ledger is blocked, withdraw its jobs and raise."""
         self._submissions[id(pending)] = pending
         try:
-            blocker = await self._wait_durable(pending)
-            if blocker is not None:
-                result = WITHDRAWN if isinstance(blocker, LedgerUnreachable) else "Nothing was submitted."
-                self._withdraw(pending, type(blocker)(f"{blocker} {result}"))
+            write_error = await self._wait_durable(pending)
+            if write_error is not None:
+                consequence = WITHDRAWN if isinstance(write_error, LedgerUnreachable) else "Nothing was submitted."
+                error_type = type(write_error)
+                self._withdraw(pending, error_type(f"{write_error} {consequence}"))
         finally:
             del self._submissions[id(pending)]
         if pending.refusal is not None:
@@ -205,9 +214,9 @@ class SchedulerDriver:
         while not pending.done.is_set():
             with trio.move_on_after(WRITE_ERROR_POLL_S):
                 await pending.done.wait()
-            blocker = self._write_error()
-            if blocker is not None and not pending.done.is_set():
-                return blocker
+            write_error = self._write_error()
+            if write_error is not None and not pending.done.is_set():
+                return write_error
         return None
 
     def _withdraw(self, submission: _PendingOutcome, error: NodeError) -> None:
@@ -225,7 +234,9 @@ class SchedulerDriver:
                 pending.refusal = type(error)(str(error))
         if created:
             self._withdrawn |= created
-            self.enqueue(self._handle(WithdrawJobs(tuple(sorted(created))))).withdrawn = created
+            outcome = self._handle(WithdrawJobs(tuple(sorted(created))))
+            withdrawal = self.enqueue(outcome)
+            withdrawal.withdrawn = created
 
     def enqueue(self, outcome: Outcome, done: trio.Event | None = None) -> _PendingOutcome:
         """Queue an outcome of the scheduler, including that of a restore, to be committed and carried out."""
@@ -241,11 +252,10 @@ class SchedulerDriver:
         emit: Callable[[Sequence[Notice]], None] = lambda notices: None,
         expect: Callable[[Allocation], None] = lambda allocation: None,
     ) -> None:
-        """Commit and carry out outcomes and run the scheduler's timers until cancelled. Raises LedgerError if a commit
-        fails.
+        """Commit and carry out outcomes, and run the scheduler's timers, until cancelled.
 
         `emit` receives notices once they are durable. `expect` announces an allocation whose `StartContainer` follows
-        after the commit, unless the commit fails.
+        after the commit. Raises LedgerError if a commit fails.
         """
         self._perform = perform
         self._emit = emit
@@ -292,12 +302,13 @@ class SchedulerDriver:
 
     def _next_batch(self) -> Sequence[_PendingOutcome]:
         batch: list[_PendingOutcome] = []
-        changes = size_bytes = 0
+        change_count = 0
+        size_bytes = 0
         while self._queue and len(batch) < OUTCOMES_PER_COMMIT_MAX:
             outcome = self._queue[0].outcome
-            changes += len(outcome.changes)
+            change_count += len(outcome.changes)
             size_bytes += sum(len(change.value) for change in outcome.changes if isinstance(change, Put))
-            if batch and (changes > CHANGES_PER_COMMIT_MAX or size_bytes > BYTES_PER_COMMIT_MAX):
+            if batch and (change_count > CHANGES_PER_COMMIT_MAX or size_bytes > BYTES_PER_COMMIT_MAX):
                 break
             batch.append(self._queue.popleft())
         return batch
@@ -306,19 +317,18 @@ class SchedulerDriver:
         changes: list[Change] = [change for pending in batch for change in pending.outcome.changes]
         if changes:
             started_s = trio.current_time()
-            starts = (
-                action for pending in batch for action in pending.outcome.actions if isinstance(action, StartContainer)
-            )
+            actions = (action for pending in batch for action in pending.outcome.actions)
+            starts = (action for action in actions if isinstance(action, StartContainer))
             for start in islice(starts, EXPECTED_MAX):
                 self._expect(start.allocation)
             assert self._ledger is not None, "a query-only scheduler must not produce changes"
             await self._ledger.commit(changes)
             self.timings.commits.add(trio.current_time() - started_s)
-        since_s = trio.current_time()
+        last_yield_s = trio.current_time()
         for pending in batch:
-            if trio.current_time() - since_s > YIELD_AFTER_S:
+            if trio.current_time() - last_yield_s > YIELD_AFTER_S:
                 await trio.lowlevel.checkpoint()
-                since_s = trio.current_time()
+                last_yield_s = trio.current_time()
             if pending.done is not None:
                 pending.done.set()
             if pending.outcome.notices:

@@ -83,8 +83,10 @@ class HomeActivity:
             since_unix_s = inf
         else:
             since_unix_s = max(job_filter.since_unix_s, job_filter.active_since_unix_s)
-        return {
-            node
-            for node in nodes
-            if node not in alive or ((until := self._table.get(node)) and until + CLOCK_SKEW_S >= since_unix_s)
-        }
+        return {node for node in nodes if node not in alive or self._was_active_since(node, since_unix_s)}
+
+    def _was_active_since(self, node: str, since_unix_s: float) -> bool:
+        until_unix_s = self._table.get(node)
+        if not until_unix_s:
+            return False
+        return until_unix_s + CLOCK_SKEW_S >= since_unix_s

@@ -244,7 +244,8 @@ class HomeService:
         for index, spec in enumerate(specs):
             with _at_position(index):
                 resolved = await self.resolve_spec(owner, spec)
-            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), needs[index] if needs else ()))
+            job_needs = needs[index] if needs else ()
+            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), job_needs))
         ids = await self._commit(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         if self.on_submitted is not None:
@@ -382,15 +383,15 @@ class HomeService:
         if headroom is None:
             note = "; the queue leader did not report the usage of quotas and licences"
             causes = (forecast.why.causes or forecast.why.summary) + note
-            why = msgspec.structs.replace(forecast.why, summary=forecast.why.summary + note, causes=causes)
-            forecast = msgspec.structs.replace(forecast, places={}, why=why)
+            explanation = msgspec.structs.replace(forecast.why, summary=forecast.why.summary + note, causes=causes)
+            forecast = msgspec.structs.replace(forecast, places={}, why=explanation)
         if not missing:
             return forecast
-        why = msgspec.structs.replace(
+        explanation = msgspec.structs.replace(
             forecast.why, summary=f"the volume {missing}", causes="", fitting=0, unfit=(missing,)
         )
         return msgspec.structs.replace(
-            forecast, places={}, start_in_s=None, why=why, needs_preemption=False, expected_nodes=()
+            forecast, places={}, start_in_s=None, why=explanation, needs_preemption=False, expected_nodes=()
         )
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
@@ -423,7 +424,9 @@ class HomeService:
         try:
             paths = await self._images.volumes(spec.image_digest)
         except (ImageError, OSError) as error:
-            paths = [*stored, *(former.deploy.image_volumes if former is not None else ())]
+            paths = list(stored)
+            if former is not None:
+                paths += former.deploy.image_volumes
             warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
         private: list[str] = []
         risks: list[Risk] = []

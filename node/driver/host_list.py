@@ -33,7 +33,8 @@ from scheduler.placement.requirements import operator_labels
 HOSTS = Kind(KIND, Host, is_backed_up=False)
 CHECK_INTERVAL_S = 300.0
 """The longest interval between two checks. The scheduler can stop waiting for a host without any event."""
-PAUSE_S, PAUSE_S_PER_HOST = 0.2, 0.01
+PAUSE_S = 0.2
+PAUSE_S_PER_HOST = 0.01
 """The pause after a check. It grows with the cluster, because each check visits all hosts."""
 RETRY_S = 2.0
 ANNOUNCE_HOSTS_MAX = 16
@@ -127,7 +128,7 @@ class HostList:
         diskless, disk_count = self._storage()
         if disk_count == 2:
             return set(sorted(diskless)[1:])
-        return self.unfit_for_storage()
+        return diskless if disk_count else set()
 
     def _storage(self) -> tuple[set[str], int]:
         """Return the diskless hosts, and the number of the others."""
@@ -193,7 +194,10 @@ class HostList:
         def apply(changes: Mapping[str, Host | None]) -> None:
             numbers: dict[HostState, dict[str, int]] = {state: {} for state in HostState}
             for name, host in changes.items():
-                numbers[host.state if host else HostState.EXPIRED][name] = host.number if host else 0
+                if host:
+                    numbers[host.state][name] = host.number
+                else:
+                    numbers[HostState.EXPIRED][name] = 0
             with_work = frozenset(name for name, host in changes.items() if host and host.is_removed and host.has_work)
             active = numbers[HostState.ACTIVE]
             expired = numbers[HostState.EXPIRED]
@@ -212,7 +216,10 @@ class HostList:
             changed = self._changed
             for name in self._removed:  # Gossip can report a host as failed after its removal.
                 self._gossip.remove(name, has_stopped=True)
-            seen = {node.name: last_seen for node in machine.nodes() if (last_seen := sighting(node.name))}
+            seen = {}
+            for node in machine.nodes():
+                if last_seen := sighting(node.name):
+                    seen[node.name] = last_seen
             try:
                 for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), seen):
                     await self._correct(name, sighting, emit, announce=len(seen) <= ANNOUNCE_HOSTS_MAX)

@@ -165,7 +165,9 @@ class Members:
         claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
         claimed_s = trio.current_time()
         while True:
-            former = [*self.homes.numbers(self._me), *([excluded] if excluded else [])]
+            former = list(self.homes.numbers(self._me))
+            if excluded:
+                former.append(excluded)
             number = choose_number(claim, self._claims(), former)
             if number != claim.number:
                 claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)

@@ -169,7 +169,9 @@ class Outbox:
         return self._received(sender, *messages) if messages else None
 
     async def _deliver(self, sender: str, messages: Sequence[bytes]) -> Sequence[bytes]:
-        async with self._large_batch_turn if sum(map(len, messages)) >= LARGE_BATCH_BYTES else nullcontext():
+        is_large = sum(map(len, messages)) >= LARGE_BATCH_BYTES
+        turn = self._large_batch_turn if is_large else nullcontext()
+        async with turn:
             replied = self._receive(sender, messages)
         await self._wait_for_backlog()
         with self._responding(sender) as queue:

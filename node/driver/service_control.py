@@ -118,13 +118,14 @@ class ServiceControl:
         if spec is None or not spec.files.root_volume:
             raise InvalidValue("like", service.name, "Use the name of a system container.")
         root = root_volume_name(name)
-        mounts = tuple(
-            replace(volume, folder=root) if volume.target == ROOT_TARGET else volume for volume in spec.files.volumes
-        )
+        mounts = []
+        for volume in spec.files.volumes:
+            is_root = volume.target == ROOT_TARGET
+            mounts.append(replace(volume, folder=root) if is_root else volume)
         networking = replace(spec.networking, hostname=name, mac="", publish=())
         return replace(
             spec,
-            files=replace(spec.files, volumes=mounts),
+            files=replace(spec.files, volumes=tuple(mounts)),
             networking=networking,
             deploy=replace(spec.deploy, ingress=()),
         )
@@ -198,6 +199,5 @@ class ServiceControl:
                 raise InvalidValue("networking.publish", f"{port}/{protocol}", expected + ingress_hint(spec, published))
             if self._ports is not None and port not in self._ports and not operator:
                 allowed_text = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
-                raise NotPermitted(
-                    f"Only operators may publish port {port} on every node. {allowed_text}{ingress_hint(spec, published)}"
-                )
+                hint = ingress_hint(spec, published)
+                raise NotPermitted(f"Only operators may publish port {port} on every node. {allowed_text}{hint}")

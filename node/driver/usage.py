@@ -126,9 +126,7 @@ class UsageMeter:
             allocatable=self._inventory.allocatable,
             used=used,
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
-            fault="its disk is not responding"
-            if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S
-            else self._fault or self._startup_fault(),
+            fault=self._current_fault(),
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),
@@ -136,6 +134,11 @@ class UsageMeter:
             free_memory_bytes=free_bytes,
             tasks_total=tasks_total,
         )
+
+    def _current_fault(self) -> str:
+        if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S:
+            return "its disk is not responding"
+        return self._fault or self._startup_fault()
 
 
 def _percent(pressure: Pressure | None) -> tuple[int, ...]:

@@ -294,7 +294,8 @@ class FileExchange:
     async def _on_query(self, _sender: str, query: _Query) -> dict[str, StoredCopy]:
         store = self.store
         located = {}
-        for digest in store.sizes(query.owner) if query.digests is None else query.digests:
+        digests = store.sizes(query.owner) if query.digests is None else query.digests
+        for digest in digests:
             size_bytes = store.size(query.owner, digest)
             if size_bytes is None:
                 continue

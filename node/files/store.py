@@ -59,7 +59,8 @@ class FileStore:
         """The bytes that count against each owner's quota, including transfers in progress."""
         shutil.rmtree(self._incoming, ignore_errors=True)
         for path in root.glob(f"{_OWNER_PREFIX}*/*"):
-            if DIGEST.fullmatch(digest := DIGEST_PREFIX + path.name):
+            digest = DIGEST_PREFIX + path.name
+            if DIGEST.fullmatch(digest):
                 self._register(unquote(path.parent.name.removeprefix(_OWNER_PREFIX)), digest, path.stat().st_size)
 
     def has_space(self) -> bool:

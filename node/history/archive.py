@@ -173,4 +173,6 @@ def _first_position(segment: Segment, query: Query) -> tuple[float, ...]:
     """Return a lower bound for the positions of a segment's entries."""
     if query.order is Order.ID:
         return (segment.first_id,)
-    return (-segment.last_submitted_unix_s if query.jobs.newest_first else segment.first_submitted_unix_s,)
+    if query.jobs.newest_first:
+        return (-segment.last_submitted_unix_s,)
+    return (segment.first_submitted_unix_s,)

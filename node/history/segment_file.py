@@ -233,7 +233,8 @@ def _conditions(query: Query) -> dict[str, Sequence[object]]:
         conditions["first_run IN (SELECT value FROM json_each(?))"] = (json.dumps(query.first_runs),)
     if wanted.after is not None:
         cursor = (wanted.after[0], max(0, min(wanted.after[1], _ID_MAX)))
-        conditions["(submitted, id) < (?, ?)" if wanted.newest_first else "(submitted, id) > (?, ?)"] = cursor
+        after_cursor = "(submitted, id) < (?, ?)" if wanted.newest_first else "(submitted, id) > (?, ?)"
+        conditions[after_cursor] = cursor
     return conditions
 
 

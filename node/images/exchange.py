@@ -353,7 +353,8 @@ class ImageExchange:
         # An agent starts without tarfile.
         from node.images.archive.docker_archive import docker_archive, docker_config
 
-        if len(resolved := split_stack(await self.digest_of(reference, owner))) > 1:
+        resolved = split_stack(await self.digest_of(reference, owner))
+        if len(resolved) > 1:
             raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")
         digest = await self.ensure_content(resolved[0])
         metadata = self.store.metadata(digest)
@@ -418,7 +419,13 @@ class ImageExchange:
             return ""
         source = self._sources.get(digest)
         percent = _incoming_image(digest, *progress).percent
-        return f"fetching image {name}{f' from {source}' if source else ''}{f': {percent} %' if progress[1] else ''}"
+        text = f"fetching image {name}"
+        if source:
+            text += f" from {source}"
+        _, total_bytes = progress
+        if total_bytes:
+            text += f": {percent} %"
+        return text
 
     def has(self, images: Sequence[str]) -> bool:
         return all(self._find_local(image) for image in images)
@@ -470,7 +477,10 @@ class ImageExchange:
 
     async def holders(self, digest: str, local_node: str) -> Sequence[str]:
         """Return all reachable nodes that store an image, including this one under the name `local_node`."""
-        return [*await self._holders(digest), *([local_node] if self.store.resolve(digest) is not None else [])]
+        nodes = list(await self._holders(digest))
+        if self.store.resolve(digest) is not None:
+            nodes.append(local_node)
+        return nodes
 
     def imported_names(self) -> Sequence[str]:
         """Return the names of the cluster's images that did not come from a registry."""

@@ -49,11 +49,12 @@ _decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
 
 def decode(data: bytes) -> list[NamedImage]:
     """Decode the output of `encode_list`, dropping invalid entries. Raises ValueError if the data is malformed."""
-    return [valid for entry in _decode(data) if (valid := _validated(entry)) is not None]
+    return [entry for entry in map(_validated, _decode(data)) if entry is not None]
 
 
 def _lifetime_s(entry: NamedImage) -> float:
-    return tombstone_lifetime_s(is_tombstone=not entry.digest) or (PULLED_LIFETIME_S if entry.registry_digest else 0.0)
+    lifetime_s = PULLED_LIFETIME_S if entry.registry_digest else 0.0
+    return tombstone_lifetime_s(is_tombstone=not entry.digest) or lifetime_s
 
 
 IMAGE_NAMES = Kind("images", NamedImage, OwnVersion(lambda entry: entry.name, decode, _lifetime_s), is_backed_up=False)

@@ -126,9 +126,14 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
     if entry is None or len(entry) < 6:
         raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
     subject = f"User {wanted!r}"
-    gid = _id(subject, _group(roots, group) if group else entry[3])
-    groups = () if group else _groups_of(roots, entry[0], gid)
-    return ContainerUser(_id(subject, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
+    login, _, uid_text, gid_text, _, home = entry[:6]
+    if group:
+        gid_text = _group(roots, group)
+    gid = _id(subject, gid_text)
+    groups = () if group else _groups_of(roots, login, gid)
+    if not home.startswith("/"):
+        home = "/"
+    return ContainerUser(_id(subject, uid_text), gid, home, groups)
 
 
 def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:

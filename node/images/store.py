@@ -405,10 +405,8 @@ class ImageStore:
             metadata, content, saved_bytes = await trio.to_thread.run_sync(build, limiter=self._builders)
             if expected_digest not in (None, metadata.digest):
                 raise ArchiveError(f"The image has the digest {metadata.digest}, but {expected_digest} was expected.")
-            async with (
-                self.space.reserve(0 if metadata.digest in self._stored else metadata.size_bytes - saved_bytes),
-                self._index_lock,
-            ):
+            needed_bytes = 0 if metadata.digest in self._stored else metadata.size_bytes - saved_bytes
+            async with self.space.reserve(needed_bytes), self._index_lock:
                 is_new = metadata.digest not in self._stored
                 metadata = await self._publish(directory, metadata)
                 if is_new and self._saved_bytes is not None:

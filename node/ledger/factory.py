@@ -85,8 +85,9 @@ async def open_ledger(
         from node.ledger.etcd.ledger import EtcdLedger, home_prefix
         from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
 
+        client = locator.client() if access == locator.etcd else make_etcd_client(settings, access)
         return await EtcdLedger.open(
-            locator.client() if access == locator.etcd else make_etcd_client(settings, access),
+            client,
             home_prefix(settings.etcd_prefix, owner.cluster, owner.home),
             owner.node,
             path.with_name("etcd.lock"),

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 
 LOCATION_TABLE = "place"
 ETCD = "etcd"
-FILE_ROWS, ETCD_ROWS = 5_000, 100
+FILE_ROWS = 5_000
+ETCD_ROWS = 100
 """Number of rows copied per commit. It is small enough to delay other commits by only milliseconds."""
 FINAL_ROWS_MAX = 100
 """Commits are paused once no more than this many changed rows remain to be copied."""
@@ -378,7 +379,9 @@ def _location_row(access: EtcdAccess) -> Put:
 
 def is_same_location(first: EtcdAccess | None, second: EtcdAccess | None) -> bool:
     """Return whether two locations refer to the same store."""
-    return (first.cluster if first else None) == (second.cluster if second else None)
+    first_cluster = first.cluster if first else None
+    second_cluster = second.cluster if second else None
+    return first_cluster == second_cluster
 
 
 def rows_to_merge(record: Content, since: Content) -> list[Put]:

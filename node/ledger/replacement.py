@@ -124,10 +124,9 @@ def _damage(path: Path, watermark: Watermark | None, used: bool) -> str:
 def _readable(salvaged: Salvaged) -> Salvaged:
     """Drop the rows that cannot be decoded. A lost node number is recovered from the job IDs."""
     bad = {(row.table, row.key) for row in find_bad_rows(salvaged.rows)}
-    rows = {
-        table: {key: value for key, value in rows.items() if (table, key) not in bad}
-        for table, rows in salvaged.rows.items()
-    }
+    rows = {}
+    for table, table_rows in salvaged.rows.items():
+        rows[table] = {key: value for key, value in table_rows.items() if (table, key) not in bad}
     jobs = rows.get(JOBS)
     if jobs and not node_number(rows):
         number = home_number(int(next(iter(jobs))))

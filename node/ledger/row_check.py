@@ -44,7 +44,8 @@ from scheduler.model.site import SiteRecord
 from scheduler.model.task import TaskRecord
 
 AGENT_TABLE = "agent"
-NUMBER_KEY, LONG_NUMBER_KEY = "number", "long_number"
+NUMBER_KEY = "number"
+LONG_NUMBER_KEY = "long_number"
 """The keys for the node number, which identifies the home node in a job ID.
 
 Numbers that the first release would misread use the second key.
@@ -102,13 +103,13 @@ def find_bad_rows(rows: Content) -> Iterator[BadRow]:
         if not _table_error(rows, table, shared):  # check single rows only if the table fails
             continue
         for key, row in rows[table].items():
-            if why := _table_error({table: {key: row}}, table, shared):
+            if reason := _table_error({table: {key: row}}, table, shared):
                 shared.discard(key)
-                yield BadRow(table, key, why)
+                yield BadRow(table, key, reason)
     for table, key in _NUMBERS:
         value = rows.get(table, {}).get(key)
-        if value is not None and (why := _value_error(key, value)):
-            yield BadRow(table, key, why)
+        if value is not None and (reason := _value_error(key, value)):
+            yield BadRow(table, key, reason)
 
 
 def _table_error(rows: Content, table: str, shared: Container[str]) -> str:

@@ -98,7 +98,9 @@ class LedgerWitness:
         finally:
             os.close(descriptor)
         fresh.replace(self._path_for(sequence))
-        self._written, self._number, self._ledger_inode = sequence, number, _inode(self._ledger)
+        self._ledger_inode = _inode(self._ledger)
+        self._written = sequence
+        self._number = number
         for name, other in self._names().items():
             if name != sequence:
                 other.unlink()

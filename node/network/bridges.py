@@ -73,7 +73,8 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
         if any(":" in address for address in addresses):
             _enable_ipv6(bridge)
         for address in addresses:
-            run_ip("address", "replace", address, "dev", bridge, *(("nodad",) if ":" in address else ()))
+            flags = ("nodad",) if ":" in address else ()
+            run_ip("address", "replace", address, "dev", bridge, *flags)
         if not exists:  # an explicit MTU does not change with the ports
             run_ip("link", "set", bridge, "mtu", str(mtu or uplink_mtu()))
         run_ip("link", "set", bridge, "up")
@@ -160,7 +161,9 @@ def has_ipv6() -> bool:
 
 def disabled_forwarding_sysctls(ipv6: bool) -> list[str]:
     """Return the forwarding sysctls that are disabled, as paths under net/."""
-    names = ["ipv4/ip_forward", *(["ipv6/conf/all/forwarding"] if ipv6 else [])]
+    names = ["ipv4/ip_forward"]
+    if ipv6:
+        names.append("ipv6/conf/all/forwarding")
     return [name for name in names if (SYSCTL_NET / name).read_text().strip() != "1"]
 
 

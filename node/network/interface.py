@@ -54,7 +54,8 @@ class NetworkSpec:
 
 def host_end(cgroup: str, index: int = 0) -> str:
     """Return the name of the host end of a veth pair. It is stable for a container and has at most 15 characters."""
-    return "ff" + hashlib.sha256(cgroup.encode()).hexdigest()[:12] + (str(index) if index else "")
+    suffix = str(index) if index else ""
+    return "ff" + hashlib.sha256(cgroup.encode()).hexdigest()[:12] + suffix
 
 
 def host_ends(cgroup: str) -> list[str]:

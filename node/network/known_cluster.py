@@ -18,7 +18,10 @@ from node.network.rules import IngressAccess
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import Routes, ServiceRoute
 
-FILE, ROUTES_FILE, ADDRESSES_FILE, SEPARATION_FILE = "cluster", "services", "addresses", "separation"
+FILE = "cluster"
+ROUTES_FILE = "services"
+ADDRESSES_FILE = "addresses"
+SEPARATION_FILE = "separation"
 """These files share a directory with the containers' records, whose names end in .json."""
 INGRESS_FILE = "ingress"
 T = TypeVar("T")

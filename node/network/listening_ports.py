@@ -16,7 +16,8 @@ from node.base.host.durable_file import read_text_or_empty
 from node.network.rules import DNS_PORT
 
 PROC_NET = Path("/proc/self/net")
-LISTENING, UNCONNECTED = "0A", "07"
+LISTENING = "0A"
+UNCONNECTED = "07"
 """The kernel's state codes for listening TCP sockets and unconnected UDP sockets."""
 
 

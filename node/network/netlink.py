@@ -12,7 +12,8 @@ import struct
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address
 
-ROUTE, NETFILTER = 0, 12
+ROUTE = 0
+NETFILTER = 12
 """Netlink families."""
 REQUEST = 0x1
 ACKNOWLEDGED = 0x5
@@ -23,7 +24,8 @@ _DONE = 3
 _GET_ADDRESS = 22
 _GET_ROUTE = 26
 _GET_TABLE = 10 << 8 | 1
-_SOL_NETLINK, _STRICT = 270, 12
+_SOL_NETLINK = 270
+_STRICT = 12
 """The socket option that makes the kernel filter its responses (Linux 4.20)."""
 _MAIN_TABLE = 254
 _TABLE_NAME = 1
@@ -53,10 +55,10 @@ def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
     except OSError:
         return False
     request = struct.pack("=4BI", _family(address.version), 0, 0, 0, index)
-    return any(
-        address.packed in (value for _, value in attributes(response[8:]))
-        for response in query_netlink(ROUTE, _GET_ADDRESS, DUMP, request)
-    )
+    for response in query_netlink(ROUTE, _GET_ADDRESS, DUMP, request):
+        if any(value == address.packed for _, value in attributes(response[8:])):
+            return True
+    return False
 
 
 def count_routes(protocol: int) -> int:

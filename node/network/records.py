@@ -87,7 +87,9 @@ class Attachment(msgspec.Struct, frozen=True):
     @property
     def addresses(self) -> tuple[str, ...]:
         """All addresses, in interface order."""
-        return tuple(address for one in self.interfaces for address in (one.address, one.address6) if address)
+        return tuple(
+            address for interface in self.interfaces for address in (interface.address, interface.address6) if address
+        )
 
     def can_join(self, id_: AllocationId) -> bool:
         """Return whether a container may join this attachment.

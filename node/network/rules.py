@@ -435,9 +435,9 @@ def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
     gateways = (gateway for range_ in context.ranges for gateway in (range_.gateway, range_.gateway6) if gateway)
     if context.dns_port != DNS_PORT:
         for gateway in gateways:
-            family, at = ("ip6", f"[{gateway}]") if ":" in gateway else ("ip", gateway)
+            family, destination = ("ip6", f"[{gateway}]") if ":" in gateway else ("ip", gateway)
             selector = f"iifname @bridges {family} daddr {gateway} meta l4proto {{ tcp, udp }} th dport {DNS_PORT}"
-            yield f"{selector} dnat {family} to {at}:{context.dns_port}"
+            yield f"{selector} dnat {family} to {destination}:{context.dns_port}"
 
 
 def _dns_exemption_rules() -> Iterator[str]:

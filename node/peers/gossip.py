@@ -212,19 +212,19 @@ class GossipService:
     def document(self) -> list[dict[str, Any]]:
         """Return the members as JSON-compatible dictionaries for the API."""
         now_s = time.time()
-        return [
-            {
-                "name": member.name,
-                "host": member.address[0],
-                "port": member.address[1],
-                "state": STATE_NAMES[member.state],
-                "host_id": self.state_of(member.name).get(HOST_ID_KEY, b"").decode(errors="replace"),
-                "incarnation": member.incarnation,
-                "boot_epoch": member.boot_epoch,
-                "since_s": round(now_s - self._since.get(member.name, now_s), 1),
-            }
-            for member in self.members()
-        ]
+        return [self._member_document(member, now_s) for member in self.members()]
+
+    def _member_document(self, member: Member, now_s: float) -> dict[str, Any]:
+        return {
+            "name": member.name,
+            "host": member.address[0],
+            "port": member.address[1],
+            "state": STATE_NAMES[member.state],
+            "host_id": self.state_of(member.name).get(HOST_ID_KEY, b"").decode(errors="replace"),
+            "incarnation": member.incarnation,
+            "boot_epoch": member.boot_epoch,
+            "since_s": round(now_s - self._since.get(member.name, now_s), 1),
+        }
 
     async def leave(self) -> None:
         """Announce that this node is leaving, and wait briefly for the announcement to spread."""

@@ -46,7 +46,8 @@ class GossipThrottle:
         if cooldown is None:
             cooldown = self._cooldowns[key] = _Cooldown()
             self._nursery.start_soon(self._run_cooldown, key, cooldown)
-        cooldown.value, cooldown.load = value, cooldown.load and load
+        cooldown.value = value
+        cooldown.load = cooldown.load and load
         self._send_if_due(key, cooldown)
         cooldown.scope.deadline = cooldown.end_s()
 

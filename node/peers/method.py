@@ -47,9 +47,14 @@ def msgpack(kind: Any) -> Codec[Any]:
 
 def optional(codec: Codec[T]) -> Codec[T | None]:
     """Extend a codec that never produces empty bytes, so that empty bytes stand for None."""
-    return Codec(
-        lambda value: b"" if value is None else codec.encode(value), lambda data: codec.decode(data) if data else None
-    )
+
+    def encode(value: T | None) -> bytes:
+        return b"" if value is None else codec.encode(value)
+
+    def decode(data: bytes) -> T | None:
+        return codec.decode(data) if data else None
+
+    return Codec(encode, decode)
 
 
 def flag(true: bytes) -> Codec[bool]:

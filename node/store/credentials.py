@@ -27,7 +27,8 @@ class Credentials(EncryptedEntries):
         return self._box.decrypt(entry.sealed, entry.key)
 
     def group(self, group: str) -> dict[str, bytes]:
-        return {secret.name: value for secret in self.of(group) if (value := self.get(group, secret.name)) is not None}
+        values = {secret.name: self.get(group, secret.name) for secret in self.of(group)}
+        return {name: value for name, value in values.items() if value is not None}
 
     async def put(self, group: str, name: str, value: bytes) -> None:
         """Store a value. Raises Conflict, or an error of `Store.commit`."""

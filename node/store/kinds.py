@@ -80,7 +80,8 @@ class Kind(Generic[V]):
     def successor(self, name: str, current: Record | None, value: V | None, unix_s: float) -> Record:
         """Return the record that replaces `current`. An entry keeps its own version only if that is higher."""
         if self.own_version is None:
-            return successor(self.key(name), current, b"" if value is None else encode(value), unix_s)
+            encoded = b"" if value is None else encode(value)
+            return successor(self.key(name), current, encoded, unix_s)
         assert value is not None, "an entry with its own version represents its removal itself"
         if version_of(value) <= version_of(current):
             value = with_fields(value, version=next_version(version_of(current), unix_s))

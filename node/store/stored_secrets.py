@@ -18,7 +18,8 @@ from scheduler.model.formatting import did_you_mean
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
 PURPOSE = "stored secrets"
-OWNER_BYTES_MAX, CLUSTER_BYTES_MAX = 2 << 20, 32 << 20
+OWNER_BYTES_MAX = 2 << 20
+CLUSTER_BYTES_MAX = 32 << 20
 """The limits on the size of secrets. Every node holds all of them in memory."""
 OVERHEAD_BYTES = 256
 """The size that each secret counts in addition to its content."""

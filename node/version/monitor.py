@@ -36,7 +36,8 @@ IDLE_POLL_S = 5.0
 RETRY_S = 5.0
 NAMES_MAX = 5
 
-ACTIVE, HOLD = Kind("version", int), Kind("version-hold", bool)
+ACTIVE = Kind("version", int)
+HOLD = Kind("version-hold", bool)
 """These are two objects, so that recording a rise cannot overwrite a concurrent hold."""
 CLUSTER = "cluster"
 """The name of the only object of each kind."""

@@ -101,18 +101,24 @@ def pack(output: IO[bytes]) -> None:
 
 def _member(path: str, status: os.stat_result, links: dict[tuple[int, int], str]) -> Iterator[bytes]:
     entry = tarfile.TarInfo(path)
-    entry.type, entry.mode = TYPES[stat.S_IFMT(status.st_mode)], stat.S_IMODE(status.st_mode)
-    entry.uid, entry.gid, entry.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
-    entry.devmajor, entry.devminor = os.major(status.st_rdev), os.minor(status.st_rdev)
+    entry.type = TYPES[stat.S_IFMT(status.st_mode)]
+    entry.mode = stat.S_IMODE(status.st_mode)
+    entry.uid = status.st_uid
+    entry.gid = status.st_gid
+    entry.mtime = int(status.st_mtime)
+    entry.devmajor = os.major(status.st_rdev)
+    entry.devminor = os.minor(status.st_rdev)
     seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 10**9)
     if nanoseconds:
-        headers = {"mtime": f"{'-' * (status.st_mtime_ns < 0)}{seconds}.{nanoseconds:09}"}
+        sign = "-" if status.st_mtime_ns < 0 else ""
+        headers = {"mtime": f"{sign}{seconds}.{nanoseconds:09}"}
     else:
         headers = {}
     entry.pax_headers = headers | _read_attributes(path)
     inode = (status.st_dev, status.st_ino)
     if inode in links:
-        entry.type, entry.linkname = tarfile.LNKTYPE, links[inode]
+        entry.type = tarfile.LNKTYPE
+        entry.linkname = links[inode]
     elif entry.issym():
         entry.linkname = os.readlink(path)
     if entry.isreg():
@@ -147,19 +153,23 @@ def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[byte
         table += bytes(-len(table) % tarfile.BLOCKSIZE)
         sparse = {"major": "1", "minor": "0", "name": entry.name, "realsize": str(size)}
         entry.pax_headers = {**entry.pax_headers, **{f"GNU.sparse.{key}": value for key, value in sparse.items()}}
-        entry.name, entry.size = "./GNUSparseFile.0/data", entry.size + len(table)
+        entry.name = "./GNUSparseFile.0/data"
+        entry.size = entry.size + len(table)
         # Python misreads a sparse member whose size is in a PAX record, so the size goes into a GNU header.
         records = tarfile.TarInfo.create_pax_global_header(entry.pax_headers)[tarfile.BLOCKSIZE :]
         extended = tarfile.TarInfo("./PaxHeader")
-        extended.type, extended.size = tarfile.XHDTYPE, len(records.rstrip(b"\0"))
-        header = entry.tobuf(tarfile.USTAR_FORMAT if entry.size < 8**11 and entry.mtime >= 0 else tarfile.GNU_FORMAT)
+        extended.type = tarfile.XHDTYPE
+        extended.size = len(records.rstrip(b"\0"))
+        tar_format = tarfile.USTAR_FORMAT if entry.size < 8**11 and entry.mtime >= 0 else tarfile.GNU_FORMAT
+        header = entry.tobuf(tar_format)
         yield extended.tobuf(tarfile.USTAR_FORMAT) + records + header + table
     else:
         yield entry.tobuf(tarfile.PAX_FORMAT, "utf-8")
     for start, length in extents:
         for offset in range(start, start + length, BLOCK_BYTES):
             count = min(BLOCK_BYTES, start + length - offset)
-            if len(block := os.pread(file, count, offset)) < count:
+            block = os.pread(file, count, offset)
+            if len(block) < count:
                 warnings["parts of files that shrank during the export are filled with zeros"] += 1
             yield block.ljust(count, b"\0")
     yield bytes(-entry.size % tarfile.BLOCKSIZE)
@@ -292,7 +302,8 @@ class Merge:
         if exists:
             os.link(path, former, follow_symlinks=False)  # After a rename, tasks would briefly find no file.
         os.replace(source, path)
-        self._undo.append(partial(os.replace, former, path) if exists else partial(os.unlink, path))
+        undo = partial(os.replace, former, path) if exists else partial(os.unlink, path)
+        self._undo.append(undo)
 
     def _make_parents(self, path: str) -> None:
         parent = os.path.dirname(path)
@@ -372,12 +383,13 @@ def _replace(member: ArchiveMember, path: str) -> None:
 
 
 def _restore_metadata(path: str, member: ArchiveMember) -> None:
-    ids = [owner_id if 0 <= owner_id <= ID_MAX else NOBODY for owner_id in (member.uid, member.gid)]
+    uid = member.uid if 0 <= member.uid <= ID_MAX else NOBODY
+    gid = member.gid if 0 <= member.gid <= ID_MAX else NOBODY
     mode = member.mode
-    if ids != [member.uid, member.gid]:
+    if uid != member.uid or gid != member.gid:
         warnings[f"owners and groups above {ID_MAX} are replaced by {NOBODY}"] += 1
         mode &= ~(stat.S_ISUID | stat.S_ISGID)
-    os.lchown(path, *ids)
+    os.lchown(path, uid, gid)
     if member.kind is not EntryKind.SYMLINK:
         os.chmod(path, mode)
     for name, value in member.xattrs.items():

@@ -69,12 +69,12 @@ def candidates(
     them. Raises Conflict if another related volume is on such a host.
     """
     services = (view.service for view in machine.services(owner, now))
-    names, specs = related([spec for service in services if (spec := service.spec_of(service.version))], stored, name)
+    current_specs = (service.spec_of(service.version) for service in services)
+    names, specs = related([spec for spec in current_specs if spec], stored, name)
     hosts = {node.name: node.report for node in machine.nodes() if is_reachable_host(node)}
     elsewhere = [volume_name for volume_name in names if stored.get(volume_name) not in (None, stored.get(name))]
-    for other in sorted(
-        elsewhere, key=lambda volume_name: (_is_snapshot(volume_name), stored[volume_name], volume_name)
-    ):
+    elsewhere.sort(key=lambda volume_name: (_is_snapshot(volume_name), stored[volume_name], volume_name))
+    for other in elsewhere:
         if stored[other] in hosts:
             return [stored[other]]
         if not _is_snapshot(other):

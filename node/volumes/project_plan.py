@@ -39,7 +39,8 @@ async def plan_together(
         volumes.registry.check_limits(owner, count)
     for names, group in _groups(specs):
         await volumes.refresh_if_unknown(owner, names)
-        stored = {name: node for name in names if (node := volumes.registry.node_of(owner, name))}
+        nodes = {name: volumes.registry.node_of(owner, name) for name in names}
+        stored = {name: node for name, node in nodes.items() if node}
         services = abbreviate_list([spec.name for spec in group], NAMED_MAX)
         if len(set(stored.values())) > 1:
             where = abbreviate_list([f"{name} is on {node}" for name, node in stored.items()], NAMED_MAX)
@@ -51,9 +52,10 @@ async def plan_together(
         new = [name for name in names if name not in stored and name not in external]
         if not new:
             continue
-        node = next(iter(stored.values()), "") or await volumes.first_with_quota(
-            owner, _candidates(machine, owner, group, services)
-        )
+        if stored:
+            node = next(iter(stored.values()))
+        else:
+            node = await volumes.first_with_quota(owner, _candidates(machine, owner, group, services))
         if node:
             planned |= dict.fromkeys(new, node)
     return planned

@@ -19,7 +19,8 @@ from node.store.store import Store
 from node.store.tables import Table
 from scheduler.model.spec.files import BUILD_CACHE_VOLUME
 
-VOLUMES_MAX, VOLUMES_PER_OWNER_MAX = 50_000, 1_000
+VOLUMES_MAX = 50_000
+VOLUMES_PER_OWNER_MAX = 1_000
 """The maximum number of volumes in a cluster and per owner. Deleted volumes do not count."""
 
 

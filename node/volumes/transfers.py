@@ -245,7 +245,8 @@ class VolumeTransfers:
                 await work(transfer)
                 error = ""
         except (NodeError, OSError) as failure:
-            error, status.is_temporary = str(failure), isinstance(failure, PeerError | Busy)
+            error = str(failure)
+            status.is_temporary = isinstance(failure, PeerError | Busy)
         except Exception as bug:
             log.exception("a volume transfer failed with an internal error", volume=status.volume)
             error = f"internal error in the node's agent ({type(bug).__name__}, see its log)"

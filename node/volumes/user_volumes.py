@@ -125,10 +125,13 @@ class UserVolumes:
         if PERSONAL_VOLUMES_ROOT not in offered or all(volume.name in offered for volume in spec.files.volumes):
             return spec
         project = spec.project
-        volumes = tuple(
-            volume if volume.name in offered else _as_user_volume(volume, project) for volume in spec.files.volumes
-        )
-        return replace(spec, files=replace(spec.files, volumes=volumes))
+        volumes = []
+        for volume in spec.files.volumes:
+            if volume.name in offered:
+                volumes.append(volume)
+            else:
+                volumes.append(_as_user_volume(volume, project))
+        return replace(spec, files=replace(spec.files, volumes=tuple(volumes)))
 
     async def plan(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
         """Choose a node for each new volume of a spec that `resolve_names` returned. Nothing is created.
@@ -143,7 +146,8 @@ class UserVolumes:
             raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
         await self.refresh_if_unknown(owner, names)
         nodes = {name: self.registry.node_of(owner, name) or planned.get(name, "") for name in names}
-        if len(known := sorted({node for node in nodes.values() if node})) > 1:
+        known = sorted({node for node in nodes.values() if node})
+        if len(known) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue(
                 "files.volumes",
@@ -329,7 +333,8 @@ class UserVolumes:
         stored = {volume.name: volume.node for volume in self.registry.of(owner)}
         providers = _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
-        awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
+        now = trio.current_time()
+        awaited = awaited_demand(self._machine, self.registry.node_of, now)
         if requested:
             nodes = [requested]
         else:
@@ -507,9 +512,11 @@ class UserVolumes:
         Locks do not survive a restart of the agent, so an unfinished import is recognized by its staging file.
         """
         activities = (activity for key, activity, exclusive in self._locks if exclusive and key == f"{owner}/{name}")
-        return next(
-            activities, "imported" if os.path.exists(self.directory / owner / (staging.CREATING + name)) else ""
-        )
+        if os.path.exists(self.directory / owner / (staging.CREATING + name)):
+            staged_activity = "imported"
+        else:
+            staged_activity = ""
+        return next(activities, staged_activity)
 
     def measure_soon(self) -> None:
         """Measure the local volumes without waiting for the next interval."""

@@ -21,10 +21,11 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
 
 
 def _measures(base: BaseParts, parts: SchedulerParts) -> Measures:
+    gateway_metrics = parts.sites.metrics.as_dict() if parts.sites.config.listen else {}
     return Measures(
         counts={str(name): count for name, count in parts.driver.machine.counts.items()},
         gossip=base.gossip.counters,
-        door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
+        door=gateway_metrics,
         timings=parts.driver.timings,
         pressure=base.runtime.meter.pressure(),
     )

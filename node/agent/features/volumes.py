@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import trio
 
+from cluster.volume_backups import BackupPolicy
 from fofoca.routes import API
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
@@ -75,11 +77,12 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
     """
     catalogue = backups.catalogue
     is_wanted = trio.Event()
-    catalogue.policies.subscribe(
-        lambda changes: (
-            is_wanted.set() if any(policy and policy.auto_restore_s for policy in changes.values()) else None
-        )
-    )
+
+    def on_policies_changed(changes: Mapping[str, BackupPolicy | None]) -> None:
+        if any(policy and policy.auto_restore_s for policy in changes.values()):
+            is_wanted.set()
+
+    catalogue.policies.subscribe(on_policies_changed)
     await is_wanted.wait()
     # The time is per volume and node, because a restored volume's new host can fail between two polls.
     due_s: dict[tuple[str, str], float] = {}

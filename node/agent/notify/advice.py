@@ -32,7 +32,8 @@ class JobUsage:
 
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
     """Summarize the usage in task documents, or return None if no task has finished."""
-    ended = [result for task in tasks if (result := task.get("result")) and result["started_unix_s"]]
+    results = (task.get("result") for task in tasks)
+    ended = [result for result in results if result and result["started_unix_s"]]
     if not ended:
         return None
     spans = [

@@ -102,7 +102,8 @@ class Notifier:
 
     def warning(self, spec: JobSpec) -> str:
         """Return a warning if this host cannot send the job's email, or ""."""
-        if not spec.notify.mail or Path(program := self._settings.sendmail or mail.SENDMAIL).exists():
+        program = self._settings.sendmail or mail.SENDMAIL
+        if not spec.notify.mail or Path(program).exists():
             return ""
         text = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
         return JobWarning(text, WarningCode.NOTIFICATION_UNAVAILABLE)

@@ -17,12 +17,12 @@ REPLACEMENT = "\N{REPLACEMENT CHARACTER}".encode()
 
 async def backup_warning(restic: Restic, volume: Path) -> str:
     """Return a warning if this restic cannot store some links of a volume, or "". Raises Conflict or OSError."""
+    version = re.search(rb"(\d+)\.(\d+)", await restic.run("version"))
+    if version and (int(version[1]), int(version[2])) >= EXACT_SINCE:
+        return ""
     links = await _non_ascii_links(volume)
     altered = [path for path, target in links if target.decode(errors="replace").encode() != target]
     if not altered:
-        return ""
-    version = re.search(rb"(\d+)\.(\d+)", await restic.run("version"))
-    if version and (int(version[1]), int(version[2])) >= EXACT_SINCE:
         return ""
     return (
         f"the backup has wrong targets for these symbolic links, because they are not UTF-8: {_listed(altered)}. "

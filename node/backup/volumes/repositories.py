@@ -129,8 +129,10 @@ def _write(root: Path, path: Path, call: FileCall) -> None:
             os.fsync(file.fileno())
     if not call.data:
         partial.rename(path)
-        for directory in (path.parent, *((path.parent.parent, root.parent, root.parent.parent) if is_new else ())):
-            sync_directory(directory)
+        sync_directory(path.parent)
+        if is_new:
+            for directory in (path.parent.parent, root.parent, root.parent.parent):
+                sync_directory(directory)
 
 
 class RemoteRepository:

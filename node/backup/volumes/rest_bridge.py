@@ -44,7 +44,10 @@ class RestBridge:
     async def _serve(self, stream: trio.SocketStream) -> None:
         client = _Client(stream)
         try:
-            while isinstance(request := await client.receive(), h11.Request):
+            while True:
+                request = await client.receive()
+                if not isinstance(request, h11.Request):
+                    return
                 if not hmac.compare_digest(request.target[: len(self._prefix)], self._prefix.encode()):
                     return
                 await self._respond(client, request)
@@ -101,7 +104,10 @@ class _Client:
         return event
 
     async def body(self) -> AsyncIterator[bytes]:
-        while isinstance(event := await self.receive(), h11.Data):
+        while True:
+            event = await self.receive()
+            if not isinstance(event, h11.Data):
+                return
             yield event.data
 
     async def start(self, status: int, length: int, *headers: tuple[str, str]) -> None:

@@ -35,7 +35,7 @@ UNREADABLE_FILES = 3
 """restic's exit code for a snapshot that lacks some files."""
 _IN_MOUNT = f'mount -o bind,ro,nodev,nosymfollow "$0" {TOP} && exec "$@"'
 """Tasks can replace a directory with a symbolic link while restic reads it, so the mount follows no links."""
-_READING_COMMANDS = ("cat", "check", "list", "restore", "snapshots")
+_READING_COMMANDS = ("cat", "check", "list", "restore", "snapshots", "version")
 _DAMAGE = re.compile(
     "repository contains errors|LoadIndex returned errors|ciphertext verification failed|invalid data returned"
     "|wrong password|is damaged|index is not complete|packs from index missing|pack size does not match"
@@ -184,7 +184,8 @@ class Restic:
                 if self.slow_fence is not None:
                     nursery.start_soon(_watch_fence, self.slow_fence, refusals, nursery.cancel_scope)
             try:
-                if isinstance(address := self.location, RemoteRepository):
+                address = self.location
+                if isinstance(address, RemoteRepository):
                     bridge = RestBridge(address, nursery.cancel_scope)
                     address = await bridge.start(nursery)
                 result = await run_program(command, env | {"RESTIC_REPOSITORY": address}, self._work)

@@ -215,6 +215,7 @@ def _attribute_names(path: bytes) -> list[str]:
 
 
 def _read_entry(path: bytes, status: os.stat_result) -> Entry:
+    link_target = os.readlink(path) if stat.S_ISLNK(status.st_mode) else b""
     return Entry(
         inode=status.st_ino,
         ctime_ns=status.st_ctime_ns,
@@ -225,7 +226,7 @@ def _read_entry(path: bytes, status: os.stat_result) -> Entry:
         size_bytes=status.st_size,
         links=status.st_nlink,
         device=status.st_rdev,
-        target=os.readlink(path) if stat.S_ISLNK(status.st_mode) else b"",
+        target=link_target,
         attributes=tuple((name, os.getxattr(path, name, follow_symlinks=False)) for name in _attribute_names(path)),
     )
 

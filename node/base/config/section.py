@@ -121,9 +121,9 @@ def unknown_key(key: str, known: list[str]) -> str:
     import difflib  # needed only after a typo
 
     close = difflib.get_close_matches(key, known, n=1)
-    return "There is no such setting." + (
-        f" Did you mean `{close[0]}`?" if close else f" The valid settings are: {', '.join(known)}."
-    )
+    if close:
+        return f"There is no such setting. Did you mean `{close[0]}`?"
+    return f"There is no such setting. The valid settings are: {', '.join(known)}."
 
 
 def fields_of(cls: type[Section]) -> list[tuple[dataclasses.Field[Any], Any]]:

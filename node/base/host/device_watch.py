@@ -56,7 +56,9 @@ class DeviceWatch:
 
     def _read_if_changed(self) -> Instances:
         versions = {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
-        mounted = {file.path for instances in self.instances.values() for one in instances for file in one.edits.files}
+        mounted: set[Path] = set()
+        for instances in self.instances.values():
+            mounted.update(file.path for instance in instances for file in instance.edits.files)
         if (
             versions == self._versions
             and all(map(os.path.exists, mounted))
@@ -65,7 +67,8 @@ class DeviceWatch:
             return self.instances
         self._versions = versions
         described = describe_instances(self._extra, read_kinds(self._directories), find=self._find)
-        missing = (path for instances in described.values() for one in instances for path in one.edits.missing)
+        devices = (instance for instances in described.values() for instance in instances)
+        missing = (path for device in devices for path in device.edits.missing)
         self._missing = {path for path in missing if not os.path.exists(path)}
         return usable(described)
 

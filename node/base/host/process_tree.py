@@ -126,7 +126,8 @@ def find_init_process(pids: Iterable[int]) -> int | None:
 
     The init processes of nested namespaces, such as Apptainer's, are ignored.
     """
-    inits = [(depth, pid) for pid in pids if (depth := _depth_as_init(pid))]
+    depths = {pid: _depth_as_init(pid) for pid in pids}
+    inits = [(depth, pid) for pid, depth in depths.items() if depth]
     return min(inits)[1] if inits else None
 
 

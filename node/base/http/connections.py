@@ -137,7 +137,8 @@ async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 async def connect_to_ip(address: str, port: int) -> trio.SocketStream:
     """Connect to an IP address, which takes half as long as connecting by name. Raises OSError on failure."""
-    sock = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    sock = trio.socket.socket(family, socket.SOCK_STREAM)
     try:
         await sock.connect((address, port))
     except BaseException:

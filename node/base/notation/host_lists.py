@@ -48,7 +48,9 @@ def _split_host(host: str) -> tuple[bool, str, str, int, int]:
     if match is None:
         return False, host, "", 0, 0
     # Numbers with leading zeros keep their width. All other numbers have width 1.
-    return True, match[1], match[3], len(match[2]) if match[2].startswith("0") else 1, int(match[2])
+    prefix, digits, suffix = match.group(1, 2, 3)
+    width = len(digits) if digits.startswith("0") else 1
+    return True, prefix, suffix, width, int(digits)
 
 
 def _format_hosts(hosts: Iterable[tuple[bool, str, str, int, int]]) -> str:

@@ -67,6 +67,7 @@ def step_environment(env: Mapping[str, str], index: int) -> dict[str, str]:
     changed = {**env, **component_variables(env, index)}
     if index and GPUS_VARIABLE in env:
         changed = {name: value for name, value in changed.items() if not name.startswith(("SLURM_GPU", "SLURM_TRES_"))}
-        if int(gpus := env[GPUS_VARIABLE].split(",")[index]):
+        gpus = env[GPUS_VARIABLE].split(",")[index]
+        if int(gpus):
             changed["SLURM_GPUS_ON_NODE"] = gpus
     return changed

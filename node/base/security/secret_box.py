@@ -39,7 +39,8 @@ class SecretBox:
 
     def decrypt(self, encrypted: bytes, context: str) -> bytes | None:
         """Return the plaintext, or None if no key decrypts it with this `context`."""
-        return self._decrypt((*self._ring.keys, *self._ring.removed) if self._ring else (), encrypted, context)
+        keys = (*self._ring.keys, *self._ring.removed) if self._ring else ()
+        return self._decrypt(keys, encrypted, context)
 
     def reencrypt(self, encrypted: bytes, context: str) -> bytes | None:
         """Return the secret encrypted with the primary key, or None if it already is or if no key decrypts it.

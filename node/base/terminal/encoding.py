@@ -25,6 +25,8 @@ def _question_marks(error: UnicodeError) -> tuple[bytes, int]:
     """
     assert isinstance(error, UnicodeEncodeError)
     characters = error.object[error.start : error.end]
-    return b"".join(
-        bytes([ord(char) & 0xFF]) if "\udc80" <= char <= "\udcff" else b"?" for char in characters
-    ), error.end
+    replacement = bytearray()
+    for char in characters:
+        is_surrogate = "\udc80" <= char <= "\udcff"
+        replacement.append(ord(char) & 0xFF if is_surrogate else ord("?"))
+    return bytes(replacement), error.end

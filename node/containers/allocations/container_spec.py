@@ -53,7 +53,8 @@ user controls PATH.
 NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 """Disables Open MPI's default binding, which would bind the tasks of every job to the same first cores of a node."""
 
-TORCH_PORT, TORCH_PORTS = 29_500, 499
+TORCH_PORT = 29_500
+TORCH_PORTS = 499
 """PyTorch's default port, and the number of ports over which the gangs on a host's network are spread."""
 
 ALLOCATION = "allocation"
@@ -102,15 +103,19 @@ def container_spec(
     first = image is not None and not spec.has_init
     systemd = image is not None and first and (spec.life.systemd or image.is_systemd(argv[0]))
     stop_signal = spec.life.stop_signal or (image.stop_signal if image is not None else "")
+    rootfs = image.roots[0] if image is not None else None
+    bases = image.roots[1:] if image is not None else ()
+    command_ids = (user.uid, user.gid) if user is not None else (0, 0)
+    groups = user.groups if user is not None else ()
     return ContainerSpec(
         name=str(allocation.id),
         argv=argv,
         env=_environment(allocation, node, config, user, cluster, offered.cpu_milli // 1000),
-        rootfs=image.roots[0] if image is not None else None,
-        bases=image.roots[1:] if image is not None else (),
+        rootfs=rootfs,
+        bases=bases,
         workdir=_directory(spec) or config.workdir or "/",
-        user=(user.uid, user.gid) if user is not None else (0, 0),
-        groups=user.groups if user is not None else (),
+        user=command_ids,
+        groups=groups,
         added_groups=image.groups(spec.security.groups) if image is not None else (),
         sysctls=spec.networking.sysctls,
         terminal=spec.life.terminal,
@@ -325,12 +330,17 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     oom_victim = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
     innocent = oom_victim and not _exceeded_request(exit_, spec)
     has_exit_code = not exit_.lease_expired and not innocent
+    error = exit_.error
+    if exit_.lease_expired:
+        error = LEASE_EXPIRED
+    elif innocent:
+        error = NO_MEMORY
     return Result(
         exit_code=exit_.exit_code if has_exit_code else None,
         signal=exit_.signal if has_exit_code else None,
         oom_killed=exit_.oom_killed or (oom_victim and not innocent),
         timed_out=exit_.timed_out,
-        error=LEASE_EXPIRED if exit_.lease_expired else NO_MEMORY if innocent else exit_.error,
+        error=error,
         memory_peak_bytes=exit_.memory_peak_bytes,
         cpu_ns=exit_.cpu_ns,
         started_unix_s=exit_.started_unix_s or 0.0,

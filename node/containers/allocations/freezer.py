@@ -82,7 +82,10 @@ class Freezer:
                     f"Container {container} was frozen {cause}. It resumes automatically when its CPU is free."
                 )
             try:
-                await (self._runtime.freezer.freeze(container) if frozen else self._runtime.freezer.thaw(container))
+                if frozen:
+                    await self._runtime.freezer.freeze(container)
+                else:
+                    await self._runtime.freezer.thaw(container)
             except UnknownContainerError as error:
                 raise NotFound(str(error)) from None
             except ContainerError as error:
@@ -99,7 +102,7 @@ class Freezer:
     async def _freeze(self, action: FreezeContainer) -> None:
         name = str(action.id)
         self._preempted = {id: job for id, job in self._preempted.items() if self._live(id)}
-        self._suspended_s = {id: each_s for id, each_s in self._suspended_s.items() if self._live(id)}
+        self._suspended_s = {id: suspended_s for id, suspended_s in self._suspended_s.items() if self._live(id)}
         async with self._locks.acquire(name):
             reason = await self._try_freeze(name, action)
             if reason:

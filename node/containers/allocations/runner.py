@@ -162,9 +162,9 @@ class AllocationRunner:
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():
             # After a power failure, the files of a task that had just exited may be incomplete.
-            if restarted and (
-                allocation.spec.files.artifacts or not _was_seen_running(self._recovered.get(allocation.id))
-            ):
+            has_artifacts = allocation.spec.files.artifacts
+            was_running = _was_seen_running(self._recovered.get(allocation.id))
+            if restarted and (has_artifacts or not was_running):
                 self._report_lost(allocation)
             # An allocation that needs a lease and is not running starts only when it gets a new lease.
             elif allocation.id in self._recovered or not allocation.single:
@@ -225,7 +225,8 @@ class AllocationRunner:
     def _ensure_live(self, allocation: Allocation) -> _LiveContainer | None:
         live = self._live.get(allocation.id)
         if live is None and allocation.id not in self._exited:
-            live = self._live[allocation.id] = _LiveContainer(allocation)
+            live = _LiveContainer(allocation)
+            self._live[allocation.id] = live
             self._nursery.start_soon(self._run, live)
         return live
 
@@ -292,29 +293,36 @@ class AllocationRunner:
         id = live.allocation.id
         error_code = ""
         try:
-            ended = result(await self._run_to_exit(live), live.allocation.spec)
+            exit_ = await self._run_to_exit(live)
+            outcome = result(exit_, live.allocation.spec)
             live.may_write = False  # Storing artifacts can take long.
-            if live.allocation.spec.files.artifacts and _has_artifacts(live, ended):
-                ended = await self._collect_artifacts(live, ended)
+            if live.allocation.spec.files.artifacts and _has_artifacts(live, outcome):
+                outcome = await self._collect_artifacts(live, outcome)
         except NoCommand as error:
-            ended = Result(exit_code=NOT_FOUND, error=str(error))
+            outcome = Result(exit_code=NOT_FOUND, error=str(error))
         except EXPECTED_ERRORS as error:
             not_started = live.stop_grace_s is None and (isinstance(error, StartError) or not live.may_have_run)
             reason = str(getattr(error, "reason", error))
-            ended = Result(error=reason, unfit=is_node_fault(error), not_started=not_started)
+            outcome = Result(error=reason, unfit=is_node_fault(error), not_started=not_started)
             error_code = error.error_code if isinstance(error, NodeError) else ""
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
-            ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
+            outcome = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
+        await self._finish(live, outcome, error_code)
+
+    async def _finish(self, live: _LiveContainer, outcome: Result, error_code: str) -> None:
+        """Run the epilog of an exited container, release its resources and report its result."""
+        id = live.allocation.id
         live.may_write = False
         self.credentials.revoke(str(id))
         await live.committed.wait()
-        if not ended.success and live.stop_grace_s is None:
-            ended = with_last_lines(ended, self._last_lines(str(id)))
+        if not outcome.success and live.stop_grace_s is None:
+            outcome = with_last_lines(outcome, self._last_lines(str(id)))
         live.watching.cancel()
-        if live.needs_epilog and (hooks := self._services.hooks) is not None and hooks.apply_to(live.allocation.spec):
+        hooks = self._services.hooks
+        if live.needs_epilog and hooks is not None and hooks.apply_to(live.allocation.spec):
             live.started = False  # there is no container left to stop
-            await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), ended)
+            await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), outcome)
         self._exited.add(id)
         self._releasing.add(id)
         del self._live[id]
@@ -325,22 +333,21 @@ class AllocationRunner:
             self._services.network.release_exited(str(id))
         await self._services.limiter.ended(str(id))
         await self._services.devices.release(str(id))
-        if ended.error:
-            log.warning("cannot run a task's container", allocation=str(id), why=ended.error)
+        if outcome.error:
+            log.warning("cannot run a task's container", allocation=str(id), why=outcome.error)
         self._releasing.discard(id)
-        self._post(ContainerEnded(id, ended, error_code))
+        self._post(ContainerEnded(id, outcome, error_code))
 
-    async def _collect_artifacts(self, live: _LiveContainer, ended: Result) -> Result:
+    async def _collect_artifacts(self, live: _LiveContainer, outcome: Result) -> Result:
         live.watching.cancel()
         self.conditions.set(live.allocation.id, activity="storing artifacts")
-        return await self._services.work.collect(live.allocation, ended)
+        return await self._services.work.collect(live.allocation, outcome)
 
     async def _fill_work_directory(self, live: _LiveContainer, image: ImageStack | None) -> None:
         """Fetch and extract a task's uploads and inputs. A request to stop the task cancels this."""
         allocation = live.allocation
-        host_user = live.allocation.spec.user
-        user = host_user or (image.user(allocation.spec.security.user) if image is not None else None)
-        uid, gid = (user.uid, user.gid) if user is not None else (0, 0)
+        host_user = allocation.spec.user
+        uid, gid = _command_ids(allocation.spec, image)
         base = 0 if host_user else await self._user_base(allocation)
         live.fetching = trio.CancelScope()
         with live.fetching:
@@ -355,7 +362,7 @@ class AllocationRunner:
 
     async def _run_to_exit(self, live: _LiveContainer) -> Exit:
         recovered = self._recovered.pop(live.allocation.id, None)
-        if recovered is not None and recovered.exit is not None and recovered.exit.started_unix_s is None:
+        if recovered is not None and not _was_seen_running(recovered):
             await self._services.runtime.remove(recovered.name)  # the previous agent exited during its setup
             recovered = None
         if recovered is None:
@@ -400,7 +407,8 @@ class AllocationRunner:
         if live is None or live.allocation.spec.life.health == allocation.spec.life.health:
             return
         live.watching.cancel()
-        live.allocation, live.watching = allocation, trio.CancelScope()
+        live.allocation = allocation
+        live.watching = trio.CancelScope()
         self.conditions.set(allocation.id, health=HealthState.NONE, why="", uses_image_check=False)
         self._start_checks(live)
 
@@ -480,7 +488,8 @@ class AllocationRunner:
                 if check is None:
                     await self._health.watch_start(id)
                 else:
-                    await self._health.watch(id, check, addresses[0] if addresses else LOOPBACK)
+                    address = addresses[0] if addresses else LOOPBACK
+                    await self._health.watch(id, check, address)
         except Exception as bug:
             log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 
@@ -495,7 +504,8 @@ class AllocationRunner:
     async def _set_up(self, live: _LiveContainer) -> None:
         services = self._services
         image = await self._image(live)
-        if live.allocation.spec.files.has_work_directory or live.allocation.spec.files.contents:
+        files = live.allocation.spec.files
+        if files.has_work_directory or files.contents:
             await self._fill_work_directory(live, image)
         job = live.allocation.spec
         if services.hooks is not None and services.hooks.apply_to(job):
@@ -552,11 +562,13 @@ class AllocationRunner:
             user_base=await self._user_base(allocation),
             cluster=services.cluster,
         )
-        spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
+        spec = await services.host.add(spec, allocation)
+        spec = services.limiter.announce_cores(spec, allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
         spec = services.work.add(spec, allocation.spec.files)
         spec = self.credentials.add(spec, allocation)
-        spec = without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
+        spec = await services.limiter.add(spec, allocation.spec.limits)
+        spec = without_unsupported(spec, services.runtime.features)
         return await services.host.isolate(spec, allocation, services.devices.assignable())
 
     async def _user_base(self, allocation: Allocation) -> int:
@@ -617,7 +629,8 @@ class AllocationRunner:
             return None
         images = self._services.images
         wanted = split_stack(digests)
-        with live.fetching, nullcontext() if images.has(wanted) else self._reporting_fetches(live.allocation):
+        progress_reports = nullcontext() if images.has(wanted) else self._reporting_fetches(live.allocation)
+        with live.fetching, progress_reports:
             try:
                 held = await images.acquire(wanted, str(live.allocation.id))
             except ImageUnreachable as error:
@@ -652,9 +665,8 @@ class AllocationRunner:
     def _hold_images(self, allocation: Allocation) -> None:
         """Hold the images of a recovered container until the container is removed."""
         if digests := allocation.spec.image_digest:
-            self._images[str(allocation.id)] = self._services.images.acquire_local(
-                split_stack(digests), str(allocation.id)
-            )
+            name = str(allocation.id)
+            self._images[name] = self._services.images.acquire_local(split_stack(digests), name)
 
     def _remove_soon(self, name: str) -> None:
         if name not in self._removing:
@@ -695,10 +707,20 @@ class AllocationRunner:
             log.exception("cannot store a container's output because of an internal error", container=name)
 
 
-def _has_artifacts(live: _LiveContainer, ended: Result) -> bool:
+def _command_ids(spec: JobSpec, image: ImageStack | None) -> tuple[int, int]:
+    """Return the (uid, gid) of a job's command in its container."""
+    if spec.user is not None:
+        return spec.user.uid, spec.user.gid
+    user = image.user(spec.security.user) if image is not None else None
+    if user is None:
+        return 0, 0
+    return user.uid, user.gid
+
+
+def _has_artifacts(live: _LiveContainer, outcome: Result) -> bool:
     """Return whether to store an attempt's artifacts. Those of a stopped attempt matter only as a checkpoint."""
     is_wanted = live.stop_grace_s is None or live.allocation.spec.files.resume
-    return ended.success or (ended.exit_code is not None and is_wanted)
+    return outcome.success or (outcome.exit_code is not None and is_wanted)
 
 
 def _was_seen_running(container: RecoveredContainer | None) -> bool:

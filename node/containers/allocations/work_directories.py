@@ -98,7 +98,8 @@ class WorkDirectories:
         _create(directory, file_ids)
         if shared_count:
             await self._add_layers(allocation, requested.uploads[:shared_count], file_ids)
-            _create(directory := directory / UPPER, file_ids)
+            directory = directory / UPPER
+            _create(directory, file_ids)
         copied = requested.uploads[shared_count:]
         if copied and not (shared_count or self._mounted) and await self._link_packages(name, owner, copied[0]):
             copied = copied[1:]

@@ -119,8 +119,11 @@ def _restore_attributes(path: str, member: ArchiveMember) -> None:
         with _unless_unchangeable():
             os.lchown(path, member.uid, member.gid)
         actual = os.lstat(path)
-        mode = member.mode & ~(stat.S_ISUID * (actual.st_uid != member.uid))
-        mode &= ~(stat.S_ISGID * (actual.st_gid != member.gid))
+        mode = member.mode
+        if actual.st_uid != member.uid:
+            mode &= ~stat.S_ISUID
+        if actual.st_gid != member.gid:
+            mode &= ~stat.S_ISGID
     if not os.path.islink(path):
         with _unless_unchangeable():
             os.chmod(path, mode)

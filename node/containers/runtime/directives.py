@@ -23,13 +23,19 @@ POLL_INTERVAL_S = 0.002
 
 def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
     """Return the directives that let a supervisor manage and stop a container without the agent."""
+    if spec.warn_alone:
+        warn_target = "command"
+    elif spec.warn_steps:
+        warn_target = "steps"
+    else:
+        warn_target = "all"
     return [
         ("grace_ms", int(spec.stop_grace_s * 1000)),
         ("time_limit_ms", time_limit_ms(spec)),
         ("stop_signal", signal_number(spec.stop_signal)),
         ("warn_signal", signal_number(spec.warn_signal) if spec.warn_signal else 0),
         ("warn_ms", int(spec.warn_s * 1000)),
-        ("warn_whom", SIGNAL_TARGETS.index("command" if spec.warn_alone else "steps" if spec.warn_steps else "all")),
+        ("warn_whom", SIGNAL_TARGETS.index(warn_target)),
         ("log_bytes", spec.log_bytes_max),
         ("terminal", int(spec.terminal)),
         ("stdin_open", int(spec.stdin_open)),

@@ -269,9 +269,13 @@ def parse_exit(fields: dict[str, str]) -> Exit:
     started_unix_ms = number("started_unix_ms")
     counted = "stdout_bytes" in fields
     was_signalled = 128 < code < 128 + 65 and not number("exited")
+    exit_code = code if started_unix_ms and code >= 0 else None
+    exit_signal = code - 128 if started_unix_ms and was_signalled else None
+    started_unix_s = started_unix_ms / 1000 if started_unix_ms else None
+    written = (number("stdout_bytes"), number("stderr_bytes")) if counted else None
     return Exit(
-        exit_code=code if started_unix_ms and code >= 0 else None,
-        signal=code - 128 if started_unix_ms and was_signalled else None,
+        exit_code=exit_code,
+        signal=exit_signal,
         oom_killed=number("oom_killed") > 0,
         killed_for_others=number("killed_for_others") > 0,
         timed_out=number("timed_out") > 0,
@@ -280,10 +284,10 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         launch_failed=number("launch_failed") > 0,
         memory_peak_bytes=max(0, number("memory_peak_bytes")),
         cpu_ns=max(0, number("cpu_ns")),
-        started_unix_s=started_unix_ms / 1000 if started_unix_ms else None,
+        started_unix_s=started_unix_s,
         ended_unix_s=number("ended_unix_ms") / 1000,
         error=fields.get("error") or None,
-        written=(number("stdout_bytes"), number("stderr_bytes")) if counted else None,
+        written=written,
     )
 
 

@@ -81,13 +81,24 @@ def _number(name: str) -> int:
     return int(_NUMBERS[name])
 
 
-_NUMBERS = {"locks": 10, "rttime": 15} | {
-    name: getattr(resource, f"RLIMIT_{name.upper()}")
-    for name in (
-        *("as", "core", "cpu", "data", "fsize", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio"),
-        *("sigpending", "stack"),
-    )
-}
+_KNOWN_TO_PYTHON = (
+    "as",
+    "core",
+    "cpu",
+    "data",
+    "fsize",
+    "memlock",
+    "msgqueue",
+    "nice",
+    "nofile",
+    "nproc",
+    "rss",
+    "rtprio",
+    "sigpending",
+    "stack",
+)
+_NUMBERS = {"locks": 10, "rttime": 15}
+_NUMBERS |= {name: getattr(resource, f"RLIMIT_{name.upper()}") for name in _KNOWN_TO_PYTHON}
 """The kernel's rlimit numbers. Python has no constants for `locks` and `rttime`."""
 
 

@@ -67,7 +67,10 @@ def _open_marks(segment: Path, first: int) -> Iterator[TimeMarks]:
     try:
         descriptor = os.open(times_path(segment), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        yield [TimeMark(first, segment.stat().st_mtime_ns // 1_000_000)] if segment.exists() else []
+        if segment.exists():
+            yield [TimeMark(first, segment.stat().st_mtime_ns // 1_000_000)]
+        else:
+            yield []
         return
     with closing_fd(descriptor):
         yield _TimeMarkFile(descriptor)
@@ -80,7 +83,8 @@ def time_marks_between(directory: Path, stream: Stream, start: int, end: int) ->
         if first < end and start < first + length:
             with _open_marks(path, first) as marks:
                 position = max(0, bisect_right(marks, start, key=_offset) - 1)
-                between += takewhile(lambda mark: mark.offset < end, (marks[at] for at in range(position, len(marks))))
+                later_marks = (marks[index] for index in range(position, len(marks)))
+                between += takewhile(lambda mark: mark.offset < end, later_marks)
     return between
 
 
@@ -111,20 +115,20 @@ def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
     if not lines:
         return end
     remaining = lines
-    at = end
+    offset = end
     for first, length, _ in reversed(segments):
-        if first + length < at:
-            return at  # the output in the gap was dropped
-        while at > first:
-            begin = max(first, at - READ_BYTES)
-            data = read_log(directory, stream, begin, at - begin).data
-            position = len(data) - (at == end and data.endswith(b"\n"))
+        if first + length < offset:
+            return offset  # the output in the gap was dropped
+        while offset > first:
+            begin = max(first, offset - READ_BYTES)
+            data = read_log(directory, stream, begin, offset - begin).data
+            position = len(data) - (offset == end and data.endswith(b"\n"))
             while (position := data.rfind(b"\n", 0, position)) >= 0:
                 remaining -= 1
                 if not remaining:
                     return begin + position + 1
-            at = begin
-    return at
+            offset = begin
+    return offset
 
 
 def add_timestamps(

@@ -33,7 +33,8 @@ class Meter(ABC):
         with suppress(OSError):  # A read-only disk is reported elsewhere.
             if self._index.running:
                 os.utime(self._index.root)
-        return {name: usage for name in self._index.running if (usage := self.usage_of(name)) is not None}
+        usages = {name: self.usage_of(name) for name in self._index.running}
+        return {name: usage for name, usage in usages.items() if usage is not None}
 
     def usage_of(self, name: str) -> Usage | None:
         """Return one container's usage, or None if it is not running."""

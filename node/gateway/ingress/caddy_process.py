@@ -128,7 +128,8 @@ class CaddyProcess:
 
     def _prepare(self) -> None:
         account = _account(self._directory)
-        (state := self._directory / "state").mkdir(mode=0o700, parents=True, exist_ok=True)
+        state = self._directory / "state"
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.chown(state, account.pw_uid, account.pw_gid)
         os.chown(self._directory, 0, account.pw_gid)
         self._directory.chmod(0o710)
@@ -158,7 +159,8 @@ class CaddyProcess:
         if taken := [port for port in PORTS if ("tcp", port) in listening_ports(())]:
             raise Conflict(f"another program listens on port {taken[0]}. Stop it, as with `systemctl stop caddy`")
         command = [*_unprivileged(self._directory), *self._arguments()]
-        with (log := self._directory / "start.log").open("wb") as output:
+        log = self._directory / "start.log"
+        with log.open("wb") as output:
             self._child = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,

@@ -86,7 +86,13 @@ class IngressController:
             if not is_selected or (problem and not await trio.to_thread.run_sync(self._caddy.is_running)):
                 self._directory.reports.offer_soon(me, None, announce=True)
             self._directory.problems.offer_soon(me, problem or None, announce=True)
-            with trio.move_on_after(RETRY_S if problem else CHECK_S if is_selected else float("inf")):
+            if problem:
+                wait_s = RETRY_S
+            elif is_selected:
+                wait_s = CHECK_S
+            else:
+                wait_s = float("inf")
+            with trio.move_on_after(wait_s):
                 await self._changed.wait()
 
     def _issuer(self) -> str:

@@ -85,12 +85,13 @@ class IngressDirectory:
             (service.service for service in self._machine.services("", trio.current_time())),
             key=lambda service: service.born,
         )
-        return [
-            Route(*rule, service.owner, service.name)
-            for service in services
-            if (spec := service.spec_of(service.version)) is not None
-            for rule in spec.deploy.ingress_rules
-        ] + [Route(host, "", 0, owner, SITES) for host, owner in self._sites.items()]
+        routes = []
+        for service in services:
+            spec = service.spec_of(service.version)
+            if spec is not None:
+                routes += [Route(*rule, service.owner, service.name) for rule in spec.deploy.ingress_rules]
+        routes += [Route(host, "", 0, owner, SITES) for host, owner in self._sites.items()]
+        return routes
 
     def check(self, owner: str, specs: Iterable[JobSpec], *, operator: bool) -> list[str]:
         """Return the host names in `specs` that are not claimed yet. Raises NotPermitted or Conflict."""

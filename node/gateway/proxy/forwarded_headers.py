@@ -44,7 +44,7 @@ def _pairs(forwarded: str) -> dict[str, list[str]]:
 
 
 def _words(text: str) -> list[str]:
-    return [word for part in text.split(",") if (word := part.strip())]
+    return [word for word in map(str.strip, text.split(",")) if word]
 
 
 def _first(text: str) -> str:

@@ -116,7 +116,8 @@ class Chunked:
             raise malformed("a chunk's size is not a hexadecimal number")
         self._count_discarded(len(match[2]))
         self._left = int(match[1], 16)
-        self._in_data, self._in_trailers = self._left > 0, self._left == 0
+        self._in_data = self._left > 0
+        self._in_trailers = self._left == 0
 
     def _data(self, buffer: bytearray, content: bytearray) -> bool:
         if self._left:

@@ -60,7 +60,8 @@ class Fields:
 
     def words(self, key: str) -> list[str]:
         """Return the lowercase elements of a comma-separated header."""
-        return [word for part in self.get(key).lower().split(",") if (word := part.strip())]
+        parts = self.get(key).lower().split(",")
+        return [word for word in map(str.strip, parts) if word]
 
 
 class Request(NamedTuple):

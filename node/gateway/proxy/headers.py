@@ -54,7 +54,8 @@ def request_head(request: Request, sender: Sender) -> bytes:
         dropped.add("authorization")
     lines = [f"{request.method} {request.target} HTTP/1.1", f"Host: {request.host}"]
     lines += _forwardable_lines(request.fields, dropped)
-    lines += origin_lines(request.fields if sender.trusted_proxy else Fields(), sender.address, request.host)
+    trusted_fields = request.fields if sender.trusted_proxy else Fields()
+    lines += origin_lines(trusted_fields, sender.address, request.host)
     lines.append("Via: " + ", ".join([*request.fields.values("via"), f"1.{request.minor} {PSEUDONYM}"]))
     if request.length == CHUNKED:
         lines.append("Transfer-Encoding: chunked")

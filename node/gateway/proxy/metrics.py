@@ -62,6 +62,12 @@ class GatewayMetrics:
 
 
 def write_access_log(entry: AccessLogEntry, now_s: float) -> None:
+    details: dict[str, object] = {}
+    if entry.cold_ms is not None:
+        details["cold_ms"] = round(entry.cold_ms)
+    if entry.refused:
+        details["refused"] = entry.refused
+        details["why"] = entry.why[:TEXT_LENGTH_MAX]
     log.info(
         "request",
         client=entry.client,
@@ -73,6 +79,5 @@ def write_access_log(entry: AccessLogEntry, now_s: float) -> None:
         received=entry.received_bytes,
         sent=entry.sent_bytes,
         site=entry.site,
-        **({} if entry.cold_ms is None else {"cold_ms": round(entry.cold_ms)}),
-        **({"refused": entry.refused, "why": entry.why[:TEXT_LENGTH_MAX]} if entry.refused else {}),
+        **details,
     )

@@ -179,11 +179,13 @@ def _visitor_message(refusal: Refused) -> str:
 def _page(refusal: Refused, line: str, retry: list[str], *, refreshes: bool) -> GatewayResponse:
     starting = refusal.kind == STARTING
     refresh_s = min(REFRESH_S_MAX, int(refusal.retry_after or 0))
+    refresh_tag = f'<meta http-equiv="refresh" content="{refresh_s}">' if refreshes else ""
+    refresh_note = f" This page reloads in {refresh_s} s." if refreshes else ""
     text = _PAGE.format(
-        refresh=f'<meta http-equiv="refresh" content="{refresh_s}">' if refreshes else "",
+        refresh=refresh_tag,
         sign="<i></i>" if starting else "",
         title="Starting" if starting else refusal.title,
-        line=html.escape(line) + (f" This page reloads in {refresh_s} s." if refreshes else ""),
+        line=html.escape(line) + refresh_note,
     )
     lines = [
         "Content-Type: text/html; charset=utf-8",

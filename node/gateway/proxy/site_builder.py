@@ -40,23 +40,26 @@ def build_site(request: SiteRequest, catalogue: Catalogue, *, host: str = "", fi
     """
     chosen = catalogue.choose(request.application, field)
     app = chosen.app
-    declared = tuple(dict.fromkeys((*request.domains, *([request.realhost] if request.realhost else []))))
+    real_hosts = [request.realhost] if request.realhost else []
+    declared = tuple(dict.fromkeys((*request.domains, *real_hosts)))
     min_instances = _min_instances(request, chosen)
     if request.idle_minutes is None:
         idle_s = parse_duration(app.idle)
     else:
         idle_s = request.idle_minutes * 60
+    requested_hosts = [host] if is_host(host) else []
+    frozen_s = parse_duration(app.frozen) if request.frozen_minutes is None else request.frozen_minutes * 60
     return Site(
         key=request.backend,
         owner=request.user,
         spec=_spec(request, chosen),
         port=chosen.port,
-        hosts=tuple(dict.fromkeys((*declared, *([host] if is_host(host) else [])))),
+        hosts=tuple(dict.fromkeys((*declared, *requested_hosts))),
         declared=declared,
         realhost=request.realhost,
         application=request.application,
         idle_s=idle_s,
-        frozen_s=parse_duration(app.frozen) if request.frozen_minutes is None else request.frozen_minutes * 60,
+        frozen_s=frozen_s,
         weight=request.weight,
         always_on=request.always_on or request.number <= min_instances,
         ready_s=parse_duration(app.ready_timeout),

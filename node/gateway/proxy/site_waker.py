@@ -126,12 +126,14 @@ class SiteWaker:
             view = await _request_with_retry(request_site, 0.0, until_s)
             if view.phase is SitePhase.AWAKE:
                 slept = phase not in (None, SitePhase.AWAKE)
-                return AwakeSite(view, (trio.current_time() - started_s) * 1000 if slept else None, request_site)
+                cold_ms = (trio.current_time() - started_s) * 1000 if slept else None
+                return AwakeSite(view, cold_ms, request_site)
         view = await hold(partial(self._wait_until_awake, key, request_site, until_s))
         if view.phase is not SitePhase.AWAKE:
             raise not_awake_error(view)
         waited_s = trio.current_time() - started_s
-        return AwakeSite(view, waited_s * 1000 if view.awake_for_s < waited_s else None, request_site)
+        cold_ms = waited_s * 1000 if view.awake_for_s < waited_s else None
+        return AwakeSite(view, cold_ms, request_site)
 
     async def _wait_until_awake(self, key: str, request_site: RequestSite, until_s: float) -> SiteView:
         with self.waiting_limits.slot(key, key.rpartition(":")[0]):

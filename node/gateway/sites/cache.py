@@ -138,7 +138,7 @@ class SiteCache:
         entry = self._hosts.get(host)
         if entry is None or entry.until_s <= trio.current_time():
             return None
-        return tuple(cached.view for key in sorted(entry.keys) if (cached := self._sites.get(key)) is not None)
+        return tuple(cached.view for cached in map(self._sites.get, sorted(entry.keys)) if cached is not None)
 
     def store_host(self, host: str, views: list[SiteView], *, complete: bool) -> tuple[SiteView, ...]:
         """Cache and return the sites that serve a host name. `complete` is whether all controllers responded."""

@@ -146,7 +146,8 @@ class LocalSites:
         else:
             responded_to = set(waiters.values())
         recipients: list[str] = []
-        for gateway in self._scheduler.alive_nodes() if change.everywhere else list(self._subscriptions):
+        gateways = self._scheduler.alive_nodes() if change.everywhere else list(self._subscriptions)
+        for gateway in gateways:
             if gateway in responded_to:  # The response to its waiting request carries the current state.
                 continue
             subscribed = self._subscriptions[gateway]

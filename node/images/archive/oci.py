@@ -157,11 +157,12 @@ def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
 
     A manifest without a platform is used only if no other one matches. Raises ArchiveError if none matches.
     """
-    ranked = [
-        ((descriptor.platform is None, rank), descriptor)
-        for descriptor in manifests
-        if (rank := platforms.rank(descriptor.platform or Platform())) is not None
-    ]
+    ranked = []
+    for descriptor in manifests:
+        rank = platforms.rank(descriptor.platform or Platform())
+        if rank is not None:
+            preference = (descriptor.platform is None, rank)
+            ranked.append((preference, descriptor))
     if not ranked:
         others = ", ".join(sorted({str(descriptor.platform) for descriptor in manifests}))[:200]
         raise ArchiveError(
@@ -193,13 +194,14 @@ def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
 
 def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
     """Return the image that best matches this host. The first one wins a tie."""
-    ranked = [(rank, image) for image in images if (rank := platforms.rank(image.platform)) is not None]
+    ranks = ((platforms.rank(image.platform), image) for image in images)
+    ranked = [(rank, image) for rank, image in ranks if rank is not None]
     count = len({archived.image for _, archived in ranked})
     if count != 1:
-        others = sorted({str(image.platform) for image in images} - {""})
-        names = list(dict.fromkeys(archived.name for _, archived in ranked if archived.name)) or (
-            others if not ranked else []
-        )
+        if ranked:
+            names = list(dict.fromkeys(archived.name for _, archived in ranked if archived.name))
+        else:
+            names = sorted({str(image.platform) for image in images} - {""})
         name_list = f" ({', '.join(names[:8])[:200]})" if names else ""
         raise ArchiveError(
             f"The archive contains {count} images for {platforms.host_platform()}{name_list}. "
@@ -287,7 +289,9 @@ def _has_image_manifest(archive: ArchiveFiles) -> bool:
         listed = _manifest(archive)
     except ArchiveError:
         return False
-    return bool(listed.config or listed.manifests if isinstance(listed, ManifestOrIndex) else listed)
+    if isinstance(listed, ManifestOrIndex):
+        return bool(listed.config or listed.manifests)
+    return bool(listed)
 
 
 def _manifest(archive: ArchiveFiles) -> list[_DockerImage] | ManifestOrIndex:
@@ -365,14 +369,17 @@ def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:
     kind, *words = healthcheck.test or ["NONE"]
     if kind not in ("CMD", "CMD-SHELL") or not words:
         return None
+    interpreter = shell if kind == "CMD-SHELL" else ()
+    if healthcheck.retries > 0:
+        failures_max = min(healthcheck.retries, COUNT_MAX)
+    else:
+        failures_max = DOCKER_HEALTH_DEFAULTS.failures_max
     return Health(
-        command=(*(shell if kind == "CMD-SHELL" else ()), *words),
+        command=(*interpreter, *words),
         interval_s=_seconds(healthcheck.interval, DOCKER_HEALTH_DEFAULTS.interval_s),
         timeout_s=_seconds(healthcheck.timeout, DOCKER_HEALTH_DEFAULTS.timeout_s),
         start_period_s=_seconds(healthcheck.start_period, DOCKER_HEALTH_DEFAULTS.start_period_s),
-        failures_max=min(healthcheck.retries, COUNT_MAX)
-        if healthcheck.retries > 0
-        else DOCKER_HEALTH_DEFAULTS.failures_max,
+        failures_max=failures_max,
         unhealthy=DOCKER_HEALTH_DEFAULTS.unhealthy,
     )
 

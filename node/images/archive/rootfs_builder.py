@@ -440,7 +440,8 @@ def _capability_on_disk(capability: bytes) -> bytes:
 
 
 def _owners_on_disk(node: Inode) -> tuple[int, int]:
-    uid, gid = (owner_id if owner_id <= CONTAINER_ID_MAX else NOBODY for owner_id in (node.uid, node.gid))
+    uid = node.uid if node.uid <= CONTAINER_ID_MAX else NOBODY
+    gid = node.gid if node.gid <= CONTAINER_ID_MAX else NOBODY
     return uid, gid
 
 

@@ -171,7 +171,8 @@ class RegistryClient:
                 return response
             try:
                 if response.status_code == httpx.codes.UNAUTHORIZED and is_same_host and not has_authenticated:
-                    has_authenticated, authorization = True, await self._authorize(endpoint, response)
+                    authorization = await self._authorize(endpoint, response)
+                    has_authenticated = True
                 elif response.has_redirect_location:
                     url = _redirect_target(endpoint, url, response)
                 elif response.status_code in RETRYABLE_STATUSES:
@@ -179,7 +180,7 @@ class RegistryClient:
                     # Start again, because the token or the signed URL of a redirect may have expired meanwhile.
                     url = endpoint.url(path)
                     has_authenticated = False
-                    pauses = pauses + 1
+                    pauses += 1
                 else:
                     raise await self._refusal(endpoint, path, response)
             finally:

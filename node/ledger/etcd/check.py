@@ -102,7 +102,9 @@ async def _alarms(etcd: EtcdClient) -> Finding:
 async def _history(etcd: EtcdClient, key: bytes, revision: int, size_bytes: int) -> Finding:
     """Check whether etcd compacts its history and has enough space."""
     uncompacted = revision > REVISIONS_MAX and await _has_revision(etcd, key, revision - REVISIONS_MAX)
-    state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if uncompacted else "")
+    state = f"revision {revision}, {size_bytes >> 20} MiB"
+    if uncompacted:
+        state += ", not compacted recently"
     meaning = "etcd retains every version of every row until it runs out of space and rejects writes"
     return finding(
         name="etcd history",

@@ -212,10 +212,10 @@ class EtcdLedger:
         if len(operations) > OPERATIONS_MAX:
             starts = range(0, len(operations), GROUP_WRITES)
             operations = [{"requestTxn": {"success": operations[start : start + GROUP_WRITES]}} for start in starts]
-        then = [put(self._tail_key, after.encoded()), *operations]
+        on_success = [put(self._tail_key, after.encoded()), *operations]
         conditions = [self._lock.condition, is_value(self._tail_key, before.encoded())]
         reads = [self._lock.read_operation, get(self._tail_key)]
-        done, values = await self._retry(lambda: transact(self._etcd, conditions, then, reads))
+        done, values = await self._retry(lambda: transact(self._etcd, conditions, on_success, reads))
         if not done and values[0] != self._lock.stored:
             raise taken_error(values[0])
         if not done and values[1] != after.encoded():

@@ -37,7 +37,8 @@ class Message:
         parts: list[bytes] = []
         for name, values in body.items():
             tag, kind = self._by_name[name]
-            for value in values if isinstance(values, list) else (values,):
+            repeated = values if isinstance(values, list) else (values,)
+            for value in repeated:
                 if kind is int:
                     parts += tag, _varint(ENUMS[value] if value in ENUMS else int(value))
                 else:

@@ -100,7 +100,10 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
             page = [(data(row, "key"), data(row, "value")) for row in response.get("kvs", ())]
             pairs += [(name.removeprefix(prefix), value) for name, value in page]
             if response.get("more"):
-                key, shared = page[-1][0] + b"\0", commonprefix([page[0][0], page[-1][0]]) or b""  # noqa: RUF071
+                first_key, _ = page[0]
+                last_key, _ = page[-1]
+                key = last_key + b"\0"
+                shared = commonprefix([first_key, last_key]) or b""  # noqa: RUF071
                 size_bytes = sum(len(value) for _, value in page)
                 rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
                 continue

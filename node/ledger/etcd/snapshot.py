@@ -18,7 +18,8 @@ async def read_snapshot(etcd: EtcdClient, prefix: str, cluster: str) -> dict[str
     for path, value in await scan(etcd, f"{prefix.rstrip('/')}/{cluster}/", "homes/"):
         home, _, name = path.removeprefix(b"homes/").partition(b"/")
         keys[home.decode()].append((name, value))
-    return {home: rows for home, pairs in keys.items() if (rows := committed_rows(pairs)) is not None}
+    ledgers = {home: committed_rows(pairs) for home, pairs in keys.items()}
+    return {home: rows for home, rows in ledgers.items() if rows is not None}
 
 
 def committed_rows(pairs: Sequence[tuple[bytes, bytes]]) -> Content | None:

@@ -129,7 +129,10 @@ def pack(changes: Iterable[Change]) -> list[bytes]:
 
 def unpack(pieces: Iterable[bytes]) -> list[Change]:
     """Deserialize the output of `pack`. Raises msgspec.DecodeError if it is malformed."""
-    return [
-        Delete(table, key) if value is None else Put(table, key, value)
-        for table, key, value in _decode(b"".join(pieces))
-    ]
+    changes: list[Change] = []
+    for table, key, value in _decode(b"".join(pieces)):
+        if value is None:
+            changes.append(Delete(table, key))
+        else:
+            changes.append(Put(table, key, value))
+    return changes

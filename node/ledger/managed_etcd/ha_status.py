@@ -123,7 +123,8 @@ class HaStatusTable:
     def alive(self) -> set[str]:
         """Return the nodes whose own agent is reachable. Failover agents do not count."""
         alive = {member.name for member in self._gossip.members() if member.state in (Status.ALIVE, Status.SUSPECT)}
-        return {name for name in alive if (node_status := self.of(name)) is None or node_status.port}
+        statuses = {name: self.of(name) for name in alive}
+        return {name for name, status in statuses.items() if status is None or status.port}
 
     def unreachable(self) -> list[str]:
         """Return the known nodes that `alive` does not include."""
@@ -154,37 +155,33 @@ class HaStatusTable:
         """Return the cluster-wide status."""
         alive = self.alive()
         statuses = self.all()
-        members = [
-            _member_status(name, statuses.get(name), is_alive=name in alive)
-            for name, _ in (location.members if location.etcd else ())
-        ]
+        published = {name: status for name, status in statuses.items() if status is not None}
+        members = []
+        if location.etcd:
+            members = [_member_status(name, statuses.get(name), is_alive=name in alive) for name, _ in location.members]
         names = {member.node for member in members}
-        versions = [member_status.etcd_version for name in names if (member_status := statuses.get(name))]
-        reasons = {
-            name: node_status.ineligible_reason or version_conflict(node_status.etcd_version, versions)
-            if node_status
-            else NO_STATUS
-            for name, node_status in sorted(statuses.items())
-            if name in alive - names and location.etcd
-        }
+        versions = [published[name].etcd_version for name in names if name in published]
+        candidates = alive - names if location.etcd else set()
+        reasons = {}
+        for name in sorted(candidates & statuses.keys()):
+            status = statuses[name]
+            if status is None:
+                reasons[name] = NO_STATUS
+            else:
+                reasons[name] = status.ineligible_reason or version_conflict(status.etcd_version, versions)
         eligible = [name for name, reason in reasons.items() if not reason]
-        eligible.sort(key=lambda name: not ((member_status := statuses[name]) and member_status.member_of))
+        eligible.sort(key=lambda name: not published[name].member_of)
         safe = {location.etcd, EXTERNAL_ETCD} - {""}
         # An agent that is starting has no status yet. Its ledger may or may not be in etcd.
-        unprotected = [name for name, status in statuses.items() if status is not None and status.record not in safe]
-        moving = [
-            name
-            for name in alive
-            if (node_status := statuses[name]) and node_status.record not in (location.etcd, EXTERNAL_ETCD)
-        ]
+        unprotected = [name for name, status in published.items() if status.record not in safe]
+        settled = (location.etcd, EXTERNAL_ETCD)
+        moving = [name for name, status in published.items() if name in alive and status.record not in settled]
         if members and not unprotected and None not in statuses.values():
             tolerance = failure_tolerance(len(members), sum(member.well for member in members))
         else:
             tolerance = 0
         present = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
-        own_etcd = [
-            name for name, node_status in statuses.items() if node_status and node_status.record == EXTERNAL_ETCD
-        ]
+        own_etcd = [name for name, status in published.items() if status.record == EXTERNAL_ETCD]
         return ProtectionStatus(
             protected=bool(location.etcd),
             hosts_that_may_be_lost=max(0, tolerance),

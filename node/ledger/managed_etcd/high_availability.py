@@ -337,10 +337,11 @@ class HighAvailability:
 
     def _member_urls(self) -> dict[str, str]:
         hosts = self.statuses.hosts()
-        return {
-            name: hosts[name].client_url if name in hosts and hosts[name].alive else url
-            for name, url in self.place.now.members
-        }
+        urls = dict(self.place.now.members)
+        for name in urls:
+            if name in hosts and hosts[name].alive:
+                urls[name] = hosts[name].client_url
+        return urls
 
     def _check_requested(self, requested: Sequence[str]) -> None:
         hosts = self.statuses.hosts()

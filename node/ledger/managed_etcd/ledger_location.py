@@ -27,7 +27,8 @@ from node.ledger.home_record import is_same_location
 from node.ledger.protocol import LedgerError
 
 POLL_S = 0.3
-AUTHORITIES, NODE_CERTIFICATE = "authorities.pem", "node.pem"
+AUTHORITIES = "authorities.pem"
+NODE_CERTIFICATE = "node.pem"
 """The file with the trusted authorities, and the file with this node's certificate and private key.
 
 The certificate and key share a file, so that they are always replaced together.

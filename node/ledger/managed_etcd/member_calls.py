@@ -64,16 +64,17 @@ async def probe_members(locator: ManagedLocator, members: list[ListedMember]) ->
 
 def read_members(response: Mapping[str, Any]) -> list[ListedMember]:
     """Return the member list in the response to a membership call."""
-    return [
-        ListedMember(
-            id=str(member["ID"]),
-            peer_url=member["peerURLs"][0],
-            name=member.get("name", ""),
-            client_url=next(iter(member.get("clientURLs", ())), ""),
-            is_learner=member.get("isLearner", False),
-        )
-        for member in response["members"]
-    ]
+    return [_read_member(member) for member in response["members"]]
+
+
+def _read_member(member: Mapping[str, Any]) -> ListedMember:
+    return ListedMember(
+        id=str(member["ID"]),
+        peer_url=member["peerURLs"][0],
+        name=member.get("name", ""),
+        client_url=next(iter(member.get("clientURLs", ())), ""),
+        is_learner=member.get("isLearner", False),
+    )
 
 
 async def unreachable(urls: Mapping[str, str]) -> list[str]:

@@ -52,7 +52,8 @@ async def reclaim_space(
     wasteful = [
         member for member in healthy if len(healthy) == len(members) and probes[member.id].unused_bytes > WASTE_BYTES
     ]
-    for member in healthy if full else wasteful[:1]:
+    to_defragment = healthy if full else wasteful[:1]
+    for member in to_defragment:
         await _maintain(locator, member, "/v3/maintenance/defragment", {})
     for alarm in full:
         await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})

@@ -291,7 +291,9 @@ def read_all(connection: sqlite3.Connection, path: Path) -> Content:
         if not intact:
             damaged.append(f"{table}/{key}")
     if damaged:
-        named = ", ".join(damaged[:ROWS_NAMED_MAX]) + (", ..." if len(damaged) > ROWS_NAMED_MAX else "")
+        named = ", ".join(damaged[:ROWS_NAMED_MAX])
+        if len(damaged) > ROWS_NAMED_MAX:
+            named += ", ..."
         raise LedgerCorrupt(
             f"{path} is damaged: {len(damaged)} of its rows failed their checksum: {named}. {RECOVERY_ADVICE}"
         )
@@ -314,7 +316,8 @@ def write_batch(connection: sqlite3.Connection, changes: Sequence[Change], first
     connection.execute("BEGIN IMMEDIATE")
     try:
         for put, alike in groupby(enumerate(changes, first), lambda change: isinstance(change[1], Put)):
-            connection.executemany(_PUT if put else _DELETE, (_row(number, change) for number, change in alike))
+            statement = _PUT if put else _DELETE
+            connection.executemany(statement, (_row(number, change) for number, change in alike))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:

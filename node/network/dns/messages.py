@@ -117,7 +117,8 @@ def build_srv_response(
         # The generic form prevents compression of the target, which RFC 2782 forbids and older Go programs reject.
         records.add(SRV(rdataclass.IN, rdatatype.SRV, 0, 1, target.port, host).to_generic(), ttl_s)
         additional += _address_sets(host, target.addresses, ttl_s)
-    return _render(question, NO_ERROR, bytes_max, [records] if targets else [], additional)
+    answers = [records] if targets else []
+    return _render(question, NO_ERROR, bytes_max, answers, additional)
 
 
 def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRset]:
@@ -148,11 +149,11 @@ def _render(
     from dns import exception, flags, opcode, renderer
 
     query = question.query
-    asked = question.query.question[0]
+    requested = question.query.question[0]
     copied = query.flags & flags.RD | opcode.to_flags(query.opcode())
     header = flags.QR | flags.AA | flags.RA | copied | (flags.TC if truncated else 0)
     response = renderer.Renderer(query.id, int(header) | code, bytes_max)
-    response.add_question(asked.name, asked.rdtype, asked.rdclass)
+    response.add_question(requested.name, requested.rdtype, requested.rdclass)
     try:
         for rrset in answers:
             response.add_rrset(renderer.ANSWER, rrset, want_shuffle=False)

@@ -56,7 +56,7 @@ class Requester(msgspec.Struct, frozen=True):
         node, _, rest = name.partition(".")
         if rest != f"job-{self.job}.{DOMAIN}":
             return None
-        node_index = next((at for at, gang_node in enumerate(self.gang_nodes) if gang_node.lower() == node), None)
+        node_index = next((index for index, gang_node in enumerate(self.gang_nodes) if gang_node.lower() == node), None)
         if node_index is None:
             return None
         return NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))

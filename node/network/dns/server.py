@@ -191,9 +191,8 @@ class Resolver(DnsServer):
             return await self._resolve_service(question, requester, bytes_max)
         if addresses := await self._addresses(query, requester):
             return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
-        return messages.build_response(
-            question, messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
-        )
+        code = messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
+        return messages.build_response(question, code)
 
     def _resolve_instances(self, question: Question, requester: Requester, bytes_max: int) -> bytes | None:
         """Answer `tasks.NAME` if the requester has a service with that name. Otherwise return None."""

@@ -81,22 +81,22 @@ class ServiceNames:
 
     def instance_addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
         """Return the addresses at which the requester can reach the ready instances that the query selects."""
-        return [
-            address
-            for _, served in self._matching(query, requester_owner)
-            for node, instance in served
-            for address in self._reachable_addresses(node, instance)
-        ]
+        addresses: list[str] = []
+        for _, served in self._matching(query, requester_owner):
+            for node, instance in served:
+                addresses += self._reachable_addresses(node, instance)
+        return addresses
 
     def targets(self, query: ServiceQuery, requester_owner: str) -> list[SrvTarget]:
         """Return the SRV targets of the instances for the published ports that the query selects."""
         instances = [(owner, *pair) for owner, served in self._matching(query, requester_owner) for pair in served]
         random.shuffle(instances)
-        return [
-            SrvTarget(f"job-{instance.id.job}.{query.name}.{dns_name(owner)}.{DOMAIN}", port, tuple(addresses))
-            for owner, node, instance in instances[:TARGETS_MAX]
-            for port, addresses in self._addresses_by_port(query, node, instance).items()
-        ]
+        targets = []
+        for owner, node, instance in instances[:TARGETS_MAX]:
+            for port, addresses in self._addresses_by_port(query, node, instance).items():
+                name = f"job-{instance.id.job}.{query.name}.{dns_name(owner)}.{DOMAIN}"
+                targets.append(SrvTarget(name, port, tuple(addresses)))
+        return targets
 
     # --- internals
 
@@ -137,9 +137,9 @@ class ServiceNames:
     def _addresses_by_port(self, query: ServiceQuery, node: str, instance: Instance) -> dict[int, list[str]]:
         by_port: dict[int, list[str]] = {}
         wanted = _ports(query, instance)
-        for (protocol, port), (address, at) in backends_of(instance, is_local=node == self._me):
+        for (protocol, port), (address, backend_port) in backends_of(instance, is_local=node == self._me):
             if (protocol, port) in wanted and (node == self._me or has_route_to(address)):
-                by_port.setdefault(at, []).append(address)
+                by_port.setdefault(backend_port, []).append(address)
         return by_port
 
 

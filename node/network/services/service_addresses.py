@@ -18,7 +18,8 @@ from node.network.pools import PortKey
 from node.network.services.service_ports import Backend, round_robin, syn_timeout_rule
 from scheduler.model.service import Instance
 
-POOL, POOL6 = "240.0.0.0/4", "fdf0:f0ca::/64"
+POOL = "240.0.0.0/4"
+POOL6 = "fdf0:f0ca::/64"
 """The default pools for nodes with IPv4 and IPv6 addresses. The IPv4 range is reserved and unused by real networks."""
 POOL_SIZE_MIN = 1 << 16
 """Far more addresses than there can be services."""
@@ -87,12 +88,12 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
     Without `routed`, instances on other nodes are reachable only on published ports. Such a port can be addressed by
     its container port number or by its published port number.
     """
-    six = ":" in address
-    instances = [
-        next((instance_address for instance_address in instance.addresses if (":" in instance_address) == six), "")
-        for node, instance in served
-        if routed or node == me
-    ]
+    is_ipv6 = ":" in address
+    instances = []
+    for node, instance in served:
+        if routed or node == me:
+            same_family = (candidate for candidate in instance.addresses if (":" in candidate) == is_ipv6)
+            instances.append(next(same_family, ""))
     container_ports: dict[PortKey, set[Backend]] = {}
     published: dict[PortKey, set[Backend]] = {}
     if not routed:
@@ -102,9 +103,9 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
                     targets = [(instance_address, port.container_port) for instance_address in instance.addresses]
                 else:
                     targets = [(port.address, port.target_port)]
-                at = {target for target in targets if (":" in target[0]) == six}
-                container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
-                published.setdefault((port.protocol, port.port), set()).update(at)
+                backends = {target for target in targets if (":" in target[0]) == is_ipv6}
+                container_ports.setdefault((port.protocol, port.container_port), set()).update(backends)
+                published.setdefault((port.protocol, port.port), set()).update(backends)
     ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}
     return AddressRoute(
         tuple(sorted({instance_address for instance_address in instances if instance_address})),
@@ -118,7 +119,7 @@ def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -
     if has_syn_timeout:
         yield syn_timeout_rule(family)
     for (protocol, port), targets in route.ports:
-        choice = round_robin(f"{host} . {at}" for host, at in targets)
+        choice = round_robin(f"{host} . {backend_port}" for host, backend_port in targets)
         yield f"{protocol} dport {port} dnat {family} addr . port to {choice}"
     if route.instances:
         yield f"dnat {family} to {round_robin(route.instances)}"

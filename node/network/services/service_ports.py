@@ -62,7 +62,8 @@ def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> 
 
 def loopback_ports(served: Mapping[str, Sequence[tuple[str, Instance]]]) -> set[PortKey]:
     """Return the ports that the kernel must not publish, because the agent serves them on loopback only."""
-    ports = (port for instances in served.values() for _, instance in instances for port in instance.ports)
+    all_instances = (instance for instances in served.values() for _, instance in instances)
+    ports = (port for instance in all_instances for port in instance.ports)
     return {(port.protocol, port.port) for port in ports if port.loopback}
 
 

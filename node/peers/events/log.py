@@ -225,8 +225,8 @@ class EventLog:
 
 def _row(event: Event) -> tuple[int, float, int, str, str, str, str, bytes]:
     notice = event.notice
-    about = notice.job, notice.owner, notice.node, notice.service, notice.kind
-    return event.position, event.unix_s, *about, _encode(notice)
+    filter_columns = notice.job, notice.owner, notice.node, notice.service, notice.kind
+    return event.position, event.unix_s, *filter_columns, _encode(notice)
 
 
 def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:

@@ -85,10 +85,11 @@ class Invitations:
     def statuses(self, node: str) -> list[InvitationStatus]:
         """Return the invitations that have not expired. `node` is this node's name."""
         self._drop_expired()
-        return [
-            InvitationStatus(id_.hex(), node, issued.hosts, [name for name, _ in issued.responses], issued.expires_at)
-            for id_, issued in self._issued.items()
-        ]
+        statuses = []
+        for id_, issued in self._issued.items():
+            joined = [name for name, _ in issued.responses]
+            statuses.append(InvitationStatus(id_.hex(), node, issued.hosts, joined, issued.expires_at))
+        return statuses
 
     def revoke(self, id_: str) -> None:
         self._issued.pop(bytes.fromhex(id_), None)
@@ -140,8 +141,19 @@ class Invitations:
         pool = self._free_pool(newcomer.networks)
         port = int(members[0]["port"])
         facts = self._facts
-        features = facts.routed, facts.dedicated_cores, facts.login_profile, facts.strict_defaults
-        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features, facts.pool_range)
+        return Welcome(
+            cluster=facts.name,
+            keys=facts.keys(),
+            seeds=seeds,
+            gossip_port=port,
+            api_port=facts.api_port,
+            address_pool=pool,
+            routed=facts.routed,
+            dedicated_cores=facts.dedicated_cores,
+            login_profile=facts.login_profile,
+            strict_defaults=facts.strict_defaults,
+            address_pool_range=facts.pool_range,
+        )
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """Return a pool near this node's and of the same size that overlaps no pool, no host and no `networks`."""

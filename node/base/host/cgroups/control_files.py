@@ -154,7 +154,11 @@ def _add_margin(value: str) -> str:
 
 def _weight(limits: Limits) -> int:
     """Return the v2 CPU weight, from 1 to 10000. A weight of 100 corresponds to one core."""
-    return limits.cpu_weight or (min(10_000, max(1, limits.cpu_milli // 10)) if limits.cpu_milli else 0)
+    if limits.cpu_weight:
+        return limits.cpu_weight
+    if not limits.cpu_milli:
+        return 0
+    return min(10_000, max(1, limits.cpu_milli // 10))
 
 
 def _shares(limits: Limits) -> int:
@@ -240,12 +244,19 @@ CGROUP_SETTINGS = (
         "memory",
         (
             ControlFile(
-                "memory", (MEMORY_V1,), lambda n: _single_value(_memory_v1(n)), _UNLIMITED_V1, child_value=_add_margin
+                "memory",
+                (MEMORY_V1,),
+                lambda limits: _single_value(_memory_v1(limits)),
+                _UNLIMITED_V1,
+                child_value=_add_margin,
             ),
         ),
         (
             ControlFile(
-                "memory", (MEMORY_V2,), lambda n: _single_value(_round_to_pages(n.memory_bytes)), child_value=str
+                "memory",
+                (MEMORY_V2,),
+                lambda limits: _single_value(_round_to_pages(limits.memory_bytes)),
+                child_value=str,
             ),
         ),
     ),
@@ -255,9 +266,9 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 (MEMSW_V1,),
-                lambda n: _single_value(_memory_and_swap(n)),
+                lambda limits: _single_value(_memory_and_swap(limits)),
                 _UNLIMITED_V1,
-                lambda n: not n.swap_bytes,
+                lambda limits: not limits.swap_bytes,
                 child_value=_add_margin,
             ),
         ),
@@ -265,8 +276,8 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 ("memory.swap.max",),
-                lambda n: {"": str(_round_to_pages(n.swap_bytes))} if n.memory_bytes else {},
-                optional=lambda n: not n.swap_bytes,
+                lambda limits: {"": str(_round_to_pages(limits.swap_bytes))} if limits.memory_bytes else {},
+                optional=lambda limits: not limits.swap_bytes,
                 child_value=str,
             ),
         ),
@@ -277,7 +288,7 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 ("memory.soft_limit_in_bytes",),
-                lambda n: _single_value(_round_to_pages(n.memory_soft_bytes)),
+                lambda limits: _single_value(_round_to_pages(limits.memory_soft_bytes)),
                 _UNLIMITED_V1,
                 child_value=str,
                 may_be_ignored=True,
@@ -287,7 +298,7 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 ("memory.low",),
-                lambda n: _single_value(_round_to_pages(n.memory_soft_bytes)),
+                lambda limits: _single_value(_round_to_pages(limits.memory_soft_bytes)),
                 "0",
                 child_value=str,
                 is_summed=True,
@@ -301,7 +312,7 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 ("memory.high",),
-                lambda n: _single_value(_round_to_pages(n.memory_high_bytes)),
+                lambda limits: _single_value(_round_to_pages(limits.memory_high_bytes)),
                 child_value=str,
             ),
         ),
@@ -312,7 +323,7 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "memory",
                 ("memory.swappiness",),
-                lambda n: {} if n.swappiness is None else {"": str(n.swappiness)},
+                lambda limits: {} if limits.swappiness is None else {"": str(limits.swappiness)},
                 "60",
                 copy_to_children=True,
             ),
@@ -324,14 +335,18 @@ CGROUP_SETTINGS = (
         (),
         (
             ControlFile(
-                "memory", ("memory.oom.group",), lambda n: _single_value(n.oom_group and 1), "0", child_value=str
+                "memory",
+                ("memory.oom.group",),
+                lambda limits: _single_value(limits.oom_group and 1),
+                "0",
+                child_value=str,
             ),
         ),
     ),
     CgroupSetting(
         "cpu",
-        (ControlFile("cpu", ("cpu.shares",), lambda n: _single_value(_shares(n)), "1024", weight=True),),
-        (ControlFile("cpu", ("cpu.weight",), lambda n: _single_value(_weight(n)), "100", weight=True),),
+        (ControlFile("cpu", ("cpu.shares",), lambda limits: _single_value(_shares(limits)), "1024", weight=True),),
+        (ControlFile("cpu", ("cpu.weight",), lambda limits: _single_value(_weight(limits)), "100", weight=True),),
     ),
     CgroupSetting(
         "cpu-period",
@@ -339,7 +354,7 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "cpu",
                 ("cpu.cfs_period_us",),
-                lambda n: _single_value(_period_us(n)),
+                lambda limits: _single_value(_period_us(limits)),
                 "100000",
                 child_value=str,
                 lift_in_children=QUOTA_V1,
@@ -347,28 +362,32 @@ CGROUP_SETTINGS = (
             ControlFile(
                 "cpu",
                 (QUOTA_V1,),
-                lambda n: _single_value(_quota_us(n)),
+                lambda limits: _single_value(_quota_us(limits)),
                 "-1",
                 child_value=str,
                 lift_in_children=QUOTA_V1,
             ),
         ),
-        (ControlFile("cpu", ("cpu.max",), lambda n: _single_value(_bandwidth(n)), "max 100000", child_value=str),),
+        (
+            ControlFile(
+                "cpu", ("cpu.max",), lambda limits: _single_value(_bandwidth(limits)), "max 100000", child_value=str
+            ),
+        ),
     ),
     CgroupSetting(
         "pids",
-        (ControlFile("pids", ("pids.max",), lambda n: _single_value(n.pids_max), child_value=str),),
-        (ControlFile("pids", ("pids.max",), lambda n: _single_value(n.pids_max), child_value=str),),
+        (ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
+        (ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
     ),
     CgroupSetting(
         "cpuset",
         (
-            ControlFile("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
-            ControlFile("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
+            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), "", listed=True),
+            ControlFile("cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), "", listed=True),
         ),
         (
-            ControlFile("cpuset", ("cpuset.cpus",), lambda n: _list(n.cores), "", listed=True),
-            ControlFile("cpuset", ("cpuset.mems",), lambda n: _list(n.memory_nodes), "", listed=True),
+            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), "", listed=True),
+            ControlFile("cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), "", listed=True),
         ),
     ),
     CgroupSetting(
@@ -383,10 +402,18 @@ CGROUP_SETTINGS = (
     ),
     CgroupSetting(
         "disk-weight",
-        (ControlFile("blkio", ("blkio.bfq.weight",), lambda n: _single_value(n.disk_weight), "100", weight=True),),
         (
             ControlFile(
-                "io", ("io.bfq.weight", "io.weight"), lambda n: _single_value(n.disk_weight), "100", weight=True
+                "blkio", ("blkio.bfq.weight",), lambda limits: _single_value(limits.disk_weight), "100", weight=True
+            ),
+        ),
+        (
+            ControlFile(
+                "io",
+                ("io.bfq.weight", "io.weight"),
+                lambda limits: _single_value(limits.disk_weight),
+                "100",
+                weight=True,
             ),
         ),
     ),
@@ -402,7 +429,11 @@ CGROUP_SETTINGS = (
         "net-class",
         (
             ControlFile(
-                "net_cls", ("net_cls.classid",), lambda n: _single_value(n.net_class), "0", copy_to_children=True
+                "net_cls",
+                ("net_cls.classid",),
+                lambda limits: _single_value(limits.net_class),
+                "0",
+                copy_to_children=True,
             ),
         ),
         (),

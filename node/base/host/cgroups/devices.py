@@ -40,10 +40,11 @@ def merge_rules(rules: Iterable[str]) -> set[str]:
     letters: dict[str, str] = {}
     for device, _, access in (rule.rpartition(" ") for rule in rules):
         letters[device] = letters.get(device, "") + access
-    return {
-        f"{device} {''.join(permission for permission in 'rwm' if permission in access)}"
-        for device, access in letters.items()
-    }
+    merged = set()
+    for device, access in letters.items():
+        permissions = "".join(letter for letter in "rwm" if letter in access)
+        merged.add(f"{device} {permissions}")
+    return merged
 
 
 def restrict(path: Path, granted: Sequence[str]) -> None:

@@ -129,7 +129,8 @@ class MemoryPool:
             size_bytes = max(size_bytes, needed + PAYLOAD_MARGIN_BYTES)
             threshold_bytes = size_bytes if firm else size_bytes - (size_bytes - needed) // THROTTLE_DIVISOR
             throttle_bytes = min(threshold_bytes, throttle_bytes or threshold_bytes)
-        write(group / "memory.high", _page_aligned(throttle_bytes) if throttle_bytes else "max")
+        high_limit = _page_aligned(throttle_bytes) if throttle_bytes else "max"
+        write(group / "memory.high", high_limit)
         write(group / MEMORY_V2, _page_aligned(size_bytes))
 
     def _payload(self, name: str) -> Path:

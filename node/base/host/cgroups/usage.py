@@ -30,7 +30,8 @@ def read_memory(directory: Path | str, *, unified: bool) -> Memory:
     counter = f"{directory}/{'memory.current' if unified else 'memory.usage_in_bytes'}"
     charged = int(read(counter, COUNTER_BYTES))
     stat = "\n" + read(f"{directory}/memory.stat", STAT_BYTES)
-    reclaimable = sum(_field(stat, name) for name in (RECLAIMABLE_V2 if unified else RECLAIMABLE_V1))
+    reclaimable_fields = RECLAIMABLE_V2 if unified else RECLAIMABLE_V1
+    reclaimable = sum(_field(stat, name) for name in reclaimable_fields)
     swapped = _swapped_v2(directory) if unified else _field(stat, "total_swap")
     return Memory(max(0, charged - reclaimable), swapped)
 

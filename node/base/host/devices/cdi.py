@@ -143,7 +143,8 @@ class DeviceKind(msgspec.Struct, frozen=True):
 
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     """Return a sort key that compares numbers numerically, so that 10 sorts after 9."""
-    return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", name)]
+    parts = re.split(r"(\d+)", name)
+    return [(int(part), "") if part.isdigit() else (-1, part) for part in parts]
 
 
 def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, DeviceKind]:

@@ -99,25 +99,29 @@ class DedicatedCores:
         by_node: dict[int, list[list[int]]] = {}
         for core in cores:
             cpus = [cpu for cpu in core.cpus if cpu in free]
-            by_node.setdefault(core.memory_node, []).append(cpus[:1] if request.one_per_core else cpus)
+            usable = cpus[:1] if request.one_per_core else cpus
+            by_node.setdefault(core.memory_node, []).append(usable)
 
         sockets = {core.memory_node: core.socket for core in self._cores}
         used_sockets = {
             core.socket for core in self._cores if core.memory_node in request.near or not chosen.isdisjoint(core.cpus)
         }
-        socket_sizes = Counter(sockets[node] for node, groups in by_node.items() for cpus in groups for _ in cpus)
+        socket_sizes: Counter[int] = Counter()
+        for node, groups in by_node.items():
+            socket_sizes[sockets[node]] += sum(map(len, groups))
 
         def preference(node: int) -> tuple[bool, bool, bool, bool, int]:
             # Best fit keeps whole NUMA nodes free. If none is large enough, the largest involves the fewest others.
             size = sum(map(len, by_node[node]))
             is_remote = sockets[node] not in used_sockets
             socket_is_small = socket_sizes[sockets[node]] < needed
+            size_rank = size if size >= needed else -size
             return (
                 node not in request.near,
                 is_remote,
                 socket_is_small,
                 size < needed,
-                size if size >= needed else -size,
+                size_rank,
             )
 
         return _pack(by_node[min(by_node, key=preference)], needed)

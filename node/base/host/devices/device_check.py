@@ -20,10 +20,11 @@ def check_devices(
     for name, instances in describe_instances(extra, read_kinds(directories), find=find).items():
         for instance in instances:
             if instance.withdrawal_reason:
+                advice = DUPLICATE_ADVICE if instance.duplicate_of else MISSING_ADVICE
                 yield Finding(
                     f"{name} {instance.source}",
                     Severity.WARNING,
                     instance.withdrawal_reason,
                     "the node does not offer this device",
-                    DUPLICATE_ADVICE if instance.duplicate_of else MISSING_ADVICE,
+                    advice,
                 )

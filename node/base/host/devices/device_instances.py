@@ -128,11 +128,10 @@ def describe_instances(extra: Mapping[str, str], kinds: Mapping[str, DeviceKind]
 
     If `find` is true and `extra` does not configure `gpu`, the GPUs in the host's CDI files are added.
     """
-    by_name = {
-        name: [instance for entry in text.split() for instance in _instances(name, entry, kinds)]
-        for name, text in extra.items()
-        if not text.isdigit()
-    }
+    by_name = {}
+    for name, text in extra.items():
+        if not text.isdigit():
+            by_name[name] = [instance for entry in text.split() for instance in _instances(name, entry, kinds)]
     if find and GPU not in extra:
         by_name[GPU] = [instance for kind in _gpus(kinds) for instance in _instances(GPU, kind, kinds)]
     return {name: _mark_duplicates(_numbered(devices)) for name, devices in by_name.items()}
@@ -202,11 +201,13 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
             why=f"no CDI file describes {source} (known kinds: {known})",
         )
         return
-    for device_name in [device] if equals else kind.individual_devices():
+    device_names = [device] if equals else kind.individual_devices()
+    for device_name in device_names:
         instance = DeviceInstance(
             f"{kind_name}={device_name}", type, kind.edits_of(device_name), kind.files[device_name]
         )
-        yield _completed(name, instance, kind.names_of(device_name) if instance.files else [device_name])
+        aliases = kind.names_of(device_name) if instance.files else [device_name]
+        yield _completed(name, instance, aliases)
 
 
 def _completed(resource: str, device: DeviceInstance, cdi_names: Sequence[str]) -> DeviceInstance:
@@ -283,4 +284,5 @@ def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
 
 
 def rules(instances: Instances) -> list[str]:
-    return sorted({file.rule for devices in instances.values() for device in devices for file in device.edits.devices})
+    all_devices = (device for devices in instances.values() for device in devices)
+    return sorted({file.rule for device in all_devices for file in device.edits.devices})

@@ -45,7 +45,8 @@ def gpu_facts(source: str, names: Sequence[str], files: frozenset[str], all_file
     uuid = next((name for name in names if re.fullmatch(UUID, name)), "")
     if is_slice(files):
         return GpuFacts(uuid, None, vendor, SLICE_TYPE)
-    indexes = (int(match[1]) for name in names if (match := re.fullmatch(r"(?:gpu)?([0-9]{1,6})", name)))
+    matches = (re.fullmatch(r"(?:gpu)?([0-9]{1,6})", name) for name in names)
+    indexes = (int(match[1]) for match in matches if match)
     return GpuFacts(driver.uuid or uuid, next(indexes, driver.index), vendor, driver.type)
 
 

@@ -30,7 +30,8 @@ def shared_devices(configured: Iterable[str] | None, user: HostUser, *, host_net
 def devices_at(path: Path, access: str = "rw") -> list[Device]:
     """Return the device at a path, or the devices in a directory."""
     paths = sorted(path.iterdir()) if path.is_dir() else [path]
-    return [device for file in paths if (device := device_file(str(file), access=access))]
+    devices = (device_file(str(file), access=access) for file in paths)
+    return [device for device in devices if device]
 
 
 def _accessible_devices(path: Path, user: HostUser) -> Iterator[Device]:

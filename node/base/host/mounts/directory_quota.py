@@ -15,7 +15,10 @@ from pathlib import Path
 
 from node.base.host.durable_file import closing_fd
 
-_SUBVOLUME_CREATE, _QGROUP_LIMIT, _GET_ATTRIBUTES, _SET_ATTRIBUTES = 0x5000940E, 0x8030942B, 0x801C581F, 0x401C5820
+_SUBVOLUME_CREATE = 0x5000940E
+_QGROUP_LIMIT = 0x8030942B
+_GET_ATTRIBUTES = 0x801C581F
+_SET_ATTRIBUTES = 0x401C5820
 """ioctl numbers from linux/btrfs.h and linux/fs.h."""
 _SUBVOLUME_INODE = 256
 _LIMIT_MAX_REFERENCED = 1

@@ -41,7 +41,8 @@ class HostMounts:
 
     def __init__(self, writable: Iterable[str], *, system: bool) -> None:
         self._types = mount_calls.mount_types()
-        wanted = [path for directory in writable if (path := directory.rstrip("/") or "/") not in PRIVATE_DIRECTORIES]
+        normalized = (directory.rstrip("/") or "/" for directory in writable)
+        wanted = [path for path in normalized if path not in PRIVATE_DIRECTORIES]
         top_level = [path for path in self._types if system and path.count("/") == 1]
         self.unavailable = remote_mounts.unavailable({*wanted, *top_level}, self._types)
         """The reason for each directory that the container does not get."""
@@ -70,7 +71,8 @@ class HostMounts:
                 continue
             if path not in self.unavailable and not mount_calls.is_cached(path):  # an automount may be in progress
                 self.unavailable |= remote_mounts.unavailable((path,), self._types)
-            self._attach_one(path, target, attach_tree, WRITABLE if remote_writable and kind != LXCFS else READ_ONLY)
+            attributes = WRITABLE if remote_writable and kind != LXCFS else READ_ONLY
+            self._attach_one(path, target, attach_tree, attributes)
         for path in sorted(set(self.writable.values())):
             self._attach_one(path, target, attach_tree, WRITABLE)
 

@@ -41,7 +41,11 @@ _RESOLVE_NO_SYMLINKS = 0x04
 _RESOLVE_BENEATH = 0x08
 _RESOLVE_CACHED = 0x20
 
-RDONLY, NOSUID, NODEV, IDMAP, NOSYMFOLLOW = 0x1, 0x2, 0x4, 0x100000, 0x200000
+RDONLY = 0x1
+NOSUID = 0x2
+NODEV = 0x4
+IDMAP = 0x100000
+NOSYMFOLLOW = 0x200000
 """Mount attributes for mount_setattr(2)."""
 
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
@@ -96,11 +100,11 @@ def attach(
     original, so unmounting the copy's submounts would unmount the host's. systemd makes every mount shared.
     """
     depth = _AT_EMPTY_PATH | (_AT_RECURSIVE if recursive else 0)
-    with closing_fd(
-        _checked("open", label, _OPEN_TREE, source, b"", depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC)
-    ) as tree:
+    open_flags = depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
+    with closing_fd(_checked("open", label, _OPEN_TREE, source, b"", open_flags)) as tree:
         flags = attributes | (IDMAP if namespace else 0)
-        packed = _mount_attr(flags, _MS_SLAVE if recursive and not attributes & RDONLY else _MS_PRIVATE, namespace)
+        propagation = _MS_SLAVE if recursive and not attributes & RDONLY else _MS_PRIVATE
+        packed = _mount_attr(flags, propagation, namespace)
         _checked("idmap", label, _MOUNT_SETATTR, tree, b"", depth, packed, 32)
         _checked("attach", label, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 

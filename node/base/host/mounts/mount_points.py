@@ -91,11 +91,18 @@ def _make(layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result 
             continue
         directory.mkdir()
         directory.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # override the umask
-        os.chown(directory, *((status.st_uid, status.st_gid) if status else (owner, owner)))
+        if status:
+            os.chown(directory, status.st_uid, status.st_gid)
+        else:
+            os.chown(directory, owner, owner)
 
 
 def _lstat_in_images(images: Sequence[Path], path: str) -> os.stat_result | None:
-    return next((status for image in images if (status := _lstat(image, path)) is not None), None)
+    for image in images:
+        status = _lstat(image, path)
+        if status is not None:
+            return status
+    return None
 
 
 def _lstat(root: Path, path: str) -> os.stat_result | None:

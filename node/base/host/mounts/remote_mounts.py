@@ -60,7 +60,8 @@ def unavailable(paths: Iterable[str], mounts: Mapping[str, str]) -> dict[str, st
     Local paths are not checked.
     """
     probes = {path: _probe(path) for path in paths if may_block(path, mounts)}
-    return {path: reason for path, probe in probes.items() if (reason := _failure(probe))}
+    reasons = {path: _failure(probe) for path, probe in probes.items()}
+    return {path: reason for path, reason in reasons.items() if reason}
 
 
 def _probe(path: str) -> _Probe:

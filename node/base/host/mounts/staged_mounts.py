@@ -30,7 +30,8 @@ from node.base.host.mounts.volumes import VolumeRoot, open_directory, open_file
 
 SCRATCH_OPTIONS = "loop,nosuid,nodev,noatime,noinit_itable"
 DU_UNITS = ("--block-size=1", "--inodes")
-INODE_BYTES, OVERHEAD_DIVISOR = 256, 40
+INODE_BYTES = 256
+OVERHEAD_DIVISOR = 40
 """The metadata of ext4 takes 256 bytes per file. With its reserved blocks, it also takes up to 1/40 of the data."""
 
 
@@ -154,12 +155,14 @@ class StagedMounts:
 
     def programs(self, container: str, directory: Path) -> Path:
         """Mount a directory read-only so that its programs can run, although Debian mounts /run with noexec."""
-        mount_calls.allow_execution(mount_point := self.read_only(container, directory))
+        mount_point = self.read_only(container, directory)
+        mount_calls.allow_execution(mount_point)
         return mount_point
 
     def executable(self, container: str, directory: Path) -> Path:
         """Mount a directory for writing so that its programs can run, even if its file system has noexec."""
-        mount_calls.allow_execution(mount_point := self.host_directory(container, str(directory)))
+        mount_point = self.host_directory(container, str(directory))
+        mount_calls.allow_execution(mount_point)
         return mount_point
 
     def host_files(

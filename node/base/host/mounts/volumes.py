@@ -89,7 +89,9 @@ class VolumeRoot(msgspec.Struct, frozen=True):
 
     def stored_ids(self, ids: tuple[int, int]) -> tuple[int, int]:
         """Return the (uid, gid), counted from `first_id`, under which a command with these ids stores its files."""
-        uid, gid = (owner_id if owner_id < IDS_MAX or self.stores_host_ids else LARGE_ID_ON_DISK for owner_id in ids)
+        if self.stores_host_ids:
+            return ids
+        uid, gid = (owner_id if owner_id < IDS_MAX else LARGE_ID_ON_DISK for owner_id in ids)
         return uid, gid
 
     def mapping(self, container: IdMapping, command_ids: tuple[int, int]) -> IdMapping:
@@ -181,8 +183,17 @@ def _read_root(name: str, text: str) -> VolumeRoot:
         )
     first_id, last_id = _read_ids(field, options.get("ids", f"0-{IDS_MAX - 1}"))
     owners = frozenset(_owners(options)) if "owners" in options else None
-    allowed = ("rw" in options, "create" in options, "by-owner" in options)
-    return VolumeRoot(name, Path(path), *allowed, owners, first_id, last_id, int(owner_at))
+    return VolumeRoot(
+        name=name,
+        path=Path(path),
+        writable="rw" in options,
+        create="create" in options,
+        by_owner="by-owner" in options,
+        owners=owners,
+        first_id=first_id,
+        last_id=last_id,
+        owner_at=int(owner_at),
+    )
 
 
 def _owners(options: Mapping[str, str]) -> list[str]:

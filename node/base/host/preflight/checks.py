@@ -220,9 +220,9 @@ def _control_groups(host: HostView) -> Iterator[Finding]:
     for name in (*CONTROLLERS, *MORE_CONTROLLERS):
         present = name in controllers
         severity = Severity.ERROR if name in CONTROLLERS else Severity.NOTE
-        meaning = "limits of this kind cannot be enforced" + (
-            "" if name in CONTROLLERS else ", so jobs that request them are rejected"
-        )
+        meaning = "limits of this kind cannot be enforced"
+        if name not in CONTROLLERS:
+            meaning += ", so jobs that request them are rejected"
         yield finding(
             name=f"cgroup {name}",
             state=_presence(present),
@@ -317,15 +317,16 @@ def _sub_ids(host: HostView) -> Finding:
 
     Root needs no subordinate ids, because the agent writes the id maps itself.
     """
-    overlapping = [
-        fields[0]
-        for path in ("/etc/subuid", "/etc/subgid")
-        for line in (host.text(path) or "").splitlines()
-        if len(fields := line.split(":")) == 3
-        and fields[0] not in ("root", "0")
-        and _overlaps(host, fields[1], fields[2])
-    ]
-    names = ", ".join(sorted(set(overlapping)))
+    overlapping = set()
+    for path in ("/etc/subuid", "/etc/subgid"):
+        for line in (host.text(path) or "").splitlines():
+            fields = line.split(":")
+            if len(fields) != 3:
+                continue
+            user, first_id, count = fields
+            if user not in ("root", "0") and _overlaps(host, first_id, count):
+                overlapping.add(user)
+    names = ", ".join(sorted(overlapping))
     meaning = f"{names} can use the ids of containers, and so access their files and processes"
     fix = (
         "before the first job, set runtime.first_user_id above those ranges (such as 1900000000), or edit /etc/subuid "

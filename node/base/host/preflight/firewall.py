@@ -152,25 +152,33 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
     if chain.startswith("inet firewalld "):
         family = "ipv6" if ":" in host.nodes_network else "ipv4"
         rule = f'rule family="{family}" source address="{host.nodes_network}" accept'
-        yield f"firewall-cmd --permanent --add-rich-rule='{rule}'" if nodes else _firewalld_zone_command(bridge)
+        if nodes:
+            yield f"firewall-cmd --permanent --add-rich-rule='{rule}'"
+        else:
+            yield _firewalld_zone_command(bridge)
         yield "firewall-cmd --reload"
     elif chain.startswith("ip filter ") and _has_ufw(host):
         allow = {"input": f"in on {bridge}", "nodes": f"from {host.nodes_network}"}
         matches = [allow[traffic]] if traffic in allow else [f"in on {bridge}", f"out on {bridge}"]
-        yield from (f"ufw {'route ' * (traffic == 'forward')}allow {match}" for match in matches)
+        command = "ufw route allow" if traffic == "forward" else "ufw allow"
+        yield from (f"{command} {match}" for match in matches)
     elif chain.startswith(_LEGACY):
         if nodes:
             matches = [f"-s {host.nodes_network}"]
+        elif traffic == "forward":
+            matches = [f"-i {bridge}", f"-o {bridge}"]
         else:
-            matches = [f"-i {bridge}", f"-o {bridge}"][: 1 + (traffic == "forward")]
+            matches = [f"-i {bridge}"]
         yield from (f"{_LEGACY} -I {chain.split()[1]} {match} -j ACCEPT" for match in matches)
     else:
         family = "ip6" if ":" in host.nodes_network else "ip"
         if nodes:
             matches = [f"{family} saddr {host.nodes_network}"]
-        else:
+        elif traffic == "forward":
             matches = [f"iifname {bridge}", f"oifname {bridge}"]
-        yield from (f"nft insert rule {chain} {match} accept" for match in matches[: 1 + (traffic == "forward")])
+        else:
+            matches = [f"iifname {bridge}"]
+        yield from (f"nft insert rule {chain} {match} accept" for match in matches)
 
 
 def _firewalld_zone_command(bridge: str) -> str:
@@ -222,7 +230,8 @@ def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
     if closed.chain.startswith(_LEGACY):
         # The rule for the bridge may be in a separate chain that this chain jumps to.
         to_host = rf"^-A INPUT .*-i {bridge} |-i {bridge} .*--dport 53 "
-        return re.search(to_host if closed.hook == "input" else f"-o {bridge} ", closed.rules, re.MULTILINE) is not None
+        pattern = to_host if closed.hook == "input" else f"-o {bridge} "
+        return re.search(pattern, closed.rules, re.MULTILINE) is not None
     if closed.hook == "forward" and "firewalld" not in closed.chain:
         return f'oifname "{bridge}"' in closed.rules or _DOCKER_CHAIN in closed.rules
     return f'iifname "{bridge}"' in closed.rules

@@ -28,7 +28,8 @@ from scheduler.model.task import AllocationId
 
 POLL_INTERVAL_S = 0.05
 IDLE_S = 1.0
-FASTEST_BYTES, FASTEST_FILES = 4 << 30, 200_000
+FASTEST_BYTES = 4 << 30
+FASTEST_FILES = 200_000
 """The assumed maximum number of bytes and files that a task can write per second."""
 PAUSE_FACTOR = 10
 """The pause after a measurement, as a multiple of the measurement's duration."""

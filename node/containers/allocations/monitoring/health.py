@@ -39,7 +39,9 @@ def supported_checks(features: frozenset[Feature], *, addressed: bool) -> str:
     `addressed` is whether containers have addresses.
     """
     kinds = ["command", "image"] if "enter" in features else []
-    return ",".join([*kinds, *(["tcp"] if addressed or "network" not in features else [])])
+    if addressed or "network" not in features:
+        kinds.append("tcp")
+    return ",".join(kinds)
 
 
 class HealthChecker:

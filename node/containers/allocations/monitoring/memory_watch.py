@@ -24,7 +24,8 @@ from scheduler.model.actions import CapMemory, SetCpuWeight, SwapOut
 from scheduler.model.events import Event, MemoryMeasured
 from scheduler.model.task import AllocationId
 
-POLL_INTERVAL_S, IDLE_S = 0.05, 1.0
+IDLE_S = 1.0
+POLL_INTERVAL_S = 0.05
 """Polling is frequent because v1 cannot throttle a task.
 
 A fast-growing task must get a higher cap in time, or it is killed although memory is free.
@@ -81,7 +82,8 @@ class MemoryWatch:
                 self._start_capping(id_)
             while True:
                 is_limited = is_limited or self._limit_total()
-                self._poll_started_s, ids = time.thread_time(), guarded()
+                self._poll_started_s = time.thread_time()
+                ids = guarded()
                 try:
                     if ids and (event := await self._poll(ids)) is not None:
                         post(event)
@@ -182,14 +184,11 @@ class MemoryWatch:
     async def _poll(self, ids: Sequence[AllocationId]) -> MemoryMeasured | None:
         free = min(self._total_bytes - self._throttler.used_bytes(), self._available_bytes())
         now = trio.current_time()
-        if self._last_report is not None and self._last_report[2] == ids:
-            reported_s, before, _ = self._last_report
+        if self._last_report is not None:
+            reported_s, reported_free, reported_ids = self._last_report
             is_low = free < self._total_bytes * FREE_MEMORY_MIN
-            if (
-                not is_low
-                and now - reported_s < REPORT_INTERVAL_S
-                and abs(free - before) < before // (CHANGE_DIVISOR * len(ids))
-            ):
+            is_recent = now - reported_s < REPORT_INTERVAL_S and reported_ids == ids
+            if is_recent and not is_low and abs(free - reported_free) < reported_free // (CHANGE_DIVISOR * len(ids)):
                 return None
         self._last_report = now, free, ids
         tasks = []

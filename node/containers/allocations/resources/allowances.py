@@ -58,23 +58,27 @@ class Allowances(msgspec.Struct, frozen=True):
         requested = allocation.spec.files
         owner = allocation.owner
         writes_to_node = not requested.root_volume or requested.has_work_directory  # a volume has its own quota
+        volumes = []
+        for volume in requested.volumes:
+            writable = not volume.read_only
+            target = ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target
+            mount = VolumeMount(
+                root=self._root(volume.name, owner, writable),
+                owner=owner,
+                folder=volume.folder,
+                target=target,
+                writable=writable,
+                is_file=volume.target in requested.volume_files,
+            )
+            volumes.append(mount)
+        root_bytes = requested.root_bytes or self.root_bytes
         return FileMounts(
-            volumes=tuple(
-                VolumeMount(
-                    root=self._root(volume.name, owner, not volume.read_only),
-                    owner=owner,
-                    folder=volume.folder,
-                    target=ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target,
-                    writable=not volume.read_only,
-                    is_file=volume.target in requested.volume_files,
-                )
-                for volume in requested.volumes
-            ),
+            volumes=tuple(volumes),
             tmpfs=requested.tmpfs,
             scratch=requested.scratch,
             secrets=secrets,
             read_only_root=requested.read_only_root,
-            root_bytes=(requested.root_bytes or self.root_bytes) if writes_to_node else 0,
+            root_bytes=root_bytes if writes_to_node else 0,
             shm_bytes=requested.shm_bytes,
         )
 
@@ -122,7 +126,8 @@ class Allowances(msgspec.Struct, frozen=True):
             "security": _security_abilities(features),
             PROCESSES: iter(("stdin", "terminal", *features & {"groups", "sysctls", "systemd"})),
         }
-        return {label: text for label, names in supported.items() if (text := ",".join(sorted(names)))}
+        labels = {label: ",".join(sorted(names)) for label, names in supported.items()}
+        return {label: text for label, text in labels.items() if text}
 
     def without_unmappable_volumes(self) -> Allowances:
         """Omit the volumes that containers cannot mount here, so that their jobs go to other nodes."""

@@ -83,7 +83,9 @@ class DeviceGrants:
 
     async def assign(self, container: str, request: Resources, *, all_gpus: bool) -> Instances:
         """Assign devices to a container, or return those that it already has. Raises HostError on failure."""
-        requested = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
+        requested = dict(request.extra)
+        if all_gpus:
+            requested[GPU] = len(self._pool.instances.get(GPU, ()))
         if not any(requested.get(name) for name in self._pool.instances):
             return {}
         async with self._lock:

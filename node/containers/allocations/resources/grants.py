@@ -76,9 +76,10 @@ class Grants(msgspec.Struct, frozen=True):
         directory = None
         if secrets:
             contents = {secret.name: self.secrets.decrypt(allocation.owner, secret) for secret in secrets}
-            readers = {
-                secret.name: spec.command_ids[0] if secret.user_id is None else secret.user_id for secret in secrets
-            }
+            command_uid, _ = spec.command_ids
+            readers = {}
+            for secret in secrets:
+                readers[secret.name] = command_uid if secret.user_id is None else secret.user_id
             owners = {name: spec.ids.host_user(user) for name, user in readers.items()}
             self.files.discard(spec.name)  # left by an agent that exited during this setup
             groups = {
@@ -104,10 +105,11 @@ class Grants(msgspec.Struct, frozen=True):
         self, spec: ContainerSpec, owner: str, configs: tuple[Config, ...]
     ) -> tuple[HostFile, ...]:
         """Write the configs to their own directory, each named by its index in the list."""
-        contents = {
-            str(index): config.content or self.secrets.decrypt(owner, config) for index, config in enumerate(configs)
-        }
-        modes = {str(index): 0o555 if config.executable else 0o444 for index, config in enumerate(configs)}
+        contents = {}
+        modes = {}
+        for index, config in enumerate(configs):
+            contents[str(index)] = config.content or self.secrets.decrypt(owner, config)
+            modes[str(index)] = 0o555 if config.executable else 0o444
         owners = dict.fromkeys(contents, spec.ids.host_user(0))
         name = f"{spec.name}{CONFIGS_SUFFIX}"
         self.files.discard(name)

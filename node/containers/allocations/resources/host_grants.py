@@ -88,18 +88,18 @@ class HostGrants(msgspec.Struct, frozen=True):
         writable = self.settings.writable
         if devices := shared_devices(self.settings.devices, user, host_network=network):
             self.allow_devices([device.rule for device in devices])
+        default_hostname = self.node if system else spec.hostname
+        directories = HOME_DIRECTORIES if writable is None else writable
         return replace(
             spec,
             env=self._environment(spec, allocation),
             user=(0, 0),  # the session's user replaces the image's
             groups=(),
-            hostname=allocation.spec.networking.hostname or (self.node if system else spec.hostname),
+            hostname=allocation.spec.networking.hostname or default_hostname,
             host_network=network,
             script=text,
             workdir=script.directory or user.home,
-            host_folders=HostFolders(
-                system, HOME_DIRECTORIES if writable is None else writable, self.agent, remote_writable=writable is None
-            ),
+            host_folders=HostFolders(system, directories, self.agent, remote_writable=writable is None),
             session=self.session(allocation),
             tmpfs_bytes=0,
             limits=replace(spec.limits, devices=devices),

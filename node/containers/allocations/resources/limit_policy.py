@@ -142,7 +142,10 @@ def read_policy(settings: Settings, data_directory: Path) -> LimitPolicy:
     maxima = {"swap": settings.swap_bytes_max, CORE: max(map(max, cores.values())), MEMORY_NODE: max(cores)}
     space = os.statvfs(data_directory)
     maxima[DISK] = space.f_blocks * space.f_frsize
-    maxima |= {rlimit_maximum(name): value for name in RLIMITS if (value := _maximum(settings, name)) != UNLIMITED}
+    for name in RLIMITS:
+        maximum = _maximum(settings, name)
+        if maximum != UNLIMITED:
+            maxima[rlimit_maximum(name)] = maximum
     return LimitPolicy(
         disks=dict(_disks(settings, data_directory)),
         devices=dict(_devices(settings)),

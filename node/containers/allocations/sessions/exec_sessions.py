@@ -40,7 +40,8 @@ SESSIONS_MAX = 256
 PER_USER_MAX = 64
 INPUT_BYTES_MAX = 1 << 20
 IDLE_S_MAX = 86_400
-THAW_WAIT_S, THAW_POLL_S = 5.0, 0.1
+THAW_WAIT_S = 5.0
+THAW_POLL_S = 0.1
 """A backup freezes a container briefly. The wait is below the timeout of a forwarded request."""
 REAP_INTERVAL_S = 5.0
 USER_LENGTH_MAX = 100
@@ -98,8 +99,8 @@ class ExecSessions:
             if token in self._sessions:
                 continue
             try:
-                _, about, _ = await self._holders.request(token, METADATA)
-                self._sessions[token] = ExecSession.from_metadata(about.decode(), trio.current_time())
+                _, metadata, _ = await self._holders.request(token, METADATA)
+                self._sessions[token] = ExecSession.from_metadata(metadata.decode(), trio.current_time())
             except (NotFound, ValueError):
                 self._holders.remove_socket(token)
 

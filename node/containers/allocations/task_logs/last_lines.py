@@ -26,7 +26,8 @@ def last_lines(read: ReadLog, name: str) -> str:
     """
     errors = _tail(read, name, "stderr", LINES_MAX)
     remaining = LINES_MAX - len(errors)
-    return "\n".join([*(_tail(read, name, "stdout", remaining) if remaining else ()), *errors])
+    output = _tail(read, name, "stdout", remaining) if remaining else ()
+    return "\n".join([*output, *errors])
 
 
 def with_last_lines(failure: Result, lines: str) -> Result:

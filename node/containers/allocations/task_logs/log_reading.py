@@ -28,7 +28,8 @@ from scheduler.model.task import AllocationId
 log = logs.get("allocations")
 
 POLL_S = 0.1
-OWNER_WAIT_S, OTHER_READER_WAIT_S = 60.0, 10.0
+OWNER_WAIT_S = 60.0
+OTHER_READER_WAIT_S = 10.0
 """How long a command waits for a reader that has stopped polling."""
 READERS_MAX = 16
 
@@ -148,7 +149,8 @@ class LogReader:
             return None
         readers = self._readers.setdefault((id, stream), _Readers())
         now_s = trio.current_time()
-        reader = readers.register(offset, now_s, OWNER_WAIT_S if spec.attached else OTHER_READER_WAIT_S)
+        wait_s = OWNER_WAIT_S if spec.attached else OTHER_READER_WAIT_S
+        reader = readers.register(offset, now_s, wait_s)
         try:
             self._runtime.output.await_reader(str(id), stream, readers.min_confirmed, readers.until_s - now_s)
         except UnknownContainerError:

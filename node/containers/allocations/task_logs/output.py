@@ -32,7 +32,8 @@ from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import JobStep
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId
 
-SPARED_BYTES, SPARED_COUNT = 16 << 20, 256
+SPARED_BYTES = 16 << 20
+SPARED_COUNT = 256
 """The newest output that survives a full disk. Deleting it would gain little, and clients may still be reading it."""
 _UNFINISHED = ".new"
 _encode_steps = msgspec.msgpack.Encoder().encode
@@ -181,7 +182,8 @@ class OutputStore:
 
 
 def _size(entry: Path) -> int:
-    return sum(path.stat().st_size for path in (entry.iterdir() if entry.is_dir() else (entry,)))
+    files = entry.iterdir() if entry.is_dir() else (entry,)
+    return sum(path.stat().st_size for path in files)
 
 
 def _remove(entry: Path) -> None:

@@ -29,10 +29,11 @@ LXC splits overlay paths at colons and mount entries at spaces, and has no quoti
 
 
 def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
+    mount_config = rootfs_config if spec.login is None else login_mounts
     lines = [
         *_identity(spec, host),
         *systemd.lines(spec, paths, host),
-        *(rootfs_config if spec.login is None else login_mounts).lines(spec, paths),
+        *mount_config.lines(spec, paths),
         *_ready_hook(paths),
         *network.lines(spec.network, paths.cgroup, paths.network_up, paths.network_of, host=spec.host_network),
         *_sysctls(spec),
@@ -40,8 +41,9 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
         *limits.lines(spec, paths.devices, host),
         *security.lines(spec, paths, host),
         *_environment(spec),
-        *(_reuse_lines(spec) if spec.name.startswith(WARM_PREFIX) else ()),
     ]
+    if spec.name.startswith(WARM_PREFIX):
+        lines += _reuse_lines(spec)
     return "".join(map(_format_line, lines))
 
 

@@ -19,7 +19,9 @@ from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 from node.images.archive import platforms
 from node.images.stack import locate
 
-NOT_EXECUTED, NOT_EXECUTABLE, NOT_FOUND = 255, 126, 127
+NOT_EXECUTED = 255
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
 """LXC's init exits with NOT_EXECUTED if it cannot execute the command, although a command can also exit with that code.
 
 The other two are a shell's exit codes.
@@ -53,7 +55,7 @@ def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
             lines = file.read(LOG_BYTES_MAX).splitlines()
     except OSError:
         return ""
-    errors = [match.group(1) for line in lines if (match := ERROR_LINE.match(line))]
+    errors = [match.group(1) for match in map(ERROR_LINE.match, lines) if match]
     for code, setting in enumerate(sysctls, FIRST_SYSCTL):
         if f"Script exited with status {code}" in errors:
             return (
@@ -78,9 +80,8 @@ def explain_exec_failure(spec: ContainerSpec | None, exit_: Exit) -> Exit:
     else:
         candidates = [f"{path_entry}/{command}" for path_entry in path.split(":")]
     roots = (spec.rootfs, *spec.bases)
-    files = [
-        file for path_entry in candidates if (file := locate(roots, os.path.join(spec.workdir, path_entry))) is not None
-    ]
+    located = (locate(roots, os.path.join(spec.workdir, candidate)) for candidate in candidates)
+    files = [file for file in located if file is not None]
     if not files:
         return replace(exit_, exit_code=NOT_FOUND, error=f"command {command} was not found in the image")
     reasons = [_not_executable_reason(roots, file) for file in files]
@@ -128,7 +129,8 @@ def elf_loader(head: bytes) -> str:
     """Return an ELF program's dynamic loader, or "" if `head` does not name one."""
     if not head.startswith(_ELF64) or len(head) < 64:
         return ""
-    table, size, count = struct.unpack_from("<Q", head, 32)[0], *struct.unpack_from("<HH", head, 54)
+    (table,) = struct.unpack_from("<Q", head, 32)
+    size, count = struct.unpack_from("<HH", head, 54)
     for start in range(table, min(table + size * count, len(head) - 55), size or HEAD_BYTES):
         kind, _, offset, _, _, length = struct.unpack_from("<IIQQQQ", head, start)
         if kind == _PT_INTERP and length <= INTERPRETER_BYTES_MAX:

@@ -348,19 +348,22 @@ class ContainerFilesystems:
     def _base_paths(self, spec: ContainerSpec, lowers: tuple[Path, ...], joins: bool) -> LxcPaths:
         shared = self._shared
         masked_files, masked_directories = self._masked.files_and_directories(spec.privileges.masked_paths)
+        overlay_options = self._root_options if spec.user_base else ""
+        own_limits = () if joins else tuple(self._cgroups.inner_writes(spec.name, group_limits(spec)))
+        program = shared.launcher if groups_prefix(spec) or spec.argv[0] == PROGRAM else None
         return LxcPaths(
             masked_files=masked_files,
             masked_directories=masked_directories,
             lowers=lowers,
             delta=self._delta(spec),
-            overlay_options=self._root_options if spec.user_base else "",
+            overlay_options=overlay_options,
             ready=self._root.joinpath(spec.name, "ready"),
             devices=self._root.joinpath(spec.name, "devices"),
             seccomp=shared.filter_for(spec),
             joins=joins,
-            own_limits=() if joins else tuple(self._cgroups.inner_writes(spec.name, group_limits(spec))),
+            own_limits=own_limits,
             group_points=shared.group_points,
-            program=shared.launcher if groups_prefix(spec) or spec.argv[0] == PROGRAM else None,
+            program=program,
             own_groups=tuple(self._cgroups.container_mounts(spec.name, CONTAINER_GROUP, unified=spec.systemd)),
             cgroup=f"{self._cgroups.root}/{spec.name}",
             cgroup_pivot=f"{self._cgroups.root}/{PIVOT}",
@@ -392,7 +395,8 @@ def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[
     """
     if spec.rootfs is None or not requested.remote_writable:
         return requested.writable
-    used = (path if path == spec.workdir else os.path.dirname(path) for path in _known_paths(spec) if path)
+    known = filter(None, _known_paths(spec))
+    used = (path if path == spec.workdir else os.path.dirname(path) for path in known)
     covered = tuple(f"{directory}/" for directory in requested.writable)
     missing = (directory for directory in used if not merged_directories((spec.rootfs, *spec.bases), directory))
     return (

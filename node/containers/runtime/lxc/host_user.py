@@ -58,7 +58,9 @@ def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[
     directory.mkdir(mode=0o755)
     directory.chmod(0o755)
     mounts = []
-    overrides = etc_overrides(spec) | (name_service.host_passwd(spec.session) if spec.session is not None else {})
+    overrides = etc_overrides(spec)
+    if spec.session is not None:
+        overrides |= name_service.host_passwd(spec.session)
     for name, text in {**_files_linked_into_run(), **overrides}.items():
         target = f"/etc/{name}"
         with suppress(OSError):
@@ -77,7 +79,9 @@ def etc_overrides(spec: ContainerSpec) -> dict[str, str]:
     overrides = {} if spec.host_network else etc_files(spec)
     if "hosts" in overrides:
         overrides["hosts"] += _other_hosts(spec)
-    return overrides | (_profile() if spec.host_folders is not None and spec.host_folders.agent else {})
+    if spec.host_folders is not None and spec.host_folders.agent:
+        overrides |= _profile()
+    return overrides
 
 
 def _profile() -> dict[str, str]:

@@ -50,7 +50,8 @@ class _Entry(NamedTuple):
 
 def add_libraries(delta: Path, images: tuple[Path, ...], files: Iterable[HostFile], owner: int) -> None:
     """Write the images' cache to the layer `delta`, with the libraries among `files`. Raises OSError on failure."""
-    libraries = [(file.target, flags) for file in files if is_library(file.target) and (flags := _flags(file.path))]
+    candidates = ((file.target, _flags(file.path)) for file in files if is_library(file.target))
+    libraries = [(target, flags) for target, flags in candidates if flags]
     if not libraries:
         return
     try:

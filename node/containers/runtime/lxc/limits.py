@@ -70,7 +70,10 @@ def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
 
 def device_rules(spec: ContainerSpec) -> list[str]:
     """Return the cgroup rules for the devices that a container has in addition to the default ones."""
-    return [*(device.rule for device in spec.limits.devices), *(spec.login.device_rules if spec.login else ())]
+    rules = [device.rule for device in spec.limits.devices]
+    if spec.login:
+        rules += spec.login.device_rules
+    return rules
 
 
 def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base: int) -> None:

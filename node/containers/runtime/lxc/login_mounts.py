@@ -41,18 +41,23 @@ def make_directories(delta: Path, session: Session, *, host_network: bool) -> No
     for path in (*private, _DATA, _MODULES):
         host_user.make_directory(delta / path[1:], 0o755, 0)
     host_user.make_directory(delta / TEMPORARY[1:], 0o1777, 0)
-    host_user.make_directory(runtime := delta / SESSIONS[1:] / str(session.uid), 0o700, 0)
+    runtime = delta / SESSIONS[1:] / str(session.uid)
+    host_user.make_directory(runtime, 0o700, 0)
     os.chown(runtime, session.uid, session.gid)
-    hidden = {*private, *(() if host_network else (name_service.NSCD,))}
-    for name in (name for name in os.listdir(RUN) if f"{RUN}/{name}" not in hidden):
-        os.symlink(f"{HOST_RUN}/{name}", delta / RUN[1:] / name)
+    hidden = set(private)
+    if not host_network:
+        hidden.add(name_service.NSCD)
+    for name in os.listdir(RUN):
+        if f"{RUN}/{name}" not in hidden:
+            os.symlink(f"{HOST_RUN}/{name}", delta / RUN[1:] / name)
 
 
 def etc_mounts(directory: Path, spec: ContainerSpec) -> Iterator[tuple[Path, str]]:
     """Write the files that replace those in the host's /etc, and yield each with its target."""
     host_user.make_directory(directory, 0o755, 0)
     for name, text in host_user.etc_overrides(spec).items():
-        if os.path.exists(target := os.path.realpath(f"/etc/{name}")):
+        target = os.path.realpath(f"/etc/{name}")
+        if os.path.exists(target):
             host_user.write_file(directory / name, text.encode(errors="surrogateescape"), 0o644, 0)
             yield directory / name, target
 

@@ -22,7 +22,8 @@ class CgroupMeter(Meter):
 
     def total(self) -> TotalUsage:
         """Read the root group, which includes the shortest tasks. The cost does not depend on their number."""
-        return TotalUsage(self._pool.used_bytes() if self._pool else 0, self._cgroups.counters.cpu_ns(""))
+        memory_bytes = self._pool.used_bytes() if self._pool else 0
+        return TotalUsage(memory_bytes, self._cgroups.counters.cpu_ns(""))
 
     async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
         amounts = await super().disk_usage(files=files)

@@ -19,7 +19,8 @@ from node.images.stack import merged_directories, real_path
 
 SHM_BYTES = 64 << 20
 """The size of /dev/shm for containers without a memory limit."""
-SHARED_MEMORY, TEMPORARY = "/dev/shm", "/tmp"  # noqa: S108
+SHARED_MEMORY = "/dev/shm"  # noqa: S108
+TEMPORARY = "/tmp"  # noqa: S108
 KERNEL_MOUNTS = ("/dev", "/proc", "/sys")
 
 

@@ -29,7 +29,9 @@ def socket_directories(*, host_network: bool) -> list[str]:
 
     nscd also resolves host names, and would bypass the hosts file and the DNS server of a job with its own network.
     """
-    directories = (*SOCKET_DIRECTORIES, *((NSCD,) if host_network else ()))
+    directories = list(SOCKET_DIRECTORIES)
+    if host_network:
+        directories.append(NSCD)
     return [directory for directory in directories if os.path.isdir(directory) and not os.path.islink(directory)]
 
 

@@ -78,7 +78,9 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     hostname = spec.hostname or spec.name.replace(".", "-")
     network = spec.network
     if network:
-        addresses = [network.address, *([network.address6] if network.address6 else [])]
+        addresses = [network.address]
+        if network.address6:
+            addresses.append(network.address6)
     else:
         addresses = ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)

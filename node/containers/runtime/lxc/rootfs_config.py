@@ -23,21 +23,38 @@ def staged_targets(spec: ContainerSpec) -> list[str]:
     targets = [mount.target for mount in files.volume_directories]
     if files.scratch:
         targets.append(files.scratch.target)
-    return targets + ([SECRETS_TARGET] if files.secrets else [])
+    if files.secrets:
+        targets.append(SECRETS_TARGET)
+    return targets
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
+    """Yield the keys for the root file system, and then for the mounts in the order in which LXC makes them."""
+    yield from _root_lines(spec, paths)
+    yield from _mount_lines(spec, paths)
+
+
+def _root_lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     # With a root volume, the files that the node generates form a lower layer, so the node never writes to the volume.
     if paths.upper is None:
         layers = (*paths.lowers, paths.delta)
     else:
         layers = (paths.delta, *paths.lowers, paths.upper)
-    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, layers))}"
-    if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", paths.overlay_options))):
-        yield "lxc.rootfs.options", options
+    yield "lxc.rootfs.path", "overlay:" + ":".join(map(str, layers))
+    options = []
+    if spec.files.read_only_root:
+        options.append("ro")
+    if paths.overlay_options:
+        options.append(paths.overlay_options)
+    if options:
+        yield "lxc.rootfs.options", ",".join(options)
+
+
+def _mount_lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     # The kernel refuses to mount /sys for a network that another user namespace owns. With the host's network, /sys is
     # therefore bind-mounted as a host directory.
-    yield "lxc.mount.auto", "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
+    automatic_mounts = "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
+    yield "lxc.mount.auto", automatic_mounts
     for source, target in paths.host_folders:
         yield mount_entry(source, target, "none", "rbind")
     yield from control_groups(paths, writable=spec.systemd)
@@ -59,7 +76,8 @@ def control_groups(paths: LxcPaths, *, writable: bool, target: str = CGROUPS) ->
 
     The `cgroup` option of lxc.mount.auto is not used, because it needs twice as many mounts on v1.
     """
-    options = f"bind,{'rw' if writable else 'ro'},nosuid,nodev,noexec"
+    access = "rw" if writable else "ro"
+    options = f"bind,{access},nosuid,nodev,noexec"
     if any(name for _, name in paths.own_groups):
         yield mount_entry(paths.group_points, target, "none", options)
     for group, name in paths.own_groups:
@@ -67,7 +85,10 @@ def control_groups(paths: LxcPaths, *, writable: bool, target: str = CGROUPS) ->
 
 
 def _entry(source: Path | str, target: str, kind: str, options: str) -> Line:
-    return mount_entry(source, target, kind, f"{options},create=dir" if target.startswith("/dev/") else options)
+    """Like `mount_entry`, but let LXC create a mount point below /dev."""
+    if target.startswith("/dev/"):
+        options += ",create=dir"
+    return mount_entry(source, target, kind, options)
 
 
 def mount_entry(source: Path | str, target: str, kind: str, options: str) -> Line:

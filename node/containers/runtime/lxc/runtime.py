@@ -27,9 +27,7 @@ from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
 from node.base.host.process_tree import find_init_process, reap
 from node.containers.runtime import supervisor
-from node.containers.runtime.directives import (
-    POLL_INTERVAL_S,
-)
+from node.containers.runtime.directives import POLL_INTERVAL_S
 from node.containers.runtime.directory import ContainerDirectory, all_directories
 from node.containers.runtime.directory_pool import is_untouched
 from node.containers.runtime.errors import SpecError, StartError
@@ -131,16 +129,16 @@ class LxcRuntime(Runtime):
         Each agent would treat the other's containers as leftovers and kill them.
         """
         unknown = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
-        if unknown:
-            for lock in LXC_LOCKS.rglob(".*"):
-                name = lock.name[1:]
-                directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
-                if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
-                    raise CgroupError(
-                        f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "
-                        f"{directory}. "
-                        "Set runtime.cgroup_root to a different name"
-                    )
+        if not unknown:
+            return
+        for lock in LXC_LOCKS.rglob(".*"):
+            name = lock.name.removeprefix(".")
+            directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
+            if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
+                raise CgroupError(
+                    f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "
+                    f"{directory}. Set runtime.cgroup_root to a different name"
+                )
 
     @property
     def name(self) -> str:
@@ -148,11 +146,15 @@ class LxcRuntime(Runtime):
 
     @property
     def features(self) -> frozenset[Feature]:
-        has_launcher = self._files.launcher is not None and mount_calls.has_mount_setattr()
-        missing = set() if has_launcher else {"session", "host_folders"}
-        missing |= set() if self._files.can_set_groups else {"groups", "reuse"}
-        missing |= set() if self._joiner.has_library and self._cgroups.layout.unified else {"systemd"}
-        missing |= set() if self._filesystems.has_idmapped_layers else {"root_volume"}
+        missing: set[str] = set()
+        if self._files.launcher is None or not mount_calls.has_mount_setattr():
+            missing |= {"session", "host_folders"}
+        if not self._files.can_set_groups:
+            missing |= {"groups", "reuse"}
+        if not self._joiner.has_library or not self._cgroups.layout.unified:
+            missing.add("systemd")
+        if not self._filesystems.has_idmapped_layers:
+            missing.add("root_volume")
         return FEATURES - missing
 
     @property
@@ -175,7 +177,8 @@ class LxcRuntime(Runtime):
 
     def _is_prewarmed(self) -> bool:
         """Return whether other containers have just joined cgroups, so that this container needs no prewarming."""
-        previous_s, self._moved_s = self._moved_s, time.monotonic()
+        previous_s = self._moved_s
+        self._moved_s = time.monotonic()
         return bool(self._prewarm_pids) or self._moved_s - previous_s < STAYS_WARM_S
 
     def _reserve(self, spec: ContainerSpec) -> int:
@@ -190,11 +193,14 @@ class LxcRuntime(Runtime):
         self._cgroups.create(spec.name, group_limits(spec), device_rules(spec))
 
     async def prepare(self, spec: ContainerSpec) -> None:
-        if not spec.reuse or not await self._warm.enter(spec):
-            if self._joiner.creates_groups(spec) and self._filesystems.is_lightweight(spec):
-                self._lightweight.add(spec.name)
-            await super().prepare(spec)
+        if spec.reuse and await self._warm.enter(spec):
+            await self._prepare_in_warm_container(spec)
             return
+        if self._joiner.creates_groups(spec) and self._filesystems.is_lightweight(spec):
+            self._lightweight.add(spec.name)
+        await super().prepare(spec)
+
+    async def _prepare_in_warm_container(self, spec: ContainerSpec) -> None:
         try:
             await super().prepare(replace(spec, within=self._warm.container_of(spec.name)))
         except BaseException:
@@ -225,8 +231,11 @@ class LxcRuntime(Runtime):
 
     def _needs_little_cleanup(self, name: str) -> bool:
         """Return whether a container has no cgroups or interfaces left and did not write to its layer."""
-        gone = not self._cgroups.exists(name) and not has_interface(host_end(f"{self._cgroups.root}/{name}"))
-        return gone and is_untouched(self._root / name)
+        if self._cgroups.exists(name):
+            return False
+        if has_interface(host_end(f"{self._cgroups.root}/{name}")):
+            return False
+        return is_untouched(self._root / name)
 
     async def recover(self) -> list[RecoveredContainer]:
         containers = await self._warm.recover(await super().recover())
@@ -261,7 +270,8 @@ class LxcRuntime(Runtime):
         make_nodes(spec.name, spec.limits.devices, paths.devices, spec.user_base)
         with suppress(FileExistsError):  # left by the directory's previous container
             os.mkfifo(paths.ready, 0o600)
-        directory.write_in_place("config", config.text(with_groups_launcher(spec), paths, self._host).encode())
+        config_text = config.text(with_groups_launcher(spec), paths, self._host)
+        directory.write_in_place("config", config_text.encode())
         directory.write_directives(self.launches.directives(spec))
 
     def template_unsupported_reason(self, spec: ContainerSpec) -> str:
@@ -299,7 +309,8 @@ class LxcRuntime(Runtime):
         if exit_.started_unix_s is not None or exit_.error is None:
             return exit_
         spec = directory.spec()
-        reason = exec_failure.start_error(directory.path / "lxc.log", spec.sysctls if spec is not None else ())
+        sysctls = spec.sysctls if spec is not None else ()
+        reason = exec_failure.start_error(directory.path / "lxc.log", sysctls)
         if not reason:
             return exit_
         return replace(exit_, error=f"{exit_.error}: {reason}")
@@ -333,11 +344,11 @@ class LxcRuntime(Runtime):
     def _recover(self) -> list[RecoveredContainer]:
         self.access.kill_orphans()
         containers = super()._recover()
-        for spec in filter(None, (container.spec for container in containers)):
-            self._shared_networks.register(spec)
-        leftovers = (
-            self._cgroups.names() | self._filesystems.names() | {entry.name[1:] for entry in self._locks.glob(".*")}
-        )
+        for container in containers:
+            if container.spec is not None:
+                self._shared_networks.register(container.spec)
+        leftovers = self._cgroups.names() | self._filesystems.names()
+        leftovers |= {lock.name.removeprefix(".") for lock in self._locks.glob(".*")}
         for name in leftovers - {entry.name for entry in self._root.iterdir()}:
             self._clean(name)
         return containers

@@ -34,7 +34,9 @@ None of them sets a limit (see "Delegation" in cgroup-v2.rst).
 
 def in_memory(spec: ContainerSpec) -> dict[str, int]:
     """Return the sizes of systemd's tmpfs mounts by path. Their content counts towards the container's memory."""
-    return dict.fromkeys(IN_MEMORY if spec.systemd else (), max(spec.memory_bytes // 2, MEMORY_BYTES_MIN))
+    if not spec.systemd:
+        return {}
+    return dict.fromkeys(IN_MEMORY, max(spec.memory_bytes // 2, MEMORY_BYTES_MIN))
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
@@ -46,9 +48,10 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
         f"cd '{group}'",
         f"echo {DEPTH_MAX} >cgroup.max.depth",
         f"echo {GROUPS_MAX} >cgroup.max.descendants",
+    ]
+    if host.io_v2:
         # Disable the io controller. No ancestor limits io.prio.class, so the container could use it to take priority on
         # the disks.
-        *(["echo -io >../cgroup.subtree_control"] if host.io_v2 else ()),
-        f"/bin/chown {spec.user_base}:{spec.user_base} . {' '.join(DELEGATED)}",
-    ]
+        steps.append("echo -io >../cgroup.subtree_control")
+    steps.append(f"/bin/chown {spec.user_base}:{spec.user_base} . {' '.join(DELEGATED)}")
     yield "lxc.hook.start-host", f'/bin/sh -c "{" && ".join(steps)}"'

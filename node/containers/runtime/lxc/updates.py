@@ -35,8 +35,10 @@ class LxcLimits(LimitUpdates):
         joined them.
         """
         expected = rlimits(spec, self._host.open_files_max)
-        if problem := None if self._joiner.creates_groups(spec) else self._find_unenforced_limit(spec):
-            return problem
+        if not self._joiner.creates_groups(spec):
+            problem = self._find_unenforced_limit(spec)
+            if problem:
+                return problem
         if expected in self._verified_rlimits:
             return None
         pids = self._cgroups.payload_processes(spec.name)

@@ -26,7 +26,7 @@ from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.access import ProcessAccess
 from node.containers.runtime.errors import StartError
-from node.containers.runtime.index import WARM_PREFIX as PREFIX
+from node.containers.runtime.index import WARM_PREFIX
 from node.containers.runtime.lxc import mounts
 from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
@@ -75,7 +75,7 @@ class WarmContainer:
     name: str
     spec: ContainerSpec
     group: ReuseGroup = field(default_factory=ReuseGroup)
-    keeper: int = 0
+    runner_pid: int = 0
     """The pid of the command runner."""
     used_by: str = ""
     """The name of the current guest, or "" if the container is free."""
@@ -146,7 +146,8 @@ class WarmContainers:
                 return group
         used = {container.group for container in self._containers.values()}
         self._groups = [other for other in self._groups if other.waiting or other.setups_in_progress or other in used]
-        self._groups.append(group := ReuseGroup(common))
+        group = ReuseGroup(common)
+        self._groups.append(group)
         return group
 
     def _find_free(self, group: ReuseGroup) -> WarmContainer | None:
@@ -219,14 +220,14 @@ class WarmContainers:
         pids_max = spec.pids_max and spec.pids_max + 1
         # NOBODYS clears `reuse`, on which the default for /tmp depends.
         neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
-        warm_spec = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
+        warm_spec = replace(spec, name=f"{WARM_PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
         until_s = inf if spec.host_folders is None else trio.current_time() + HOST_MOUNTS_TTL_S
         container = WarmContainer(warm_spec.name, warm_spec, group, used_by=spec.name, until_s=until_s)
         try:
             await self._runtime.reserve(warm_spec)
             await self._runtime.prepare(warm_spec)
             await self._runtime.start(warm_spec)
-            container.keeper = await self._find_runner_pid(warm_spec.name)
+            container.runner_pid = await self._find_runner_pid(warm_spec.name)
         except BaseException:
             with trio.CancelScope(shield=True):
                 await self._runtime.remove(warm_spec.name)
@@ -284,9 +285,10 @@ class WarmContainers:
         if not self._is_reusable(container):
             _wake_waiters(container.group)
             return
-        next_ = container.group.waiting.popleft()
-        container.used_by, next_.kept = next_.name, container
-        next_.wakeup.set()
+        waiter = container.group.waiting.popleft()
+        container.used_by = waiter.name
+        waiter.kept = container
+        waiter.wakeup.set()
 
     def forget(self, name: str) -> None:
         self.leave(name)
@@ -294,7 +296,7 @@ class WarmContainers:
 
     def runner_pid_of(self, name: str) -> int:
         """Return the pid of the command runner for a task, or 0 if the task has its own container."""
-        return self._guests[name].keeper if name in self._guests else 0
+        return self._guests[name].runner_pid if name in self._guests else 0
 
     def occupied_container(self, name: str) -> str:
         """Return the name of the warm container that a task currently occupies, or "" if there is none."""
@@ -324,19 +326,19 @@ class WarmContainers:
 
         A warm container survives only until its current guest exits. The others are removed.
         """
-        others = [container for container in recovered if not container.name.startswith(PREFIX)]
+        others = [container for container in recovered if not container.name.startswith(WARM_PREFIX)]
         guests = {
             container.spec.within: container.name
             for container in others
             if container.running and container.spec is not None
         }
         for container in recovered:
-            if not container.name.startswith(PREFIX):
+            if not container.name.startswith(WARM_PREFIX):
                 continue
             if container.name in guests and container.spec is not None:
                 guest = guests[container.name]
                 self._containers[container.name] = self._guests[guest] = WarmContainer(
-                    container.name, container.spec, keeper=1, used_by=guest, last=True
+                    container.name, container.spec, runner_pid=1, used_by=guest, last=True
                 )
             else:
                 await self._runtime.remove(container.name)
@@ -389,10 +391,12 @@ def can_share(spec: ContainerSpec) -> bool:
 
 def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
     """Return the arguments that the command runner needs to clean up after each task."""
-    directories = [QUEUES if spec.login is None else OWN_QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
+    queues = QUEUES if spec.login is None else OWN_QUEUES
+    directories = [queues, *(target for target, _ in mounts.plan(spec).in_memory)]
     if spec.session is None:
         return "0", "", *directories
-    directories += [f"{SESSIONS}/{spec.session.uid}"] * (spec.login is not None)
+    if spec.login is not None:
+        directories.append(f"{SESSIONS}/{spec.session.uid}")
     return str(spec.session.uid), launcher.SESSION_FILE, mounts.TEMPORARY, *directories
 
 

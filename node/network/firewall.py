@@ -1,0 +1,294 @@
+"""Keep the kernel's nftables rules in sync with this node's containers and with the cluster."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import time
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import replace
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from pathlib import Path
+
+from cluster.address_book import AddressBook
+from node.base import logs
+from node.network import known_cluster, remote_rules, rules
+from node.network.bridges import NetworkError, enable_hairpin
+from node.network.conntrack import delete_udp_flows, forget_misdirected
+from node.network.known_cluster import KnownCluster
+from node.network.local_networks import NetworkSettings
+from node.network.nftables import Nftables, Script
+from node.network.packet_queue import PacketQueue
+from node.network.records import Attachment, AttachmentRecords
+from node.network.services.service_addresses import AddressRoutes
+from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
+
+log = logs.get("network")
+
+
+class Firewall:
+    """This node's nftables table, and the state from which its rules are generated."""
+
+    def __init__(
+        self,
+        settings: NetworkSettings,
+        directory: Path,
+        rule_loader: Nftables,
+        records: AttachmentRecords,
+        book: AddressBook,
+        *,
+        has_fences: bool,
+        saved_state_ttl_s: float,
+    ) -> None:
+        """Load the saved state without changing the kernel."""
+        networks = settings.networks
+        self._directory = directory
+        self._records = records
+        self._book = book
+        self._rule_loader = rule_loader
+        # Cluster updates arrive on another thread, possibly while all rules are being reloaded.
+        self._rules_lock = threading.Lock()
+        self._needs_reload = False
+        self.packet_queue: PacketQueue | None = None
+        self.separated = known_cluster.read_separation(directory)
+        self._ingress = known_cluster.read_ingress(directory)
+        self._saved_cluster, self.routes, self._addresses = known_cluster.read(directory)
+        self._saved_until_s = time.monotonic() + saved_state_ttl_s
+        self._context = rules.RuleContext(
+            table=f"fofoca_{hashlib.sha256(str(directory).encode()).hexdigest()[:10]}",
+            bridges=tuple(bridge for bridge, _ in networks.values()),
+            ranges=tuple(range_ for _, range_ in networks.values()),
+            published=settings.published,
+            routed=settings.routed,
+            blocked_ports=settings.blocked_ports,
+            internal_port=settings.internal_port,
+            services=settings.services,
+            has_fences=has_fences,
+        )
+        self._context = self._context_for(self._saved_cluster)
+        self.load_count = 0
+        """The number of times that the full rule set has been loaded."""
+
+    @property
+    def table(self) -> str:
+        return self._context.table
+
+    def probe_kernel(self) -> None:
+        """Detect the optional rules that the kernel supports."""
+        with self._rules_lock:
+            has_syn_timeout = self._kernel_supports(SYN_TIMEOUTS)
+            has_early_reject = self._kernel_supports(rules.EARLY_REFUSAL)
+            self._context = replace(self._context, has_syn_timeout=has_syn_timeout, has_early_reject=has_early_reject)
+
+    def _kernel_supports(self, part: str) -> bool:
+        try:
+            self._rule_loader.run(rules.probe(self._context.table, part))
+        except NetworkError:
+            return False
+        return True
+
+    def _try_reload_rules(self) -> None:
+        try:
+            self.load_rules()
+        except NetworkError as error:  # the container is gone anyway, and the next start retries
+            log.error("cannot remove stale firewall rules", why=str(error))
+
+    def load_rules(self) -> None:
+        """Reload all rules atomically. Raises NetworkError on failure."""
+        with self._rules_lock:
+            containers = [*self._records.attachments.values()]
+            self.load_count += 1
+            routes = self.routes
+            text = rules.all_rules(self._context, containers, self._book.entries(), routes, self._addresses)
+            text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
+            self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
+            self._book.take_changes()
+            self._needs_reload = False
+            if self.packet_queue is not None:
+                self._add_queue_rule(self.packet_queue)
+        self._redirect_udp(udp_backends(routes) | _udp_ports(containers))
+
+    def remove_table(self) -> None:
+        self._rule_loader.run(rules.remove_all(self._context.table))
+
+    # --- containers
+
+    def add_rules(self, *attachments: Attachment) -> None:
+        self.apply_book_changes()
+        try:
+            self._rule_loader.run(rules.add_attachments(self.table, attachments))
+        except NetworkError as error:
+            log.warning(
+                "cannot add a container's firewall rules, reloading all rules",
+                container=attachments[0].name,
+                why=str(error),
+            )
+            self.load_rules()
+        else:
+            self._redirect_udp(_udp_ports(attachments))
+
+    def remove_rules(self, name: str, script: Script) -> None:
+        try:
+            self._rule_loader.run(script)
+        except NetworkError as error:
+            log.warning(
+                "cannot remove a container's firewall rules, reloading all rules", container=name, why=str(error)
+            )
+            self._try_reload_rules()
+
+    def set_dns_port(self, port: int) -> None:
+        """Redirect the containers' DNS queries to this port on the gateway addresses.
+
+        Raises NetworkError on failure.
+        """
+        if port != self._context.dns_port:
+            with self._rules_lock:
+                self._context = replace(self._context, dns_port=port)
+            self.load_rules()
+
+    # --- the cluster
+
+    def update_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
+        """Update the pools and addresses of all nodes, including this one. Raises NetworkError on failure."""
+        known = KnownCluster(frozenset(pools), frozenset(hosts))
+        if time.monotonic() < self._saved_until_s:
+            known = KnownCluster(known.pools | self._saved_cluster.pools, known.hosts | self._saved_cluster.hosts)
+        with self._rules_lock:
+            context = self._context_for(known)
+            if context != self._context:
+                self._rule_loader.run(rules.cluster_changed(context))
+                self._context = context
+                self._save_cluster(known)
+
+    def _context_for(self, known: KnownCluster) -> rules.RuleContext:
+        local_pools = {str(subnet) for range_ in self._context.ranges for subnet in range_ if subnet is not None}
+        pools4, pools6 = _by_version(_merge_overlapping(known.pools | local_pools))
+        hosts4, hosts6 = _by_version(known.hosts)
+        return replace(self._context, pools4=pools4, pools6=pools6, hosts4=hosts4, hosts6=hosts6)
+
+    def _save_cluster(self, known: KnownCluster) -> None:
+        try:
+            known_cluster.write(self._directory, known)
+        except OSError as error:
+            log.warning("cannot save the cluster's network state", why=str(error))
+
+    def apply_book_changes(self) -> None:
+        """Update the rules for other nodes' containers. Raises NetworkError on failure."""
+        removed, added = self._book.take_changes()
+        if removed or added:
+            try:
+                self._rule_loader.run(remote_rules.entries_changed(self.table, removed, added))
+            except NetworkError as error:
+                log.warning("cannot update the rules for other nodes' containers, reloading all rules", why=str(error))
+                self._needs_reload = True
+        if self._needs_reload:
+            self.load_rules()
+
+    def enable_fences(self, queue: PacketQueue) -> None:
+        """Enforce fences with this packet queue. Raises NetworkError on failure."""
+        self.packet_queue = queue
+        with self._rules_lock:
+            self._context = replace(self._context, has_fences=True)
+        self.load_rules()
+
+    def close_packet_queue(self) -> None:
+        if self.packet_queue is not None:
+            self.packet_queue.close()
+        self.packet_queue = None
+        self._try_reload_rules()
+
+    def _add_queue_rule(self, queue: PacketQueue) -> None:
+        try:
+            self._rule_loader.run(remote_rules.queue_rule(self.table, queue.number))
+        except NetworkError as refusal:
+            try:
+                queue.add_xtables_rule(self.table, remote_rules.QUEUE_CHAIN)
+            except OSError as error:
+                raise refusal from error
+
+    def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
+        """Route the services' published ports and virtual addresses to their instances.
+
+        Raises NetworkError on failure.
+        """
+        with self._rules_lock:
+            before = (self.routes, self._addresses)
+            after = (routes, addresses)
+            if after == before:
+                return
+            self._rule_loader.run(rules.services_changed(self._context, before, after))
+            self.routes, self._addresses = after
+        self.enable_hairpins()
+        old_routes, old_addresses = before
+        old_backends = {backend for route in old_addresses.values() for backend in route.backends}
+        new_backends = {backend for route in addresses.values() for backend in route.backends}
+        old_udp = udp_backends(old_routes)
+        new_udp = udp_backends(routes)
+        # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
+        removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
+        removed = {backend for backend in removed if (backend[0], 0) not in new_backends}
+        self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
+        try:
+            delete_udp_flows(removed)
+            known_cluster.write_services(self._directory, routes, addresses)
+        except OSError as error:
+            log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
+
+    def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
+        """Block exactly these (source, destination) pairs of one owner's containers. Raises NetworkError on failure."""
+        if pairs == self.separated:
+            return
+        with self._rules_lock:
+            self._rule_loader.run(rules.separation_changed(self._context.table, self.separated, pairs))
+            self.separated = pairs
+        try:
+            known_cluster.write_separation(self._directory, pairs)
+        except OSError as error:
+            log.warning("cannot save the separation of networks", why=str(error))
+
+    def update_ingress(self, access: rules.IngressAccess) -> None:
+        """Let containers connect to the ingress on exactly these nodes. Raises NetworkError or OSError."""
+        with self._rules_lock:
+            if access != self._ingress:
+                self._rule_loader.run(rules.ingress_changed(self.table, access))
+                self._ingress = access
+                known_cluster.write_ingress(self._directory, access)
+
+    def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
+        """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
+        try:
+            forget_misdirected(ports)
+        except OSError as error:
+            log.warning("cannot reset UDP flows; existing clients may not reach a published port", why=str(error))
+
+    def enable_hairpins(self) -> None:
+        for address in {address for route in self._addresses.values() for address in route.instances}:
+            attachment = self._records.find_by_address(address)
+            if attachment is not None:
+                enable_hairpin(attachment.interfaces[0].host_end)
+
+
+def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:
+    """Return the backends of the UDP ports that these containers publish."""
+    backends: dict[int, set[Backend]] = {}
+    for attachment in attachments:
+        for port in attachment.ports:
+            if port.protocol == "udp":
+                backends[port.host_port] = {(address, port.port) for address in attachment.addresses}
+    return backends
+
+
+def _merge_overlapping(pools: Iterable[str]) -> frozenset[str]:
+    """Merge overlapping pools.
+
+    The kernel would otherwise reject the whole set, which would block all cluster updates.
+    """
+    networks = [ip_network(pool) for pool in pools]
+    four = collapse_addresses(network for network in networks if isinstance(network, IPv4Network))
+    six = collapse_addresses(network for network in networks if isinstance(network, IPv6Network))
+    return frozenset(map(str, (*four, *six)))
+
+
+def _by_version(texts: frozenset[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    six = {text for text in texts if ":" in text}
+    return tuple(sorted(texts - six)), tuple(sorted(six))
