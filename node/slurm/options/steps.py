@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
@@ -100,21 +100,24 @@ class StepRequest(NamedTuple):
 
     @property
     def ranks(self) -> list[list[int]]:
-        return [list(self.ranks_on(node_index)) for node_index in range(self.node_count)]
+        return [list(ranks) for ranks in _distribute_ranks(self)]
 
     def ranks_on(self, node_index: int) -> Sequence[int]:
         """Return the ranks on one node, in block or cyclic distribution."""
-        counts = self.tasks_per_node
-        if not self.cyclic:
-            first = self.first_rank + sum(counts[:node_index])
-            return range(first, first + counts[node_index])
-        # Before each of a node's turns, the earlier nodes have had one more turn than the others, unless they are full.
-        groups = Counter((count, index < node_index) for index, count in enumerate(counts))
-        return [
-            self.first_rank
-            + sum(nodes * min(count, turn + is_earlier) for (count, is_earlier), nodes in groups.items())
-            for turn in range(counts[node_index])
-        ]
+        return _distribute_ranks(self)[node_index]
+
+
+@lru_cache(maxsize=1)
+def _distribute_ranks(request: StepRequest) -> Sequence[Sequence[int]]:
+    """Return the ranks on each node. The result is cached because every node's launch specification needs it."""
+    counts = request.tasks_per_node
+    slots = [(turn, node_index) for node_index, count in enumerate(counts) for turn in range(count)]
+    if request.cyclic:
+        slots.sort()
+    ranks: list[list[int]] = [[] for _ in counts]
+    for rank, (_, node_index) in enumerate(slots, request.first_rank):
+        ranks[node_index].append(rank)
+    return ranks
 
 
 def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequest:
