@@ -54,8 +54,9 @@ def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
         return lzma.open(cast(IO[bytes], source)).read
     if not _ZSTD.match(source.head):
         return None
+    module_name = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
     try:
-        zstd = importlib.import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
+        zstd = importlib.import_module(module_name)
     except ImportError:  # The copy of the command line that an agent provides to its users omits this package.
         raise CommandError("This installation cannot decompress zstd. Pipe the archive through `zstd -dc`.") from None
     read: Callable[[int], bytes] = zstd.open(source).read

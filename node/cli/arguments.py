@@ -128,7 +128,8 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 
     A service name resolves to one of its running instances, preferably a ready one.
     """
-    if isinstance(target := job_unless_service(agents, text, only_reads=False), str):
+    target = job_unless_service(agents, text, only_reads=False)
+    if isinstance(target, str):
         return parse_task(target)
     running = [instance for instance in target["instances"] if instance["state"] == "running"]
     if not running:

@@ -42,9 +42,12 @@ def find(spelling: str) -> click.Command | None:
         return None if verb else own
     if not verb:
         return Noun(noun, own)
-    if isinstance(command := own.commands.get(verb), click.Group):
+    command = own.commands.get(verb)
+    if isinstance(command, click.Group):
         return Noun(f"{noun} {verb}", command)
-    return command or (find(f"{noun} {VERB_ALIASES[verb]}") if verb in VERB_ALIASES else None)
+    if command is None and verb in VERB_ALIASES:
+        return find(f"{noun} {VERB_ALIASES[verb]}")
+    return command
 
 
 class Noun(click.Group):
@@ -124,12 +127,17 @@ def _translate_options(command: click.Command, args: list[str]) -> list[str]:
     for word in args:
         if translated and word == "json":
             option = translated[-1]
+        elif "=" in word:
+            option = word.removesuffix("=json")
         else:
-            option = word.removesuffix("=json") * ("=" in word)
+            option = ""
         if option in FORMAT_OPTIONS and option not in own:
-            translated[len(translated) - (word == "json") :] = ["--json"]
+            if word == "json":
+                translated.pop()
+            translated.append("--json")
         elif word in ALL_OPTIONS and word not in own and command.name in ("ls", "list", "ps", "jobs", "nodes"):
-            translated += ["--wide"] * (command.name == "jobs")  # Other lists never omit stopped objects.
+            if command.name == "jobs":  # Other lists never omit stopped objects.
+                translated.append("--wide")
         else:
             translated.append(word)
     return translated

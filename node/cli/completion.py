@@ -36,11 +36,11 @@ class _WholeWords(ShellComplete):
 class _Bash(_WholeWords, BashComplete):
     def get_completion_args(self) -> tuple[list[str], str]:
         words = split_arg_string(os.environ["COMP_WORDS"])
-        at = int(os.environ["COMP_CWORD"])
-        typed = rejoin_words(words[1 : at + 1])
-        if at >= len(words):
+        cursor = int(os.environ["COMP_CWORD"])
+        typed = rejoin_words(words[1 : cursor + 1])
+        if cursor >= len(words):
             return typed, ""
-        self.whole = typed[-1] == words[at]  # true if COMP_WORDBREAKS has no "="
+        self.whole = typed[-1] == words[cursor]  # true if COMP_WORDBREAKS has no "="
         return typed[:-1], typed[-1]
 
 

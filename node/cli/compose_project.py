@@ -36,9 +36,9 @@ PROJECT = "compose_project"
 
 def project_options(*, short_file: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that adds the options that select a project, which may precede or follow the subcommand."""
+    file_flags = ["--file", "-f"] if short_file else ["--file"]
     file = click.option(
-        "--file",
-        *(("-f",) if short_file else ()),
+        *file_flags,
         FILES,
         multiple=True,
         metavar="FILE",
@@ -127,9 +127,8 @@ class Project:
     def deployed(self) -> dict[str, ServiceDocument]:
         """The caller's services in this project, by their short names."""
         services = connect.agents().list_services(owner=caller()).json()
-        short_names = {
-            qualified_name(self.name, service): service for service in (self.outline.services if self.outline else ())
-        }
+        declared = self.outline.services if self.outline else ()
+        short_names = {qualified_name(self.name, service): service for service in declared}
         prefix = qualified_name(self.name, "")
         return {
             short_names.get(service["name"]) or service["name"].removeprefix(prefix): service
@@ -168,7 +167,10 @@ class Project:
 
         With `plan`, only check the builds, and return an existing image to plan each such service with.
         """
-        images = {name: image for name in names if (image := self.file.built_image(name))}
+        images = {}
+        for name in names:
+            if image := self.file.built_image(name):
+                images[name] = image
         builds = {image: self.file.build(name) for name, image in images.items() if always or not _has_image(image)}
         builders = {image: check_build(build) for image, build in builds.items()}
         for build in builds.values():
@@ -185,13 +187,12 @@ class Project:
 
     def control(self, action: ProjectAction, names: Iterable[str], **fields: Any) -> None:
         """Start, stop or remove the deployed services among `names`. `fields` are further fields of `Selection`."""
-        depends_on = {
-            self.full_name(service): list(map(self.full_name, self.file.dependencies(service)))
-            for service in (self.outline.services if self.outline else ())
-        }
-        body = projects.Selection(
-            [self.full_name(name) for name in names if name in self.deployed], depends_on, **fields
-        )
+        depends_on = {}
+        if self.outline:
+            for service in self.outline.services:
+                depends_on[self.full_name(service)] = [self.full_name(name) for name in self.file.dependencies(service)]
+        selected = [self.full_name(name) for name in names if name in self.deployed]
+        body = projects.Selection(selected, depends_on, **fields)
         operate(API.control_project(self.name, action, msgspec.to_builtins(body)))
 
 

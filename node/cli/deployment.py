@@ -74,12 +74,13 @@ class Deployment:
         """The names of the user volumes that the service mounts writable."""
         mounts = (volume for volume in self.body.get("files", {}).get("volumes", ()) if not volume.get("read_only"))
         prefix = f"{self.project}_" if self.project else ""
-        return {
-            mount.get("folder", "").partition("/")[0]
-            if mount["name"] == PERSONAL_VOLUMES_ROOT
-            else prefix + mount["name"]
-            for mount in mounts
-        }
+        names = set()
+        for mount in mounts:
+            if mount["name"] == PERSONAL_VOLUMES_ROOT:
+                names.add(mount.get("folder", "").partition("/")[0])
+            else:
+                names.add(prefix + mount["name"])
+        return names
 
     @contextmanager
     def errors(self) -> Iterator[None]:
@@ -177,11 +178,10 @@ def _naming_the_service(deployments: Sequence[Deployment]) -> Iterator[None]:
 def _print_project_plan(body: ProjectBody, plan: ProjectPlan) -> None:
     for service in body.services:
         output.print_warnings(plan.services[service.name])
-        print(
-            f"{service.name}:\n  run once as a job"
-            if service.runs_once
-            else plan_text(service.name, plan.services[service.name])
-        )
+        if service.runs_once:
+            print(f"{service.name}:\n  run once as a job")
+        else:
+            print(plan_text(service.name, plan.services[service.name]))
     for name, node in plan.volumes.items():
         print(printable(f"volume {name}: create on {node}"))
 

@@ -112,9 +112,8 @@ def _join_lines(lines: Sequence[str], start: int, escape: str) -> tuple[str, int
 
 def context_paths(directory: Path, ignore_text: str) -> list[str]:
     """Return the files and empty directories of a build context that .dockerignore does not exclude."""
-    lines = [
-        stripped for line in ignore_text.splitlines() if (stripped := line.strip()) and not stripped.startswith("#")
-    ]
+    stripped_lines = (line.strip() for line in ignore_text.splitlines())
+    lines = [line for line in stripped_lines if line and not line.startswith("#")]
     rules = [(line.startswith("!"), path_pattern(line.removeprefix("!").strip(), ".dockerignore")) for line in lines]
     has_exceptions = any(is_exception for is_exception, _ in rules)
 

@@ -70,7 +70,9 @@ class Build(NamedTuple):
 
     def read(self) -> tuple[str, list[str]]:
         """Return the Dockerfile and the paths of the context. Raises CommandError."""
-        ignore_files = [*([Path(f"{self.dockerfile}.dockerignore")] * isinstance(self.dockerfile, Path))]
+        ignore_files = []
+        if isinstance(self.dockerfile, Path):
+            ignore_files.append(Path(f"{self.dockerfile}.dockerignore"))
         ignore_files += [self.context / name for name in (".containerignore", ".dockerignore")]
         path = self.dockerfile
         try:
@@ -100,8 +102,10 @@ def check_build(build: Build) -> str:
     try:
         connect.agents().submit_job(_job(build, builder, text, []), test_only=1)
     except ApiProblem as problem:
-        hint = f" Create it with `fofoca image build {builder} {BUILDER_OPTIONS}`."
-        raise CommandError(f"Cannot build {build.name}: {problem}{hint * (problem.code == 'unknown-image')}") from None
+        message = f"Cannot build {build.name}: {problem}"
+        if problem.code == "unknown-image":
+            message += f" Create it with `fofoca image build {builder} {BUILDER_OPTIONS}`."
+        raise CommandError(message) from None
     return builder
 
 
@@ -157,16 +161,19 @@ def _machine(build: Build, dockerfile: str) -> str:
 def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, str]]) -> dict[str, Any]:
     machine = _machine(build, dockerfile)
     bases = base_images(dockerfile, build.arguments, machine)
-    words = [
-        quoted(build.name, ":"),
-        *(word for base in bases for word in (_local_name(base), quoted(base, ":@"))),
-        "--",
-    ]
+    words = [quoted(build.name, ":")]
+    for base in bases:
+        words += [_local_name(base), quoted(base, ":@")]
+    words.append("--")
     words += [f"--build-arg={name}={value}" for name, value in build.arguments.items()]
     # Buildah finds an image by its registry's digest only if it has pulled the image itself.
     words += [f"--build-context={base}=container-image://{_local_name(base)}" for base in bases if "@" in base]
-    words += [f"--target={build.target}"] * bool(build.target) + ["--layers"] * build.use_cache
-    cache = [{"name": "own", "folder": BUILD_CACHE_VOLUME, "target": "/var/lib/containers"}] * build.use_cache
+    if build.target:
+        words.append(f"--target={build.target}")
+    cache = []
+    if build.use_cache:
+        words.append("--layers")
+        cache.append({"name": "own", "folder": BUILD_CACHE_VOLUME, "target": "/var/lib/containers"})
     return {
         "name": f"build-{re.sub(r'[^A-Za-z0-9_.-]', '-', build.name)[:50]}",
         "image": builder,

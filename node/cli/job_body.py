@@ -206,10 +206,10 @@ def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None
 
     An empty value usually comes from an unset shell variable and must not select the default.
     """
-    for parameter in context.command.params:
-        if options.get(parameter.name or "") == "" and parameter.name != "name":
+    for option in context.command.params:
+        if options.get(option.name or "") == "" and option.name != "name":
             raise InvalidValue(
-                parameter.opts[0].removeprefix("--"),
+                option.opts[0].removeprefix("--"),
                 "",
                 "The value must not be empty. Check for an unset shell variable.",
             )

@@ -124,9 +124,12 @@ def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
                 resume = partial(program.send, time.monotonic())
             elif isinstance(effect, Activity):
                 if effect.text != activity:
-                    show(activity := effect.text)
+                    activity = effect.text
+                    show(activity)
             else:
-                show(activity := "") if activity else None
+                if activity:
+                    activity = ""
+                    show(activity)
                 print_line(effect)
 
 

@@ -97,11 +97,11 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
         widths = _fit_widths(widths, columns)
     for line, row in enumerate([list(head), *texts]):
         for pieces in zip_longest(*map(_wrap, row, widths), fillvalue=""):
-            cells = [
-                piece.rjust(width) if to_right else piece.ljust(width)
-                for piece, width, to_right in zip(pieces, widths, right, strict=True)
-            ]
-            print(GAP.join(coloured(cell) if line else cell for cell in cells).rstrip())
+            cells = []
+            for piece, width, to_right in zip(pieces, widths, right, strict=True):
+                cell = piece.rjust(width) if to_right else piece.ljust(width)
+                cells.append(coloured(cell) if line else cell)
+            print(GAP.join(cells).rstrip())
 
 
 def terminal_columns(stream: TextIO | None = None) -> int | None:

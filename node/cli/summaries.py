@@ -45,7 +45,10 @@ def _usage(usage: MeasuredTasksDocument) -> str:
 
 
 def _amounts(cpu_milli: int, memory_bytes: int) -> str:
-    return f"{output.cores(cpu_milli)} CPU" + (f", {output.size(memory_bytes)} memory" if memory_bytes else "")
+    text = f"{output.cores(cpu_milli)} CPU"
+    if memory_bytes:
+        text += f", {output.size(memory_bytes)} memory"
+    return text
 
 
 def node_summary(node: NodeDocument) -> str:

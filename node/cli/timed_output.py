@@ -108,8 +108,10 @@ class TimedStream(Stream):
 
     def _print(self, data: bytes) -> None:
         for line in self._lines(data):
-            match = TIME.match(line)
-            self._read.append(Line(match[1] if match else b"", self, line[match.end() :] if match else line))
+            if match := TIME.match(line):
+                self._read.append(Line(match[1], self, line[match.end() :]))
+            else:
+                self._read.append(Line(b"", self, line))
 
 
 @dataclass

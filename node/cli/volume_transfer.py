@@ -106,7 +106,10 @@ class Transfer:
         return _with_retries(lambda: self._agents.post_bytes(request, body))
 
     def _show(self, size_bytes: int) -> None:
-        self._report(f"{self.status['volume']}: {output.size(size_bytes)} transferred" if size_bytes else "copying")
+        if size_bytes:
+            self._report(f"{self.status['volume']}: {output.size(size_bytes)} transferred")
+        else:
+            self._report("copying")
 
 
 @contextmanager

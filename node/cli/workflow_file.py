@@ -15,7 +15,7 @@ from node.base.config.section import unknown_key
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.toml_files import read_toml
 from node.cli import job_body
-from node.cli.options.service_file import option_value
+from node.cli.options.service_file import long_options, option_value
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText
@@ -52,13 +52,8 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
 def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
     context = click.get_current_context()
     values = dict(given)
-    options = {
-        name.removeprefix("--"): option
-        for option in context.command.params
-        if isinstance(option, click.Option) and option.name in given.keys() - {"strict", "export", "name"}
-        for name in option.opts
-        if name.startswith("--")
-    }
+    allowed = given.keys() - {"strict", "export", "name"}
+    options = {name: option for name, option in long_options(context.command).items() if option.name in allowed}
     try:
         for key, value in step.options.items():
             if key not in options:

@@ -37,7 +37,10 @@ class TerminalPrompt:
 
     def consent(self) -> list[str]:
         """Return the codes of the accepted risks, followed by `ask` if a person can answer."""
-        return [*sorted(self.accepted), *(["ask"] if self.can_ask() else [])]
+        codes = sorted(self.accepted)
+        if self.can_ask():
+            codes.append("ask")
+        return codes
 
     def can_ask(self) -> bool:
         """Return whether the command makes changes, and runs in the foreground of a terminal."""

@@ -93,9 +93,12 @@ def node_pids(node: str = "") -> list[int]:
     Without namespaces, each of them survives the others. Tasks are descendants of their supervisors.
     """
     directory = layout.data_directory() / node
-    return [
-        pid for pid in _own_pids() if any(path.is_relative_to(directory) for path in _data_paths(command_line(pid)))
-    ]
+    pids = []
+    for pid in _own_pids():
+        paths = _data_paths(command_line(pid))
+        if any(path.is_relative_to(directory) for path in paths):
+            pids.append(pid)
+    return pids
 
 
 def _data_paths(words: list[bytes]) -> list[Path]:

@@ -141,12 +141,13 @@ class Board:
         table = _table(["node", "state", "cpu", "memory", "tasks"])
         for node in sorted(self._nodes, key=lambda node: str(node["name"])):
             state = node["state"]
+            task_count = str(node["containers"]) if state in REPORTING_STATES else "?"
             table.add_row(
                 node["name"],
                 Text(state, STATE_STYLES.get(state, "red")),
                 _bar(node, "cpu_milli"),
                 _bar(node, "memory_bytes"),
-                str(node["containers"]) if state in REPORTING_STATES else "?",
+                task_count,
             )
         return table
 

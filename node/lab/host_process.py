@@ -77,10 +77,9 @@ def set_network(descriptor: int) -> None:
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int) -> None:
-    _check(
-        _libc.mount(source.encode(), target.encode(), kind.encode() if kind else None, ctypes.c_ulong(flags), None),
-        f"mount {target}",
-    )
+    file_system = kind.encode() if kind else None
+    result = _libc.mount(source.encode(), target.encode(), file_system, ctypes.c_ulong(flags), None)
+    _check(result, f"mount {target}")
 
 
 def set_node_identity(directory: Path, propagation: int = MS_SLAVE) -> None:

@@ -109,15 +109,13 @@ def switch_on_all(lab: Lab) -> Lab:
         return lab._replace(nodes=tuple(map(switch_on, lab.nodes)))
     commands = [_host_command(node, configuration.agent_command(node)) for node in lab.nodes]
     padding = " " * max(len(os.fsencode(" ".join(command))) for command in commands)
-    done = _run_detached(
-        [*RUN_MODULE, "node.lab.fork_server", padding],
-        cgroups.detect().hierarchies if lab.isolated else (),
-        json.dumps(commands),
-        DETACH_TIMEOUT_S + len(commands),
-    )
+    server_command = [*RUN_MODULE, "node.lab.fork_server", padding]
+    hierarchies = cgroups.detect().hierarchies if lab.isolated else ()
+    done = _run_detached(server_command, hierarchies, json.dumps(commands), DETACH_TIMEOUT_S + len(commands))
     if done.returncode != 0:
         raise LabFailure(f"Cannot start the nodes: {done.stderr.strip()}")
-    return lab._replace(nodes=tuple(map(_with_host_process, lab.nodes, map(int, done.stdout.split()))))
+    pids = map(int, done.stdout.split())
+    return lab._replace(nodes=tuple(map(_with_host_process, lab.nodes, pids)))
 
 
 def _with_host_process(node: LabNode, pid: int) -> LabNode:
@@ -135,7 +133,9 @@ def _host_command(node: LabNode, command: list[str]) -> list[str]:
 
 
 def _start_host_process(node: LabNode, command: list[str]) -> int:
-    done = _run_detached(_host_command(node, command), cgroups.detect().hierarchies if node.netns else ())
+    host_command = _host_command(node, command)
+    hierarchies = cgroups.detect().hierarchies if node.netns else ()
+    done = _run_detached(host_command, hierarchies)
     if done.returncode != 0 or not done.stdout.strip().isdigit():
         raise LabFailure(f"Cannot start {node.name}: {(done.stderr or done.stdout).strip()}")
     return int(done.stdout)

@@ -120,9 +120,9 @@ def cut(pairs: Iterable[tuple[int, int]]) -> None:
         f"add table {TABLE}",
         f"add chain {TABLE} forward {{ type filter hook forward priority 0; policy accept; }}",
     ]
-    for one, two in pairs:
-        first_port = layout.fabric_port(one)
-        second_port = layout.fabric_port(two)
+    for first, second in pairs:
+        first_port = layout.fabric_port(first)
+        second_port = layout.fabric_port(second)
         lines += [
             f'add rule {TABLE} forward iifname "{first_port}" oifname "{second_port}" drop',
             f'add rule {TABLE} forward iifname "{second_port}" oifname "{first_port}" drop',

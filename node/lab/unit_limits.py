@@ -19,9 +19,13 @@ def read(unit: Path = UNIT) -> dict[int, tuple[int, int]]:
     settings = {**SYSTEMD_DEFAULTS, **dict(re.findall(r"^Limit([A-Z]+)=(\S+)$", unit.read_text(), re.MULTILINE))}
     limits = {}
     for name, setting in settings.items():
-        values = [resource.RLIM_INFINITY if limit == "infinity" else int(limit) for limit in setting.split(":")]
+        values = [_parse_limit(text) for text in setting.split(":")]
         limits[getattr(resource, f"RLIMIT_{name}")] = (values[0], values[-1])
     return limits
+
+
+def _parse_limit(text: str) -> int:
+    return resource.RLIM_INFINITY if text == "infinity" else int(text)
 
 
 def apply(unit: Path = UNIT) -> None:
@@ -31,5 +35,9 @@ def apply(unit: Path = UNIT) -> None:
             resource.setrlimit(number, limits)
         except ValueError:
             _, ceiling = resource.getrlimit(number)
-            soft, hard = (ceiling if limit == resource.RLIM_INFINITY else min(limit, ceiling) for limit in limits)
-            resource.setrlimit(number, (soft, hard))
+            soft, hard = limits
+            resource.setrlimit(number, (_capped(soft, ceiling), _capped(hard, ceiling)))
+
+
+def _capped(limit: int, ceiling: int) -> int:
+    return ceiling if limit == resource.RLIM_INFINITY else min(limit, ceiling)

@@ -33,8 +33,9 @@ Result = TypeVar("Result")
 USERS_SOCKET = "/run/fofoca/api.sock"
 LAB_USERS = "FOFOCA_LAB_USERS"
 TIMEOUT_S = 60.0
-RETRY_FOR_S, PAUSE_S = 9.0, 0.2
+RETRY_FOR_S = 9.0
 """Retry for as long as Slurm's commands wait for their controller. An agent restarts within a second or two."""
+PAUSE_S = 0.2
 HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
 HISTORY = "x-fofoca-history"
@@ -336,7 +337,9 @@ class AgentClient(DocumentApi):
         self._on_headers(headers)
         if status >= 400:
             problem = json.loads(response) if response else None
-            raise ApiProblem(status, problem if isinstance(problem, dict) else {"title": f"HTTP status {status}"})
+            if not isinstance(problem, dict):
+                problem = {"title": f"HTTP status {status}"}
+            raise ApiProblem(status, problem)
         return response
 
     def _on_headers(self, headers: Mapping[str, str]) -> None:
@@ -354,7 +357,8 @@ class AgentClient(DocumentApi):
                 connected.connect(self._socket)
             except OSError as error:
                 raise NoAgent(self._socket, error.strerror or str(error)) from None
-            connection.request(method, path, content, {"Content-Type": "application/json"} if content else {})
+            headers = {"Content-Type": "application/json"} if content else {}
+            connection.request(method, path, content, headers)
             response = connection.read_response()
             return response.status, response.read(RESPONSE_BYTES_MAX), response.fields
         except (OSError, BadResponse) as error:

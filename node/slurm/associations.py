@@ -19,12 +19,10 @@ class AccountTree:
     """The settings from `GET /v1/settings`, indexed by kind and name."""
 
     def __init__(self, settings: Iterable[Mapping[str, Any]]) -> None:
-        self._fields = {
-            (setting["kind"], setting["name"]): {
-                key: value for key, value in setting.items() if key not in ("kind", "name")
-            }
-            for setting in settings
-        }
+        self._fields: dict[tuple[str, str], dict[str, Any]] = {}
+        for setting in settings:
+            fields = {key: value for key, value in setting.items() if key not in ("kind", "name")}
+            self._fields[setting["kind"], setting["name"]] = fields
         self._coordinated: dict[str, list[str]] = {}
         users: dict[str, set[str]] = {}
         for (kind, name), fields in self._fields.items():
@@ -35,7 +33,8 @@ class AccountTree:
             elif kind == "user" and fields.get("account") and name != "*":
                 users.setdefault(fields["account"], set()).add(name)
             elif kind == "association":
-                users.setdefault(name.partition(":")[0], set()).add(name.partition(":")[2])
+                account, _, user = name.partition(":")
+                users.setdefault(account, set()).add(user)
         accounts = sorted(users, key=lambda account: self.path(account)[::-1])
         self.pairs = [(account, user) for account in accounts for user in ("", *sorted(users[account]))]
 

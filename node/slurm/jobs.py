@@ -219,9 +219,10 @@ class JobRow:
             return sum(int(size.get("memory_bytes", 0)) for size in sizes)
         if self.asked.get("components") and not self.asked.get("whole_node"):
             return sum(int(request["memory_bytes"]) * count for request, count in self._requests())
-        return (
-            self.memory_bytes * self.requested_cpus // self.cpus if requested else self.memory_bytes
-        ) * self.node_count
+        per_node = self.memory_bytes
+        if requested:
+            per_node = per_node * self.requested_cpus // self.cpus
+        return per_node * self.node_count
 
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
@@ -338,10 +339,9 @@ class JobRow:
         constraints = [
             constraint for constraint in dict.fromkeys(self._own_constraints()) if not constraint.startswith(_BY_NAME)
         ]
-        return "&".join(
-            f"({constraint})" if "|" in constraint and len(constraints) > 1 else constraint
-            for constraint in constraints
-        )
+        if len(constraints) == 1:
+            return constraints[0]
+        return "&".join(f"({constraint})" if "|" in constraint else constraint for constraint in constraints)
 
     def _own_constraints(self) -> list[str]:
         """Return the job's constraints without those of its partition and reservation."""
@@ -391,8 +391,9 @@ class JobRow:
     @property
     def step_exit_code(self) -> str:
         """The exit code of the process itself, as `CODE:SIGNAL`."""
-        signal = self.result.get("signal") or 0
-        return f"{0 if signal else self.result.get('exit_code') or 0}:{signal}"
+        if signal := self.result.get("signal"):
+            return f"0:{signal}"
+        return f"{self.result.get('exit_code') or 0}:0"
 
     @property
     def shown_start_unix_s(self) -> float:
@@ -468,7 +469,8 @@ class JobRow:
     @property
     def members(self) -> list[tuple[int, PartialResultDocument]]:
         """The index and result of each of the row's tasks. A result that has not arrived is taken to be the row's."""
-        if self.index is not None or len(listed := self.job.get("listed") or ()) < 2:
+        listed = self.job.get("listed") or ()
+        if self.index is not None or len(listed) < 2:
             return [(self.index or 0, self.result)]
         return [(task["index"], self._result_of(task) or self.result) for task in listed]
 
@@ -540,7 +542,8 @@ def _split_by_holder(held: str, operator_holds: str) -> list[str]:
     ranges = _parse_indices(held)
     holds = _parse_indices(operator_holds)
     parts = subtract_ranges(ranges, holds), intersect_ranges(ranges, holds)
-    return [format_ranges(part) + ",..." * held.endswith(",...") for part in parts if part]
+    ellipsis = ",..." if held.endswith(",...") else ""
+    return [format_ranges(part) + ellipsis for part in parts if part]
 
 
 def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:
@@ -552,7 +555,8 @@ def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) ->
         for index in own:
             yield JobRow(job, "PENDING", held=held, task={"time_limit_s": limits[str(index)]}).only_element(index)
         rest = subtract_ranges(ranges, union_ranges((index, index) for index in own))
-        indices = format_ranges(rest) + ",..." * indices.endswith(",...")
+        ellipsis = ",..." if indices.endswith(",...") else ""
+        indices = format_ranges(rest) + ellipsis
     if indices:
         own_id = _untried_id(job, int(indices)) if held and indices.isdecimal() else 0
         yield JobRow(job, "PENDING", waiting=indices + throttle, held=held, element_id=own_id)
@@ -588,8 +592,14 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
             other for task in members for other in task.get("previous", ()) if other["attempt"] == attempt["attempt"]
         ]
         is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *same))
+        if _was_preempted(attempt):
+            state = "PREEMPTED"
+        elif is_lost:
+            state = "NODE_FAIL"
+        else:
+            state = "REQUEUED"
         yield line.replace(
-            state="PREEMPTED" if _was_preempted(attempt) else "NODE_FAIL" if is_lost else "REQUEUED",
+            state=state,
             nodes=tuple(dict.fromkeys(other["node"] for other in same)),
             start_unix_s=result.get("started_unix_s", 0.0),
             end_unix_s=result.get("ended_unix_s", 0.0),
@@ -642,12 +652,13 @@ def _of_all_members(
 def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
     result = _result_or_empty(task)
     is_finished = task["state"] not in ("pending", "running")
+    has_started = task["state"] != "pending"
     return JobRow(
         job,
         state_of(task["state"], result, task.get("frozen", False), _was_preempted(task)),
         index=task["index"],
-        nodes=(task["node"],) if task["node"] and task["state"] != "pending" else (),
-        start_unix_s=task.get("started_unix_s", 0.0) if task["state"] != "pending" else 0.0,
+        nodes=(task["node"],) if task["node"] and has_started else (),
+        start_unix_s=task.get("started_unix_s", 0.0) if has_started else 0.0,
         end_unix_s=result.get("ended_unix_s", 0.0) if is_finished else 0.0,
         result=result if is_finished else {},
         attempt=task.get("attempt", 0),

@@ -46,16 +46,19 @@ def limit_reason(limit: Sequence[str] | None) -> str:
     resource = _RESOURCES.get(re.sub("^(job|min)-|(-run)?-minutes$", "", dimension), "GRES")
     short = "Mem" if resource == "Memory" else resource
     if dimension.startswith("min-"):
-        return f"QOSMin{resource}{'NotSatisfied' * (resource in ('Cpu', 'Node'))}"
+        suffix = "NotSatisfied" if resource in ("Cpu", "Node") else ""
+        return f"QOSMin{resource}{suffix}"
     if dimension.endswith("-run-minutes"):
         return f"{prefix}GrpCPURunMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{short}RunMinutes"
     if is_per_account:
         return f"Max{resource}PerAccount"
+    spelling = resource if kind == "qos" else short
     if dimension.endswith("-minutes"):
-        reason = f"Grp{'CPU' if resource == 'Cpu' else resource if kind == 'qos' else short}Minutes"
-        return f"{prefix}{reason}{'Limit' * (resource == 'Cpu')}"
+        return f"{prefix}GrpCPUMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{spelling}Minutes"
     if dimension.startswith("job-"):
-        reason = f"Max{resource if kind == 'qos' else short}PerJob"
+        reason = f"Max{spelling}PerJob"
     else:
         reason = f"Max{resource}PerUser" if kind == "qos" and ":" in name else f"Grp{short}"
-    return f"{prefix}{reason}{'Limit' * bool(_IRREGULAR.search(reason))}"
+    if _IRREGULAR.search(reason):
+        reason += "Limit"
+    return prefix + reason

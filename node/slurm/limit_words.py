@@ -87,23 +87,20 @@ WORDS = (
     Word("Descr Description", "description", "text", ("account", "qos")),
     Word("Org Organization", "organization", "text", ("account",)),
 )
-UNSUPPORTED = {
-    name: advice
-    for advice, names in {
-        "Use GrpTRESMins or GrpTRESRunMins.": "GrpWall MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser",
-        "Use MaxTRES and MaxWall.": "MaxTRESMins MaxTRESMinsPerJob MaxCPUMins MaxCPUMinsPerJob MaxTRESPerNode",
-        "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
-        "MaxJobsAccruePerUser MinPrioThreshold",
-        "The setting preemption/default applies to every QOS.": "PreemptMode PreemptExemptTime",
-        "Use billing weights.": "UsageThreshold UsageThres LimitFactor",
-        "Only `sacctmgr add user` takes it.": "Partition Partitions",
-        "Use `sacctmgr add coordinator`.": "Coordinator",
-        "Use a token with the operator role.": "AdminLevel",
-        "Only a QOS can have a priority.": "Priority",
-        "Fofoca has no equivalent.": "WCKeys DefaultWCKey NewName ID Comment",
-    }.items()
-    for name in names.split()
+_UNSUPPORTED_BY_ADVICE = {
+    "Use GrpTRESMins or GrpTRESRunMins.": "GrpWall MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser",
+    "Use MaxTRES and MaxWall.": "MaxTRESMins MaxTRESMinsPerJob MaxCPUMins MaxCPUMinsPerJob MaxTRESPerNode",
+    "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
+    "MaxJobsAccruePerUser MinPrioThreshold",
+    "The setting preemption/default applies to every QOS.": "PreemptMode PreemptExemptTime",
+    "Use billing weights.": "UsageThreshold UsageThres LimitFactor",
+    "Only `sacctmgr add user` takes it.": "Partition Partitions",
+    "Use `sacctmgr add coordinator`.": "Coordinator",
+    "Use a token with the operator role.": "AdminLevel",
+    "Only a QOS can have a priority.": "Priority",
+    "Fofoca has no equivalent.": "WCKeys DefaultWCKey NewName ID Comment",
 }
+UNSUPPORTED = {name: advice for advice, names in _UNSUPPORTED_BY_ADVICE.items() for name in names.split()}
 """Slurm's words that Fofoca refuses, with advice."""
 
 
@@ -117,11 +114,12 @@ def find_word(kind: str, name: str) -> Word:
     if name.lower() in known:
         matches = {known[name.lower()]}
     else:
-        matches = {known[e] for e in known if e.startswith(name.lower())}
+        matches = {known[spelling] for spelling in known if spelling.startswith(name.lower())}
     if len(matches) != 1:
         valid = ", ".join(word.name for word in WORDS if kind in word.kinds)
         raise InvalidValue("option", name, f"Use one of {valid}.")
-    if isinstance(entry := matches.pop(), str):
+    entry = matches.pop()
+    if isinstance(entry, str):
         raise InvalidValue("option", name, f"It is not supported. {entry}")
     return entry
 
@@ -138,8 +136,9 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
     match word.syntax:
         case "qos":
             old = fields.get(field, ())
-            fields[field] = _changed_list(fields.get(field, ()), operator, text)
-            if field == "qos" and old and not fields[field] and (operator == "-=" or text[:1] == "-") and text != "-1":
+            fields[field] = _changed_list(old, operator, text)
+            is_removal = (operator == "-=" or text.startswith("-")) and text != "-1"
+            if field == "qos" and is_removal and old and not fields[field]:
                 raise InvalidValue(name, text, NO_QOS_LEFT)
         case "flags":
             _set_flags(fields, operator, text)
@@ -159,7 +158,8 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
         case "text":
             fields[field] = "" if (field, text) == ("parent", "root") else text
         case _:
-            _set_resources(kind, fields, field, name, text if word.syntax == "tres" else f"{word.syntax}={text}")
+            tres = text if word.syntax == "tres" else f"{word.syntax}={text}"
+            _set_resources(kind, fields, field, name, tres)
 
 
 def _reset_unix_s(name: str, text: str) -> int:
@@ -270,7 +270,12 @@ def format_tres(amounts: Mapping[str, float], *, memory_unit: bool = True) -> st
     values = {tres_name(name): f"{round(amount, 3):.15g}" for name, amount in amounts.items()}
     if "memory" in amounts:
         mib = round(amounts["memory"] / MIB)
-        values["mem"] = str(mib) if not memory_unit else f"{mib >> 10}G" if mib and not mib % 1024 else f"{mib}M"
+        if not memory_unit:
+            values["mem"] = str(mib)
+        elif mib and mib % 1024 == 0:
+            values["mem"] = f"{mib >> 10}G"
+        else:
+            values["mem"] = f"{mib}M"
     return ",".join(f"{name}={values[name]}" for name in sorted(values))
 
 

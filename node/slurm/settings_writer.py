@@ -23,14 +23,19 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
         count = 0
         while ("account", name) in settings and count < len(settings):
             name = settings["account", name].get("parent", "")
-            count = count + 1
+            count += 1
         return count
 
     def rank(key: tuple[str, str]) -> tuple[int, int]:
         kind, name = key
-        return _ORDER.index(kind) if kind in _ORDER else len(_ORDER) + (kind == "policy"), depth(name) * (
-            kind == "account"
-        )
+        if kind in _ORDER:
+            position = _ORDER.index(kind)
+        elif kind == "policy":
+            position = len(_ORDER) + 1
+        else:
+            position = len(_ORDER)
+        level = depth(name) if kind == "account" else 0
+        return position, level
 
     return sorted(settings, key=rank)
 

@@ -69,22 +69,19 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
         print(_line(row))
     freed = [tuple(_freed(row).values()) for row in advised]
     if advised:
-        sums = [
-            [sum(max(0, sign * amount) for amount in column) for column in zip(*freed, strict=True)] for sign in (1, -1)
-        ]
-        totals = zip(sums, ("would be freed", "more would be requested"), strict=True)
-        print("Total:", "; ".join(f"{_amounts(*both)} {meaning}" for both, meaning in totals if any(both)))
-    else:
+        totals = []
+        for sign, meaning in ((1, "would be freed"), (-1, "more would be requested")):
+            cpu_milli = sum(max(0, sign * cpu) for cpu, _ in freed)
+            memory_bytes = sum(max(0, sign * memory) for _, memory in freed)
+            if cpu_milli or memory_bytes:
+                totals.append(f"{_amounts(cpu_milli, memory_bytes)} {meaning}")
+        print("Total:", "; ".join(totals))
+    elif rows:
         young = sum(row["ask_cpu_milli"] is None for row in rows)
         reason = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
-        print(
-            "No recommendations"
-            + (
-                reason
-                if rows
-                else ": no running job has been measured yet. For a finished job, run `fofoca job show ID`."
-            )
-        )
+        print(f"No recommendations{reason}")
+    else:
+        print("No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.")
 
 
 def _is_significant(row: AdviceDocument) -> bool:
@@ -121,7 +118,10 @@ def _line(row: AdviceDocument) -> str:
 
 def _amounts(cpu_milli: int, memory_bytes: int) -> str:
     cores = f"{cpu_milli / 1000:.3g}"
-    return f"{cores} core{'s' * (cores != '1')}" + (f" and {output.size(memory_bytes)}" if memory_bytes else "")
+    text = "1 core" if cores == "1" else f"{cores} cores"
+    if memory_bytes:
+        text += f" and {output.size(memory_bytes)}"
+    return text
 
 
 def _apply(agents: Agents, rows: list[AdviceDocument], out: TextIO) -> None:

@@ -60,8 +60,9 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     findings += run_trials(host, settings or AgentConfig())
     if settings:
         findings += _check_etcd_members(settings.ledger)
-    resources = settings.resources if settings else None
-    findings += check_devices(resources.extra if resources else {}, find=not resources or resources.cpu_milli is None)
+        findings += check_devices(settings.resources.extra, find=settings.resources.cpu_milli is None)
+    else:
+        findings += check_devices({}, find=True)
     if as_json:
         output.print_json([asdict(finding) for finding in findings])
     else:
@@ -257,7 +258,8 @@ def _print(findings: Sequence[Finding], everything: bool) -> None:
     from node.base.host.preflight.checks import Severity
 
     order = (Severity.ERROR, Severity.WARNING, Severity.NOTE, Severity.OK)
-    for severity in order if everything else order[:-1]:
+    shown = order if everything else order[:-1]
+    for severity in shown:
         for finding in findings:
             if finding.severity is severity:
                 meaning = f"; {finding.meaning}" if finding.meaning else ""

@@ -58,11 +58,11 @@ def show(as_json: bool) -> None:
     else:
         version = cluster_version.describe(status.get("version"))
         problems = ingress.describe_problems(agents)
-        problems += [
-            f"The container networks of {' and '.join(nodes)} overlap, so other nodes cannot reach all their "
-            "containers. Drain one of them, change its runtime.address_pool, and reboot it."
-            for nodes in status.get("overlapping_pools", ())
-        ]
+        for nodes in status.get("overlapping_pools", ()):
+            problems.append(
+                f"The container networks of {' and '.join(nodes)} overlap, so other nodes cannot reach all their "
+                "containers. Drain one of them, change its runtime.address_pool, and reboot it."
+            )
         data = [*single_copies.describe_archive(status), *single_copies.describe(copies)]
         click.echo("\n".join([protection.summary(status), *data, *problems, *version]))
 
@@ -360,7 +360,6 @@ def _request_join(agent_address: AgentAddress, invitation: Invitation, newcomer:
         response = agents.post_bytes(Request("POST", PATH), invitation.encrypt(newcomer))
     except AgentUnreachable as error:
         hint = "Use the API address and port that `fofoca cluster invite` printed."
-        raise CommandError(
-            f"{str(error).rstrip('.')}. {hint}", TEMPORARY_FAILURE if error.is_unresponsive else BAD_INPUT
-        ) from None
+        exit_code = TEMPORARY_FAILURE if error.is_unresponsive else BAD_INPUT
+        raise CommandError(f"{str(error).rstrip('.')}. {hint}", exit_code) from None
     return invitation.decrypt(response.body, Welcome)

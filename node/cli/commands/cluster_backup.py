@@ -169,10 +169,10 @@ def restore(
     _report(file, contents, summary, headline, as_json, saved)
     if configures:
         _start_cluster(contents, config, path, as_json)
+    elif keep_config:
+        click.echo("Start the agent now.", err=as_json)
     else:
-        click.echo(
-            "Start the agent now." if keep_config else "Now run `fofoca cluster join` on this host.", err=as_json
-        )
+        click.echo("Now run `fofoca cluster join` on this host.", err=as_json)
 
 
 def _save(file: Path, chunks: Iterable[bytes], passphrase: str) -> ClusterBackup:

@@ -41,7 +41,7 @@ def describe(version: VersionStatusDocument | None) -> list[str]:
         return []
     lines = [_summary(version)]
     for reason, advice in _BLOCKER_ADVICE.items():
-        if names := [name for name, why in version["blockers"].items() if why == reason]:
+        if names := [name for name, blocker in version["blockers"].items() if blocker == reason]:
             lines.append(advice.format(abbreviate_list(names, NAMES_MAX)))
     if version["held"]:
         lines.append("An administrator holds the version. To let it rise, run: fofoca cluster version --release")

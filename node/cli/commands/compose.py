@@ -239,7 +239,9 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
     Volumes stay unless you add --volumes. External volumes and copies of local directories are never deleted.
     """
     project = Project.selected(needs_file=volumes)
-    names = [*project.select(()), *(project.orphans() if remove_orphans else ())]
+    names = list(project.select(()))
+    if remove_orphans:
+        names += project.orphans()
     listed = volumes_by_name(None) if volumes else {}
     disposable = _disposable_volumes(project, names, listed) if volumes else []
     if not project.deployed:
@@ -252,14 +254,15 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
 def _disposable_volumes(project: Project, names: Sequence[str], existing: Iterable[str]) -> list[str]:
     """Return the existing volumes that the file declares, or that were created for a `VOLUME` of a service's image."""
     declared = project.file.volumes(project.name)
-    of_images = {
-        volume
-        for status in (project.deployed[name] for name in names if name in project.deployed)
-        for volume in status["volumes"]
-        if re.fullmatch(rf"{re.escape(status['name'])}_[a-z0-9-]*-[0-9a-f]{{6}}", volume)
-    }
-    kept = {volume for name, status in project.deployed.items() if name not in names for volume in status["volumes"]}
-    return sorted((declared | of_images).intersection(existing) - kept)
+    image_volumes: set[str] = set()
+    still_used: set[str] = set()
+    for name, status in project.deployed.items():
+        if name in names:
+            pattern = rf"{re.escape(status['name'])}_[a-z0-9-]*-[0-9a-f]{{6}}"
+            image_volumes.update(volume for volume in status["volumes"] if re.fullmatch(pattern, volume))
+        else:
+            still_used.update(status["volumes"])
+    return sorted((declared | image_volumes).intersection(existing) - still_used)
 
 
 @compose.command("stop", short_help="Stop services without removing them.")
@@ -367,7 +370,7 @@ def ps(services: tuple[str, ...]) -> list[ProjectMember]:
     if services:
         names = [name for name in project.select(services) if name in project.deployed]
     else:
-        names = project.deployed
+        names = list(project.deployed)
     return [{"service": name, **agents.get_service(project.deployed[name]["name"]).json()} for name in names]
 
 

@@ -243,5 +243,6 @@ def finish(session: ExecSession, on_stdout: Callable[[bytes], Any]) -> None:
         on_stdout(out)
         stderr += err
         if code:
-            text = stderr.decode(errors="replace").strip().splitlines()
-            raise CommandError(text[-1] if text else f"The copy failed with exit code {code}.", TASK_FAILED)
+            lines = stderr.decode(errors="replace").strip().splitlines()
+            message = lines[-1] if lines else f"The copy failed with exit code {code}."
+            raise CommandError(message, TASK_FAILED)

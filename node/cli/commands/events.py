@@ -76,14 +76,14 @@ def events(
         print(f"fofoca: No events found for {about}.", file=sys.stderr)
 
 
-def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
+def _subject_filter(agents: Agents, subject: str | None) -> dict[str, str | int]:
     """Return the query filter for a job ID, node name or service name."""
-    if about is None:
+    if subject is None:
         return {}
-    if about[:1].isdigit() and about.isdigit():
-        return {"job": parse_job(about)[0]}
+    if subject[:1].isdigit() and subject.isdigit():
+        return {"job": parse_job(subject)[0]}
     nodes = {node["name"] for node in agents.list_nodes().json()}
-    return {"node" if about in nodes else "service": about}
+    return {"node" if subject in nodes else "service": subject}
 
 
 def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[EventDocument], str]:

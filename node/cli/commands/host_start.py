@@ -167,7 +167,18 @@ def configure_first_host(
     pool = network or previous.runtime.address_pool
     if pool == AgentConfig().runtime.address_pool:
         pool = free_pool(network or NEW_CLUSTER_POOL, host_setup.networks())
-    welcome = Welcome(cluster, keys, (), *ports, pool, routed, is_new, login_profile=previous.host.is_login)
+    gossip_port, api_port = ports
+    welcome = Welcome(
+        cluster=cluster,
+        keys=keys,
+        seeds=(),
+        gossip_port=gossip_port,
+        api_port=api_port,
+        address_pool=pool,
+        routed=routed,
+        dedicated_cores=is_new,
+        login_profile=previous.host.is_login,
+    )
     host_setup.write(path, previous, name, address, welcome)
     if previous.limits.strict_defaults:  # Scripts for released versions expect a cluster without these restrictions.
         click.echo(

@@ -212,10 +212,13 @@ def _print_image(images: list[ImageDocument]) -> None:
 def _copy_row(copy: ImageCopyDocument) -> list[str]:
     if copy["percent"] < DONE_PERCENT:
         return [copy["node"], f"fetching {copy['percent']} %", "-", "-", ""]
-    users = copy["used_by"][:USERS_SHOWN_MAX] + (["..."] if copy["uses"] > USERS_SHOWN_MAX else [])
+    users = copy["used_by"][:USERS_SHOWN_MAX]
+    if copy["uses"] > USERS_SHOWN_MAX:
+        users.append("...")
+    origin = "fetched" if copy["fetched"] else "imported here"
     return [
         copy["node"],
-        "fetched" if copy["fetched"] else "imported here",
+        origin,
         show.age(copy["imported_unix_s"]),
         show.age(copy["last_used_unix_s"]),
         ", ".join(users),
@@ -223,9 +226,15 @@ def _copy_row(copy: ImageCopyDocument) -> list[str]:
 
 
 def _format_config_value(value: Any) -> str:
-    if isinstance(value, list):
-        return " ".join("=".join(element) if isinstance(element, list) else shlex.quote(element) for element in value)
-    return str(value)
+    if not isinstance(value, list):
+        return str(value)
+    words = []
+    for element in value:
+        if isinstance(element, list):
+            words.append("=".join(element))
+        else:
+            words.append(shlex.quote(element))
+    return " ".join(words)
 
 
 @image.command("ls", short_help="List the cluster's images.")

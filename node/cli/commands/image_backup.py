@@ -61,16 +61,17 @@ def restore(directory: Path) -> None:
     def restore_one(name: str) -> None:
         # A new cluster can have made its own image of that name, and the workloads refer to the digest.
         digest = digests[name]
-        hex_digits = _archive(directory, digests[name]).stem
-        if (
-            existing.get(target := name if existing.get(name, digest) == digest else f"restored:{hex_digits[:12]}")
-            is None
-        ):
-            chunks = with_progress(upload.read(_archive(directory, digest)))
-            if agents.put_stream(API.put_image(target), chunks, TIMEOUT_S).json()["digest"] != digest:
-                raise CommandError(
-                    f"The archive of {name} is damaged. Remove the image with `fofoca image rm {target}`."
-                )
-            print(f"{name}: restored" if target == name else f"{name}: restored as {target}, because the name is taken")
+        archive = _archive(directory, digest)
+        is_name_taken = existing.get(name, digest) != digest
+        target = f"restored:{archive.stem[:12]}" if is_name_taken else name
+        if existing.get(target) is not None:
+            return
+        chunks = with_progress(upload.read(archive))
+        if agents.put_stream(API.put_image(target), chunks, TIMEOUT_S).json()["digest"] != digest:
+            raise CommandError(f"The archive of {name} is damaged. Remove the image with `fofoca image rm {target}`.")
+        if target == name:
+            print(f"{name}: restored")
+        else:
+            print(f"{name}: restored as {target}, because the name is taken")
 
     for_each(list(digests), restore_one)

@@ -100,7 +100,8 @@ def _warn(problems: list[str]) -> None:
 
 
 def _read_pem(file: IO[bytes]) -> str:
-    if len(content := file.read(PEM_BYTES_MAX + 1)) > PEM_BYTES_MAX or not content.isascii():
+    content = file.read(PEM_BYTES_MAX + 1)
+    if len(content) > PEM_BYTES_MAX or not content.isascii():
         raise CommandError(f"Cannot use {file.name}: it must be a PEM file of at most {PEM_BYTES_MAX >> 10} KiB.")
     return content.decode()
 
@@ -169,11 +170,16 @@ def set_(
     if invalid := [assignment for assignment in domains if "=" not in assignment]:
         raise click.BadParameter(f"{invalid[0]!r} does not have the form USER=DOMAIN,...", param_hint="--domains")
     pairs = (assignment.split("=", 1) for assignment in domains)
+    root_pem = None
+    if acme_root:
+        root_pem = _read_pem(acme_root)
+    elif acme:
+        root_pem = ""
     body: IngressBody = {
         "nodes": None if nodes is None else _names(nodes),
         "acme_url": "" if acme == "none" else acme,
         "acme_email": email,
-        "acme_root": _read_pem(acme_root) if acme_root else "" if acme else None,
+        "acme_root": root_pem,
         "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
     }
     if trusted_proxies is not None:
@@ -216,7 +222,8 @@ def remove(hosts: tuple[str, ...]) -> None:
         effects = [
             f"{route['owner']}'s {route['service']} no longer gets its requests" for route in own if route["service"]
         ]
-        effects += ["its uploaded certificate was deleted"] * any(route["issuer"] == "operator" for route in own)
+        if any(route["issuer"] == "operator" for route in own):
+            effects.append("its uploaded certificate was deleted")
         print(f"{host}: {', '.join(('released', *dict.fromkeys(effects)))}")
 
 

@@ -58,11 +58,10 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     if as_json:
         output.print_json(fetch_full_job(agents, job.selector))
         return
-    response = (
-        fetch_full_job(agents, job.selector)
-        if job.tasks
-        else agents.get_job(job.selector, count=TASKS_SHOWN_MAX).json()
-    )
+    if job.tasks:
+        response = fetch_full_job(agents, job.selector)
+    else:
+        response = agents.get_job(job.selector, count=TASKS_SHOWN_MAX).json()
     state = output.coloured(response["state"])
     run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
     print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")

@@ -131,9 +131,9 @@ def down() -> None:
 def status(as_json: bool) -> None:
     """Show the state of each lab node, and the addresses at which you can reach it from this machine."""
     from node.lab import layout, state
-    from node.lab import status as looking
+    from node.lab import status as lab_status
 
-    running = looking.running()
+    running = lab_status.running()
     rows = [_status_of(running, node) for node in running.nodes]
     ports = state.relayed_ports()
     if as_json:
@@ -166,11 +166,11 @@ def console(name: str | None) -> None:
     Anyone who has the link can use the lab for an hour. On a graphical desktop, the link also opens in a browser.
     """
     from node.lab import administrator
-    from node.lab import status as looking
+    from node.lab import status as lab_status
 
-    running = looking.running()
-    node = looking.node_of(running, name) if name else looking.first_on(running)
-    looking.require_on(node)
+    running = lab_status.running()
+    node = lab_status.node_of(running, name) if name else lab_status.first_on(running)
+    lab_status.require_on(node)
     if not node.outer_api_url:
         raise CommandError(
             f"Cannot reach {node.name} from here: its API port is already in use on this machine.", TASK_FAILED
@@ -194,16 +194,16 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     FOFOCA_DOOR is set to the node's gateway. The command can act as that gateway's reverse proxy.
     """
     from node.lab import administrator, host_process, layout
-    from node.lab import status as looking
+    from node.lab import status as lab_status
     from node.lab.errors import LabFailure
 
     if command[0] == "--":
         command = command[1:]
     if not command:
         raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
-    running = looking.running()
-    node = looking.node_of(running, name)
-    looking.require_on(node)
+    running = lab_status.running()
+    node = lab_status.node_of(running, name)
+    lab_status.require_on(node)
     if node.netns:
         try:
             host_process.enter_network(node.netns)
@@ -221,13 +221,12 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory = str(Path(sys.executable).parent)
     public_directory = str(users.parent / PROGRAMS_DIRECTORY)
-    interpreter_is_public = is_public(interpreter_directory) and is_public(
-        sys.executable
-    )  # one may be private to root and the other public
+    # One of the two may be private to root and the other public.
+    interpreter_is_public = is_public(interpreter_directory) and is_public(sys.executable)
     path = os.environ.get("PATH", os.defpath)
-    search_path = (
-        (path, interpreter_directory) if interpreter_is_public else (public_directory, path, interpreter_directory)
-    )
+    search_path = [path, interpreter_directory]
+    if not interpreter_is_public:
+        search_path.insert(0, public_directory)
     environment["PATH"] = os.pathsep.join(search_path)
     # The launchers for other accounts can lack the agent's modules, which commands such as `node shutdown` import.
     program = shutil.which("fofoca", path=interpreter_directory) if command[0] == "fofoca" else None
@@ -235,9 +234,8 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     try:
         os.execvpe(program or command[0], command, environment)  # noqa: S606 - an argument list, no shell
     except OSError as error:
-        raise CommandError(
-            f"{command[0]}: {error.strerror}", 127 if isinstance(error, FileNotFoundError) else 126
-        ) from None
+        exit_code = 127 if isinstance(error, FileNotFoundError) else 126
+        raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
 
 
 @lab.command(short_help="Kill a node's agent, or the whole node.")
@@ -290,10 +288,10 @@ def heal() -> None:
 @click.option("--lines", type=click.IntRange(1), default=50, show_default=True, help="Number of lines.")
 def log(name: str, lines: int) -> None:
     """Print the last lines of an agent's log."""
-    from node.lab import status as looking
+    from node.lab import status as lab_status
 
-    node = looking.node_of(looking.running(), name)
-    print("\n".join(looking.last_log_lines(node, lines)))
+    node = lab_status.node_of(lab_status.running(), name)
+    print("\n".join(lab_status.last_log_lines(node, lines)))
 
 
 @lab.command(short_help="Run a guided demo in under a minute.")
@@ -327,15 +325,15 @@ def description(running: Lab) -> str:
 
 def _status_of(running: Lab, node: LabNode) -> dict[str, str]:
     from node.lab import state
-    from node.lab import status as looking
+    from node.lab import status as lab_status
 
     on = state.is_on(node)
-    view = looking.view_of(running, node) if on else None
+    view = lab_status.view_of(running, node) if on else None
     alive = None if view is None else sum(other.get("state") == "alive" for other in view)
     return {
         "name": node.name,
         "host": "on" if on else "off",
-        "agent": str(looking.agent_pid(node) or "-") if on else "-",
+        "agent": str(lab_status.agent_pid(node) or "-") if on else "-",
         "sees": "-" if alive is None else f"{alive} of {len(running.nodes)}",
         "api": node.outer_api_url,
         "door": node.outer_gateway_url,

@@ -246,7 +246,8 @@ class ProjectTasks(Iterable[TimedStream]):
 
     def poll_new_streams(self) -> list[TimedStream] | None:
         """Return the streams of new instances, or None if all services have been removed."""
-        polled = [streams for service in self.services if (streams := service.poll_new_streams()) is not None]
+        results = [service.poll_new_streams() for service in self.services]
+        polled = [streams for streams in results if streams is not None]
         return list(chain.from_iterable(polled)) if polled else None
 
 
@@ -275,12 +276,10 @@ def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStre
     printer = Printer(timestamps)
     for stream in streams:
         stream.others = streams
-    if options.follow:
-        if isinstance(tasks, ServiceTasks | ProjectTasks):
-            poll_new_streams = tasks.poll_new_streams
-        else:
-            poll_new_streams = lambda: None
-        streams = follow(streams, printer, poll_new_streams)
+    if options.follow and isinstance(tasks, ServiceTasks | ProjectTasks):
+        streams = follow(streams, printer, tasks.poll_new_streams)
+    elif options.follow:
+        streams = follow(streams, printer, lambda: None)
     else:
         print_existing(streams, printer)
     _exit_if_incomplete(streams)
@@ -362,7 +361,8 @@ def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]
         else:
             readable.append(int(task["index"]))
     for node, indices in sorted(skipped.items()):
-        which = f"task{'s' * (len(indices) > 1)} {format_ranges(tuple(index_ranges(sorted(indices))))}"
+        noun = "tasks" if len(indices) > 1 else "task"
+        which = f"{noun} {format_ranges(tuple(index_ranges(sorted(indices))))}"
         print(f"fofoca: Node {node} is unreachable, so the output of {which} is missing.", file=sys.stderr, flush=True)
     return readable, len(tasks) - len(readable)
 

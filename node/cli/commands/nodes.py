@@ -53,14 +53,18 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: b
     """
     agents = connect.agents()
     if as_json:
-        output.print_json(agents.get_node(name).json() if name else agents.list_nodes().json())
+        response = agents.get_node(name) if name else agents.list_nodes()
+        output.print_json(response.json())
         return
 
     def show() -> None:
         listed = [agents.get_node(name).json()] if name else agents.list_nodes().json()
         width = table_width(wide)
-        if labels or overcommit:
-            (print_labels if labels else print_overcommit)(listed)
+        if labels:
+            print_labels(listed)
+            return
+        if overcommit:
+            print_overcommit(listed)
             return
         if name and width is not None and table_width(wide=False) is not None:
             print_node(agents, listed[0], width)
@@ -164,12 +168,12 @@ def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     response = agents.list_jobs(state="running", tasks="live")
     if missing := response.missing:
         print(f"fofoca: No response from {missing}. Tasks submitted there may be missing.", file=sys.stderr)
-    rows = [
-        [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
-        for job in response.json()
-        for task in job["listed"]
-        if (task["node"], task["state"]) == (node, "running")
-    ]
+    rows = []
+    for job in response.json():
+        for task in job["listed"]:
+            if task["node"] == node and task["state"] == "running":
+                task_id = f"{job['id']}.{task['index']}"
+                rows.append([task_id, job["name"], job["owner"], *request_cells(job["asked"])])
     listed = {row[0] for row in rows}
     rows += [row for row in _unreachable_home_rows(agents, node) if row[0] not in listed]
     if rows:
@@ -218,34 +222,28 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
         "WAITING",
     ]
     alive = [node for node in nodes if node["state"] == "alive"]
+    if len(alive) > 1:
+        nodes = [*nodes, _aggregate_nodes(alive)]
     rows = []
-    for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:
+    for node in nodes:
         for name in ("cpu", "memory"):
-            text = _rough_cores if name == "cpu" else _rough_size
+            format_amount = _rough_cores if name == "cpu" else _rough_size
             allocatable = node["allocatable"]
-            peak = node.get("peak")
             ratio = node["permitted"][name]
-            learns = name in (node.get("learns") or ())
-            permits = text(
-                {
-                    "cpu_milli": round(allocatable["cpu_milli"] * ratio),
-                    "memory_bytes": round(allocatable["memory_bytes"] * ratio),
-                }
-            )
+            is_learned = name in (node.get("learns") or ())
+            basis = "learned" if is_learned else f"x{ratio:.3g}"
+            cpu_milli = round(allocatable["cpu_milli"] * ratio)
+            memory_bytes = round(allocatable["memory_bytes"] * ratio)
+            limit = format_amount({"cpu_milli": cpu_milli, "memory_bytes": memory_bytes})
+            row = [node["name"], name, format_amount(allocatable), f"{limit} {basis}"]
+            row += [format_amount(node["committed"]), format_amount(node["used"])]
+            if peak := node.get("peak"):
+                row += [format_amount(peak), f"{node.get('sure', 0):.0%}"]
+            else:
+                row += ["", ""]
             pressure = (node.get("pressure") or {}).get(name)
-            rows.append(
-                [
-                    node["name"],
-                    name,
-                    text(allocatable),
-                    f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
-                    text(node["committed"]),
-                    text(node["used"]),
-                    text(peak) if peak else "",
-                    f"{node.get('sure', 0):.0%}" if peak else "",
-                    "-" if pressure is None else f"{pressure:.0%}",
-                ]
-            )
+            row.append("-" if pressure is None else f"{pressure:.0%}")
+            rows.append(row)
     output.print_table(head, rows)
 
 
@@ -367,8 +365,9 @@ def _node_row(node: NodeDocument) -> list[Any]:
 def _format_reservation(window: NodeReservationDocument) -> str:
     begins = format_time(window["start_unix_s"])
     ends = format_time(window["end_unix_s"])
-    begun = window["start_unix_s"] <= time.time()
-    return f"reserved as {window['name']} {f'until {ends}' if begun else f'from {begins} to {ends}'}"
+    if window["start_unix_s"] <= time.time():
+        return f"reserved as {window['name']} until {ends}"
+    return f"reserved as {window['name']} from {begins} to {ends}"
 
 
 def _rough_cores(amounts: AmountsDocument) -> str:
@@ -380,8 +379,10 @@ def _rough_cores(amounts: AmountsDocument) -> str:
 def _rough_size(amounts: AmountsDocument) -> str:
     """Format memory in at most four characters."""
     text = output.size(amounts.get("memory_bytes", 0))
-    number, unit = (text[:-1], text[-1]) if text[-1:].isalpha() else (text, "")
-    return f"{float(number):.{0 if float(number) >= 10 else 1}f}".removesuffix(".0") + unit
+    unit = text[-1] if text[-1:].isalpha() else ""
+    number = float(text.removesuffix(unit))
+    decimals = 0 if number >= 10 else 1
+    return f"{number:.{decimals}f}".removesuffix(".0") + unit
 
 
 def _print_or_watch(watch: bool, print_table: Callable[[], None]) -> None:

@@ -146,7 +146,8 @@ def short_summary(status: ClusterDocument) -> str:
     if unprotected := ", ".join(status["unprotected"]):
         warning = f"Jobs submitted through {unprotected} are not replicated and would be lost with their host."
         return f"Job records are stored on {member_names}. {warning}"
-    return f"Jobs survive the loss of any {count} host{'s' * (count != 1)}. Job records are stored on {member_names}."
+    hosts = "host" if count == 1 else "hosts"
+    return f"Jobs survive the loss of any {count} {hosts}. Job records are stored on {member_names}."
 
 
 def summary(status: ClusterDocument) -> str:
@@ -156,18 +157,17 @@ def summary(status: ClusterDocument) -> str:
 
 def _summary_prefix(status: ClusterDocument) -> str:
     """Return the start of the summary, with the cluster name and the unreachable hosts."""
-    unreachable = status.get("away") or ()
-    return (
-        f"Cluster {status['name']}: "
-        f"{', '.join(unreachable)}{f' {_are(unreachable)} unreachable; ' if unreachable else ''}"
-    )
+    prefix = f"Cluster {status['name']}: "
+    if unreachable := status.get("away"):
+        prefix += f"{', '.join(unreachable)} {_are(unreachable)} unreachable; "
+    return prefix
 
 
 def _are(names: Sized) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def _is_majority_well(status: ClusterDocument) -> bool:
+def _is_majority_healthy(status: ClusterDocument) -> bool:
     return 2 * sum(bool(member["well"]) for member in status["members"]) > len(status["members"])
 
 
@@ -184,11 +184,12 @@ def describe_fault_tolerance(status: ClusterDocument) -> str:
     count = status["hosts_that_may_be_lost"]
     if not _has_leader(status):
         return "etcd has no quorum, so the cluster is paused"
-    if not _is_majority_well(status):
+    if not _is_majority_healthy(status):
         return "the state of most etcd members is unknown"
     if not count and not status.get("unprotected"):
         return "the failure of one more etcd member would pause the cluster"
-    return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
+    hosts = "host" if count == 1 else "hosts"
+    return f"{count or 'no'} more {hosts} can fail without losing a job"
 
 
 def _ha_summary(status: ClusterDocument) -> list[str]:
@@ -205,7 +206,7 @@ def _ha_summary(status: ClusterDocument) -> list[str]:
             "The cluster resumes automatically when these hosts return.",
             "If they are permanently gone, run: fofoca cluster recover",
         ]
-    if not _is_majority_well(status):
+    if not _is_majority_healthy(status):
         return [
             f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
             f"Job records are stored on {member_names}. Not reported as healthy: {', '.join(unhealthy)}.",
@@ -213,49 +214,47 @@ def _ha_summary(status: ClusterDocument) -> list[str]:
             "If only their agents are stopped, etcd keeps its quorum and jobs continue. Start those agents.",
             "If the hosts have failed, this command reports the loss of the quorum within seconds.",
         ]
-    lines = [
-        f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
-        "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
-        "restart on nodes with free capacity.",
-        f"Job records are stored on {member_names}.",
-        f"If {quorum} of these hosts fail at once, no new tasks start until one of them returns. "
-        "Run `fofoca cluster recover` only if they are permanently gone.",
-    ]
-    if len(members) < HOSTS_MIN:
-        lines[1] = f"High availability is degraded. Jobs continue, but etcd has fewer than {HOSTS_MIN} members."
-        lines[3] = "More hosts with etcd will replicate the records as soon as they are available."
-    if unreachable:
-        lines[2] = (
-            f"Job records are stored on {member_names}. Unreachable: {unreachable}. "
-            "A member that stays unreachable is replaced if the cluster has a spare host."
+    lines = [f"{_summary_prefix(status)}{describe_fault_tolerance(status)}."]
+    if full := [member["node"] for member in members if member.get("lacks_space")]:
+        lines.append(
+            f"etcd is full or nearly full on {', '.join(full)}. A full etcd lets no job be accepted or started. "
+            f"Raise ledger.member_quota_bytes on {member_names}, and restart their agents."
         )
+    availability = (
+        "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
+        "restart on nodes with free capacity."
+    )
+    storage = f"Job records are stored on {member_names}."
+    outlook = (
+        f"If {quorum} of these hosts fail at once, no new tasks start until one of them returns. "
+        "Run `fofoca cluster recover` only if they are permanently gone."
+    )
+    if len(members) < HOSTS_MIN:
+        availability = f"High availability is degraded. Jobs continue, but etcd has fewer than {HOSTS_MIN} members."
+        outlook = "More hosts with etcd will replicate the records as soon as they are available."
+    if unreachable:
+        storage += f" Unreachable: {unreachable}."
+        storage += " A member that stays unreachable is replaced if the cluster has a spare host."
     elif unhealthy:
-        lines[2] += f" Unhealthy etcd member{'s' * (len(unhealthy) > 1)}: {', '.join(unhealthy)}."
+        noun = "members" if len(unhealthy) > 1 else "member"
+        storage += f" Unhealthy etcd {noun}: {', '.join(unhealthy)}."
     if unreachable or unhealthy:
         spare = len(members) - len(unhealthy) - quorum
-        lines[3] = (
-            f"If {spare + 1} more of these hosts fail{'s' * (not spare)}, no new tasks start. Repair the affected "
+        verb = "fail" if spare else "fails"
+        outlook = (
+            f"If {spare + 1} more of these hosts {verb}, no new tasks start. Repair the affected "
             "hosts, or add a host with `fofoca cluster invite`."
         )
         if not spare:
-            lines[1] = "High availability is degraded. Jobs continue, but the job records have no spare replica."
+            availability = "High availability is degraded. Jobs continue, but the job records have no spare replica."
     if joining := status.get("joining"):
-        lines[3] = f"{', '.join(joining)} {_are(joining)} being added to them."
-    lines[3:3] = _member_problems(status)
-    if full := [member["node"] for member in members if member.get("lacks_space")]:
-        lines.insert(
-            1,
-            f"etcd is full or nearly full on {', '.join(full)}. A full etcd lets no job be accepted or started. "
-            f"Raise ledger.member_quota_bytes on {member_names}, and restart their agents.",
-        )
+        outlook = f"{', '.join(joining)} {_are(joining)} being added to them."
+    lines += [availability, storage, *_member_problems(status), outlook]
     if len(members) < HOSTS_MIN or unhealthy:
-        lines += [f"{name} cannot store job records: it {why}." for name, why in status.get("ineligible", {}).items()]
-    if status["unprotected"]:
-        lines.append(
-            f"Jobs submitted through {', '.join(status['unprotected'])} are not replicated and would be lost with "
-            "their "
-            "host."
-        )
+        ineligible = status.get("ineligible", {})
+        lines += [f"{name} cannot store job records: it {reason}." for name, reason in ineligible.items()]
+    if unprotected := ", ".join(status["unprotected"]):
+        lines.append(f"Jobs submitted through {unprotected} are not replicated and would be lost with their host.")
     return lines
 
 

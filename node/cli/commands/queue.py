@@ -124,7 +124,8 @@ def _note(row: WaitingDocument) -> str:
     nodes = row.get("making_room", 0)
     if not nodes:
         return ""
-    return f"preempting lower tiers on {nodes} node{'s' * (nodes != 1)}"
+    noun = "node" if nodes == 1 else "nodes"
+    return f"preempting lower tiers on {nodes} {noun}"
 
 
 @click.command()
@@ -162,7 +163,9 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     if node_count < len(nodes):
         nodes.sort(key=lambda node: node["state"] == "alive" and not node.get("trouble"))
     print_nodes(nodes[:node_count], width)
-    print(f"... and {len(nodes) - node_count} more nodes\n" if len(nodes) > node_count else "")
+    if len(nodes) > node_count:
+        print(f"... and {len(nodes) - node_count} more nodes")
+    print()
     print_queue(waiting, queue_count, width)
     print()
     print_compact_jobs(jobs[:job_count], width)

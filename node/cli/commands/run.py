@@ -107,13 +107,16 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
             output.join()
     except KeyboardInterrupt:
         pipe_closed = any(output.pipe_closed for output in outputs)
-        _cancel(agents, job_id, quiet or pipe_closed, [] if pipe_closed else outputs)
+        open_outputs = [] if pipe_closed else outputs
+        _cancel(agents, job_id, quiet or pipe_closed, open_outputs)
         raise click.exceptions.Exit(PIPE_CLOSED if pipe_closed else INTERRUPTED) from None
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
     if finished_job["state"] != "succeeded" and not quiet:
         print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
-    return job_exit_code(finished_job) or (INCOMPLETE if any(output.incomplete for output in outputs) else 0)
+    if exit_code := job_exit_code(finished_job):
+        return exit_code
+    return INCOMPLETE if any(output.incomplete for output in outputs) else 0
 
 
 def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
@@ -137,7 +140,9 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
 def job_exit_code(finished_job: JobDocument) -> int:
     """Return the exit code for a finished job."""
     codes = [_task_exit_code(task) for task in finished_job["tasks"]]
-    return max(codes, default=TASK_FAILED) or (0 if finished_job["state"] == "succeeded" else TASK_FAILED)
+    if highest := max(codes, default=TASK_FAILED):
+        return highest
+    return 0 if finished_job["state"] == "succeeded" else TASK_FAILED
 
 
 def _task_exit_code(task: TaskDocument) -> int:
@@ -192,10 +197,8 @@ def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_OutputT
         for output in outputs:
             output.join(max(0.0, deadline - time.monotonic()))
         if not quiet:
-            print(
-                f"fofoca: {describe_outcome(finished_job) if finished_job else f'job {job_id} is being cancelled'}",
-                file=sys.stderr,
-            )
+            outcome = describe_outcome(finished_job) if finished_job else f"job {job_id} is being cancelled"
+            print(f"fofoca: {outcome}", file=sys.stderr)
 
 
 class _OutputThread(threading.Thread):

@@ -35,7 +35,8 @@ def secret() -> None:
 @connect.connection_options
 def create(name: str, file: BinaryIO, replace: bool, owner: str | None) -> None:
     """Store the content of FILE as a secret. Use - for standard input."""
-    if len(content := file.read(SECRET_BYTES_MAX + 1)) > SECRET_BYTES_MAX:
+    content = file.read(SECRET_BYTES_MAX + 1)
+    if len(content) > SECRET_BYTES_MAX:
         raise CommandError(f"Cannot store {name}: a secret has at most {SECRET_BYTES_MAX:,} bytes.")
     body: SecretRequestBody = {"content": base64.b64encode(content).decode()}
     connect.agents().put_secret(name, body, owner=owner, replace="yes" if replace else None)

@@ -125,8 +125,9 @@ class DeployCommand(job.NamedJobCommand):
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the parameters, with an extra argument that completes service names in the first position."""
-        first = ctx.resilient_parsing and ctx.meta.get(FIRST)
-        return [*([click.Argument(["name"], type=SERVICE)] if first else ()), *super().get_params(ctx)]
+        if ctx.resilient_parsing and ctx.meta.get(FIRST):
+            return [click.Argument(["name"], type=SERVICE), *super().get_params(ctx)]
+        return list(super().get_params(ctx))
 
 
 def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
@@ -347,8 +348,10 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
         output.print_json(services)
         return
     head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
-    rows = [
-        [
+    rows = []
+    for service in services:
+        problem = _describe_problem(agents, service) if len(services) <= EXPLAINED_MAX else ""
+        row = [
             service["name"],
             service["owner"],
             service["version"],
@@ -356,10 +359,9 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
             ready_count(service),
             service["image"],
             " ".join(service["publish"]),
-            _describe_problem(agents, service) if len(services) <= EXPLAINED_MAX else "",
+            problem,
         ]
-        for service in services
-    ]
+        rows.append(row)
     width = table_width(wide)
     if width is None:
         output.print_table(head, rows)
@@ -428,10 +430,13 @@ class ScaleCommand(click.Command):
     """A command that also accepts Docker's `NAME=N`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        words = (
-            argument.split("=") if re.fullmatch(r"[a-z][\w-]*=[0-9]+", argument) else [argument] for argument in args
-        )
-        return super().parse_args(ctx, [word for parts in words for word in parts])
+        words = []
+        for argument in args:
+            if re.fullmatch(r"[a-z][\w-]*=[0-9]+", argument):
+                words += argument.split("=")
+            else:
+                words.append(argument)
+        return super().parse_args(ctx, words)
 
 
 @service.command("scale", cls=ScaleCommand, short_help="Change the number of instances.")

@@ -201,7 +201,7 @@ def reserve(
     """
     start_unix_s = parse_timestamp(start, "start", time.time())
     body: dict[str, Any] = {
-        "nodes": [stripped for part in nodes.split(",") if (stripped := part.strip())],
+        "nodes": [node.strip() for node in nodes.split(",") if node.strip()],
         "users": list(users),
         "accounts": list(accounts),
         "start_unix_s": start_unix_s,
@@ -245,7 +245,7 @@ def _parse_field(text: str) -> tuple[str, Any]:
     if not value:
         return field, None
     if field in LISTS:
-        return field, [part for element in value.split(LISTS[field]) if (part := element.strip())]
+        return field, [part.strip() for part in value.split(LISTS[field]) if part.strip()]
     if field in RESOURCE_LISTS:
         return field, dict(_parse_resource(field, element) for element in value.split(","))
     if field in ("parent", "default_qos", "description", "organization"):

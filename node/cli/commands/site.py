@@ -64,10 +64,14 @@ def show_site(key: str) -> SiteDocument:
 
 
 def _print_site(status: SiteDocument) -> None:
-    texts = {name: ", ".join(value) if isinstance(value, list) else value for name, value in status.items()}
-    shown = {name: text for name, text in texts.items() if text not in ("", None, 0.0) or name == "open"}
-    for name, text in shown.items():
-        print(f"{name + ':':<{max(map(len, shown)) + 2}}{printable(str(text))}")
+    shown = {}
+    for name, value in status.items():
+        text = ", ".join(value) if isinstance(value, list) else value
+        if text not in ("", None, 0.0) or name == "open":
+            shown[f"{name}:"] = str(text)
+    width = max(map(len, shown), default=0)
+    for label, content in shown.items():
+        print(f"{label:<{width}} {printable(content)}")
 
 
 @site.command("wake", short_help="Start or thaw sites.")

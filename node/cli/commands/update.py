@@ -57,7 +57,11 @@ def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
 def _print_changed(response: TasksChangedDocument) -> None:
     count = response["tasks"]
     output.print_warnings(response)
-    print(f"{response['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
+    line = f"{response['id']}: updated"
+    if count:
+        noun = "task" if count == 1 else "tasks"
+        line += f", {count} running {noun}"
+    print(line)
 
 
 def body_of(options: dict[str, Any]) -> dict[str, Any]:

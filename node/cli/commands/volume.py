@@ -220,7 +220,7 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
         if set(names) & set(mounted) and (others := [volume for volume in mounted if nodes.get(volume, node) != node]):
             _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
     for container in sorted(set(map(container_of, names)) - {""}):
-        if len({at for volume, at in nodes.items() if container_of(volume) == container}) > 1:
+        if len({location for volume, location in nodes.items() if container_of(volume) == container}) > 1:
             _warn(
                 f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
                 f"container move {container} {node}` to move them all."
@@ -248,7 +248,8 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
             raise CommandError(f"Cannot copy all of {source}: {archive.failed}.", TASK_FAILED)
         return chunk
 
-    _import(name, node if is_new else "", None, read, overwrite=True)
+    target_node = node if is_new else ""
+    _import(name, target_node, None, read, overwrite=True)
     os.close(reader)
 
 

@@ -45,13 +45,18 @@ def read_build(image: str, value: Any, file: ComposeFile) -> Build:
     if not isinstance(given, dict):
         pairs = (str(argument).partition("=") for argument in list_of(given))
         given = {name: text if equals else None for name, equals, text in pairs}
-    values = {str(name): file.variables.get(name) if text is None else text for name, text in given.items()}
+    arguments = {}
+    for name, text in given.items():
+        resolved = file.variables.get(name) if text is None else text
+        if resolved is not None:
+            arguments[str(name)] = str(resolved)
+    inline_dockerfile = str(declared.get("dockerfile_inline") or "")
+    dockerfile_name = str(declared.get("dockerfile") or "Dockerfile")
     return Build(
         name=image,
         context=directory,
-        dockerfile=str(declared.get("dockerfile_inline") or "")
-        or Path(directory, str(declared.get("dockerfile") or "Dockerfile")),
-        arguments={name: str(text) for name, text in values.items() if text is not None},
+        dockerfile=inline_dockerfile or Path(directory, dockerfile_name),
+        arguments=arguments,
         target=str(declared.get("target") or ""),
         use_cache=not parse_bool(declared.get("no_cache") or "false"),
     )

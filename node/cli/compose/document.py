@@ -101,11 +101,10 @@ class _Reader:
             directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
             parts = {name: other.get(name) or {} for name in SECTIONS}
             parts["services"] = self.services(other_path, other, required=False)
-            moved = {
-                name: {key: _rebase_paths(directory, definition) for key, definition in part.items()}
-                for name, part in parts.items()
-            }
-            document = _merge("", moved, document)
+            rebased = {}
+            for name, part in parts.items():
+                rebased[name] = {key: _rebase_paths(directory, definition) for key, definition in part.items()}
+            document = _merge("", rebased, document)
             variables += other.get(VARIABLES) or [str(Path(other_path).with_name(".env"))]
         return {**document, VARIABLES: [*dict.fromkeys(variables)]}
 
@@ -218,13 +217,18 @@ def _with_tags_of(original: Table, changed: Table) -> Table:
 def _merge(name: str, base: Any, override: Any) -> Any:
     """Merge two values of the field `name` by Compose's rules. `override` takes precedence over `base`."""
     if name == "build" and isinstance(base, dict) != isinstance(override, dict):
-        base, override = ({"context": value} if isinstance(value, str) else value for value in (base, override))
+        if isinstance(base, str):
+            base = {"context": base}
+        if isinstance(override, str):
+            override = {"context": override}
     if name in MAPPING_FIELDS or name == "args":
         base = _table(base)
         override = _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
-        base = {key: value for key, value in base.items() if key not in getattr(override, "replaced", ())}
-        return base | {key: _merge(key, base[key], value) if key in base else value for key, value in override.items()}
+        merged = {key: value for key, value in base.items() if key not in getattr(override, "replaced", ())}
+        for key, value in override.items():
+            merged[key] = _merge(key, merged[key], value) if key in merged else value
+        return merged
     if name == "volumes" and isinstance(base, list):
         return [*{_target(mount): mount for mount in (*base, *list_of(override))}.values()]
     if isinstance(base, list) and name not in REPLACED_LISTS:

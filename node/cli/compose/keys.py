@@ -62,7 +62,8 @@ def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> No
     """Check the tables in one field of a service. Raises ComposeFieldError. `shown` is the path with names in place
     of `*`."""
     shown = shown or path
-    for table in value if isinstance(value, list) else [value]:
+    tables = value if isinstance(value, list) else [value]
+    for table in tables:
         if not isinstance(table, dict):
             continue
         if path in SERVICE_KEYS:

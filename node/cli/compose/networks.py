@@ -20,7 +20,7 @@ def networks(file: ComposeFile) -> Table:
         if is_external(network) or network.get("name")
     }
     distinct = {frozenset(network_names) for network_names in joined.values()}
-    separates = any(one.isdisjoint(other) for one, other in combinations(distinct, 2))
+    separates = any(first.isdisjoint(second) for first, second in combinations(distinct, 2))
     isolate = project_flag(file, "isolate")
     segments = [shared.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]
     return {

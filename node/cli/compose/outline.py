@@ -88,7 +88,8 @@ class Outline:
     def replicas(self, name: str) -> int:
         """Return the number of instances that the file requests for a service."""
         deploy = self._field(name, "deploy")
-        given = (deploy.get("replicas") if isinstance(deploy, dict) else None) or self._field(name, "scale") or "1"
+        replicas = deploy.get("replicas") if isinstance(deploy, dict) else None
+        given = replicas or self._field(name, "scale") or "1"
         if not str(given).isdecimal():
             raise CommandError(f"{self.paths[0]}: services.{name}: {given!r} is not a valid number of instances.")
         return int(given)

@@ -125,35 +125,35 @@ def read_compose(
     OSError, BadText or CommandError.
     """
     path = paths[0]
-    (document, entry, services, variables) = load_project(paths, in_project)
+    document, entry, services, variables = load_project(paths, in_project)
     original_names = {normalize_name(original_name): original_name for original_name in services}
     project_name = str(variables[project.VARIABLE])
-    if twice := next(
-        (original_name for original_name in services if original_names[normalize_name(original_name)] != original_name),
-        None,
-    ):
+    duplicates = (original for original in services if original_names[normalize_name(original)] != original)
+    if duplicate := next(duplicates, None):
+        normalized = normalize_name(duplicate)
         raise CommandError(
-            f"{path}: the services {twice} and {original_names[normalize_name(twice)]} would both be "
-            "named "
-            f"{normalize_name(twice)}. Rename one of them."
+            f"{path}: the services {duplicate} and {original_names[normalized]} would both be "
+            f"named {normalized}. Rename one of them."
         )
     if name:
         enabled = services
     else:
-        enabled = enabled_services(
-            path, {key: services[original_name] for key, original_name in original_names.items()}, variables
-        )
+        by_normalized_name = {key: services[original] for key, original in original_names.items()}
+        enabled = enabled_services(path, by_normalized_name, variables)
     if not name and len(original_names) > 1:
         raise SeveralServices(sort_by_dependencies(path, enabled))
     chosen = normalize_name(name) if len(original_names) > 1 else next(iter(original_names))
     if chosen not in original_names:
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
-    file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
-    file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
-    options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
-    options["alias"] = _aliases(services, str(original_names[chosen]))
-    conditions = {_dependency_condition(definition, str(original_names[chosen])) for definition in services.values()}
+    fields = entry[original_names[chosen]]
+    name_in_file = str(original_names[chosen])
+    file = ComposeFile(Path(path).parent, document, services, variables, name_in_file, copy_directories)
+    if isinstance(fields, dict):
+        file.declared.update(fields)
+    options = _options(path, name_in_file, fields, file)
+    options["alias"] = _aliases(services, name_in_file)
+    conditions = {_dependency_condition(definition, name_in_file) for definition in services.values()}
     awaited = next((condition for condition in (COMPLETED, HEALTHY, STARTED) if condition in conditions), "")
     if name in ("", *services, *original_names):
         return ComposeService(chosen, options, project_name, awaited, dependencies_of(service))
@@ -487,7 +487,9 @@ def _ingress(value: Any, _: ComposeFile) -> Table:
     if unknown := sorted(table_of(value).keys() - {"ingress"}):
         raise ComposeFieldError(f"{unknown[0]} is not supported. The supported key is ingress.")
     rules = value.get("ingress") or []
-    return {"ingress": [str(rule) for rule in (rules if isinstance(rules, list) else [rules])] or None}
+    if not isinstance(rules, list):
+        rules = [rules]
+    return {"ingress": [str(rule) for rule in rules] or None}
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
@@ -585,9 +587,10 @@ def _gpus(devices: Any) -> Table:
 
 
 def _ulimits(value: Any, _: ComposeFile) -> Table:
-    pairs = table_of(value).items()
-    both = {name: (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit,) for name, limit in pairs}
-    return {"rlimit": [f"{name}={':'.join(map(_bound, bounds))}" for name, bounds in both.items()]}
+    limits = {}
+    for name, limit in table_of(value).items():
+        limits[name] = [limit["soft"], limit["hard"]] if isinstance(limit, dict) else [limit]
+    return {"rlimit": [f"{name}={':'.join(map(_bound, bounds))}" for name, bounds in limits.items()]}
 
 
 def _bound(value: Any) -> str:

@@ -68,7 +68,9 @@ def _restart_policy(value: Any) -> Table:
 
 def _restart_mode(value: Any) -> str:
     mode = _text(value).partition(":")[0]
-    return one_of("no" if mode.lower() in FALSE else mode, ("always", "unless-stopped", "on-failure", "no"))
+    if mode.lower() in FALSE:
+        mode = "no"
+    return one_of(mode, ("always", "unless-stopped", "on-failure", "no"))
 
 
 def one_of(value: Any, choices: tuple[str, ...]) -> str:

@@ -18,8 +18,10 @@ INTERPOLATED_MAX = 1 << 20
 _BRACE = re.compile(r"[{}]")
 _VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)
 _IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)
-STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
-"""The conditions that `depends_on` supports."""
+# The conditions that `depends_on` supports.
+STARTED = "service_started"
+HEALTHY = "service_healthy"
+COMPLETED = "service_completed_successfully"
 TRUE = ("true", "yes", "on", "y")
 FALSE = ("false", "no", "off", "n")
 

@@ -56,7 +56,8 @@ class _StringLoader(yaml.SafeLoader):
         """The expanded size and the depth of each complete node."""
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
-        event, before = self.peek_event(), self.size  # type: ignore[no-untyped-call]
+        event = self.peek_event()  # type: ignore[no-untyped-call]
+        before = self.size
         is_collection = isinstance(event, yaml.CollectionStartEvent)
         self._level += is_collection
         self._check(event, 0)
@@ -145,5 +146,6 @@ def size_of(value: Any) -> Size:
     """Return the size of a parsed value."""
     if not isinstance(value, dict | list):
         return Size(1, len(value or ""))
-    sizes = [size_of(child) for child in ([*value, *value.values()] if isinstance(value, dict) else value)]
+    children = [*value, *value.values()] if isinstance(value, dict) else value
+    sizes = [size_of(child) for child in children]
     return Size(1 + sum(size.values for size in sizes), sum(size.characters for size in sizes))

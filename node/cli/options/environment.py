@@ -52,7 +52,8 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
     """
     text = _text(path)
     values: dict[str, str | None] = {}
-    position = characters = 0
+    position = 0
+    characters = 0
 
     def refusal(problem: str) -> CommandError:
         line = text.count("\n", 0, position) + 1
@@ -64,9 +65,10 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
             raise refusal("is not valid. Use NAME=VALUE, and close any quotation marks.")
         if match.re is not _BLANK_OR_COMMENT:
             try:
-                values[match[1]] = value = _value(match, fill, values)
+                value = _value(match, fill, values)
             except BadText as error:
                 raise refusal(str(error)) from None
+            values[match[1]] = value
             characters += len(value or "")
         if characters > EXPANDED_MAX:
             raise refusal(f"expands the file to more than {EXPANDED_MAX:,} characters, which is the limit")
@@ -74,14 +76,16 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
     return values
 
 
-def _value(line: re.Match[str], fill: Fill, above: Mapping[str, str | None]) -> str | None:
+def _value(line: re.Match[str], fill: Fill, earlier_values: Mapping[str, str | None]) -> str | None:
     if line.re is _QUOTED:
-        if line[3] is None:
-            return line[2]
-        return _ESCAPED.sub(_unescape, fill(line[3], above))
-    if line[2] is None:
+        _, single_quoted, double_quoted = line.groups()
+        if double_quoted is None:
+            return single_quoted
+        return _ESCAPED.sub(_unescape, fill(double_quoted, earlier_values))
+    _, unquoted = line.groups()
+    if unquoted is None:
         return None
-    return fill(_COMMENT.sub("", line[2]).strip(), above)
+    return fill(_COMMENT.sub("", unquoted).strip(), earlier_values)
 
 
 def read_lines(path: str) -> dict[str, str | None]:
@@ -108,7 +112,15 @@ def _resolve_from_environment(given: dict[str, str | None]) -> dict[str, str]:
 
     This keeps the values out of files and command lines that other users can read.
     """
-    values = {name: os.environ.get(name) if value is None else value for name, value in given.items()}
-    if missing := [name for name, value in values.items() if value is None]:
+    values = {}
+    missing = []
+    for name, value in given.items():
+        if value is not None:
+            values[name] = value
+        elif name in os.environ:
+            values[name] = os.environ[name]
+        else:
+            missing.append(name)
+    if missing:
         print(f"fofoca: Skipping variables that are not set in your environment: {', '.join(missing)}", file=sys.stderr)
-    return {name: value for name, value in values.items() if value is not None}
+    return values

@@ -18,7 +18,9 @@ from scheduler.model.option_row import SAME_OPTION, Option, Value
 from scheduler.model.options import GROUPS, OPTIONS, SERVICE_OPTIONS
 
 DASHES = "after --"
+"""The key of the context's `meta` that is true if the positional arguments are a command, and never a script."""
 FULL_HELP = "full help"
+"""The key of the context's `meta` that --help-all sets."""
 COMMON = "Options"
 """The help heading for the most commonly used options."""
 ALIASES = {
@@ -100,10 +102,12 @@ def command_line_rows(rows: Iterable[Option]) -> Iterator[Option]:
 def _click_option(row: Option, show_default: bool = True) -> Callable[..., Any]:
     value = row.value
     default = f"  [default: {row.default}]" if row.default and show_default else ""
+    flags = [f"--{row.name}"]
+    if row.short:
+        flags.append(f"-{row.short}")
+    flags += ALIASES.get(row.name, ())
     return click.option(
-        f"--{row.name}",
-        *((f"-{row.short}",) if row.short else ()),
-        *ALIASES.get(row.name, ()),
+        *flags,
         parameter(row.name),
         metavar=value.shown or None,
         type=_type(value),
@@ -119,9 +123,13 @@ def _type(value: Value) -> Any:
         return click.Choice(value.choices)
     if value.form == "image":
         return IMAGE
-    if value.form == "number" and (value.low, value.high) != (None, None):
-        return click.IntRange(value.low, value.high)
-    return {"number": int, "flag": None, "cancel": None}.get(value.form, str)
+    if value.form in ("flag", "cancel"):
+        return None
+    if value.form != "number":
+        return str
+    if value.low is None and value.high is None:
+        return int
+    return click.IntRange(value.low, value.high)
 
 
 class JobCommand(click.Command):
@@ -139,11 +147,10 @@ class JobCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the common options. For --help-all, also write the other options, grouped by topic."""
-        records = {
-            option.name: record
-            for option in self.get_params(ctx)
-            if isinstance(option, click.Option) and (record := option.get_help_record(ctx))
-        }
+        records = {}
+        for option in self.get_params(ctx):
+            if isinstance(option, click.Option) and (record := option.get_help_record(ctx)):
+                records[option.name] = record
         known = {name for names in groups().values() for name in names}
         ungrouped = [name for name in records if name not in known]
         sections = {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}
@@ -159,8 +166,8 @@ class JobCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         original_args = list(args)
         rest = super().parse_args(ctx, args)
-        before = len(original_args) - len(ctx.params["command"]) - 1
-        ctx.meta[DASHES] = before >= 0 and original_args[before] == "--"
+        before_command = len(original_args) - len(ctx.params["command"]) - 1
+        ctx.meta[DASHES] = before_command >= 0 and original_args[before_command] == "--"
         if self.accepts_image_argument and not ctx.meta[DASHES]:
             _take_image_argument(ctx)
         return rest
@@ -183,13 +190,17 @@ class NamedJobCommand(JobCommand):
     accepts_image_argument = False
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[NAME] = first = args[0] if args and not args[0].startswith("-") else ""
-        rest = super().parse_args(ctx, args[1:] if first else args)
+        name = ""
+        if args and not args[0].startswith("-"):
+            name = args[0]
+        ctx.meta[NAME] = name
+        rest = super().parse_args(ctx, args[1:] if name else args)
         given = ctx.params
         if not ctx.meta[NAME] and given["name"]:
             ctx.meta[NAME] = given["name"]
             if given["command"] and not given["image"] and not ctx.meta[DASHES]:
-                given["image"], given["command"] = given["command"][0], given["command"][1:]
+                given["image"] = given["command"][0]
+                given["command"] = given["command"][1:]
         return rest
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -200,11 +211,10 @@ class NamedJobCommand(JobCommand):
 def groups() -> dict[str, list[str]]:
     """Return the parameter names for each heading of the help."""
     common = [parameter(row.name) for row in command_line_rows(OPTIONS) if row.common]
-    rest = {
-        title: [parameter(row.name) for row in command_line_rows(rows) if not row.common]
-        for title, rows in GROUPS.items()
-    }
-    rest["General"] += ["args", "strict"]
-    rest["Scripts"].append("export")
     common.insert(common.index("memory") + 1, "gpus")
-    return {COMMON: common, **rest}
+    sections = {COMMON: common}
+    for title, rows in GROUPS.items():
+        sections[title] = [parameter(row.name) for row in command_line_rows(rows) if not row.common]
+    sections["General"] += ["args", "strict"]
+    sections["Scripts"].append("export")
+    return sections

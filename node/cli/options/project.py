@@ -13,8 +13,9 @@ import click
 from node.command_support.exit_codes import CommandError
 
 VARIABLE = "COMPOSE_PROJECT_NAME"
-ENV_FILES, PROFILES = "compose_env_files", "compose_profiles"
-"""The keys of the click context under which --env-file and --profile are stored."""
+# The keys of the click context under which --env-file and --profile are stored.
+ENV_FILES = "compose_env_files"
+PROFILES = "compose_profiles"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]*", re.ASCII)
 _INVALID_CHARACTER = re.compile(r"[^a-z0-9_-]", re.ASCII)
 
@@ -47,6 +48,8 @@ def project_of_file(path: str, declared_name: str, variables: Mapping[str, str |
     if from_variable := checked_project(variables.get(VARIABLE) or ""):
         return from_variable
     directory = Path(os.path.abspath(path)).parent.name
-    names = (_INVALID_CHARACTER.sub("", text.lower()).lstrip("-_") for text in (declared_name, directory))
+    for candidate in (declared_name, directory):
+        if name := _INVALID_CHARACTER.sub("", candidate.lower()).lstrip("-_"):
+            return name
     # Compose rejects a directory name without any valid character. Use a checksum instead.
-    return next(filter(None, names), f"p{zlib.crc32(os.fsencode(directory)):08x}")
+    return f"p{zlib.crc32(os.fsencode(directory)):08x}"

@@ -29,9 +29,11 @@ from scheduler.text_encoding import SAMPLE_BYTES
 
 def find_script(words: tuple[str, ...]) -> Path | None:
     """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
-    path = Path(words[0]) if words else None
+    if not words:
+        return None
+    path = Path(words[0])
     try:
-        if path is None or not path.is_file():
+        if not path.is_file():
             return None
         with path.open("rb") as file:
             return path if is_script(file.read(SAMPLE_BYTES)) else None
@@ -78,9 +80,9 @@ def script_body(
         login=login_environment,
         limits=current_limits(),
     )
-    return job_body(
-        expand_host_files(options), submission, [expand_host_files(component.values) for component in others]
-    )
+    first_component = expand_host_files(options)
+    other_components = [expand_host_files(component.values) for component in others]
+    return job_body(first_component, submission, other_components)
 
 
 def _with_partition_memory(directives: Mapping[str, str], partition: str) -> dict[str, str]:
@@ -104,7 +106,10 @@ def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:
 def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:
     """Print sbatch's warnings about a script. With `strict`, raise a usage error instead."""
     fields = {"output": "stdout", "error": "stderr", "chdir": "directory"}
-    options = {**directives, **{name: overrides[field] for name, field in fields.items() if field in overrides}}
+    options = dict(directives)
+    for name, field in fields.items():
+        if field in overrides:
+            options[name] = overrides[field]
     directory = os.path.abspath(options.get("chdir", ""))
     files = {option: options.get(option, "") for option in ("output", "error")}
     mistakes = [*submission_warnings(options), *missing_directory_warnings(directory, files)]
@@ -118,4 +123,5 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     ignored = ignored_options(directives, SBATCH)
     if warnings and strict:
         raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
-    output.print_warnings({"warnings": [*warnings, *(f"{path}: {warning}" for warning in ignored)]})
+    warnings += [f"{path}: {warning}" for warning in ignored]
+    output.print_warnings({"warnings": warnings})

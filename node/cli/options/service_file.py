@@ -57,24 +57,31 @@ def read_service_file(
         raise CommandError(f"Cannot read {error.filename or path}: {error.strerror}.") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
-    options = {
-        name.removeprefix("--"): option
-        for option in command.params
-        if isinstance(option, click.Option)
-        for name in option.opts
-        if name.startswith("--")
-    }
-    unknown = next((name for name in values if name not in options and name not in NON_OPTION_KEYS), None)
-    if unknown is not None:
-        raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*NON_OPTION_KEYS, *options])}")
+    options = long_options(command)
+    for key in values:
+        if key not in options and key not in NON_OPTION_KEYS:
+            raise CommandError(f"{path}: {key!r} is not valid. {unknown_key(key, [*NON_OPTION_KEYS, *options])}")
     words = _words(path, values.pop("command", ()))
     defaults = {options[key].name or "": option_value(path, key, value, options[key]) for key, value in values.items()}
     return ServiceFile(service_name, words, defaults, project, awaited, depends_on)
 
 
+def long_options(command: click.Command) -> dict[str, click.Option]:
+    """Return a command's options by each of their long names, without the leading dashes."""
+    options = {}
+    for option in command.params:
+        if not isinstance(option, click.Option):
+            continue
+        for flag in option.opts:
+            if flag.startswith("--"):
+                options[flag.removeprefix("--")] = option
+    return options
+
+
 def _read(
     paths: Sequence[str], name: str, project: str, copy_directories: bool
 ) -> tuple[str, dict[str, Any], str, str, Sequence[str]]:
+    """Return the service's name, option values, project, awaited condition and dependencies."""
     if all(path.lower().endswith(COMPOSE_SUFFIXES) for path in paths):
         from node.cli.compose.service import read_compose  # slow import that is rarely needed
 
@@ -113,12 +120,11 @@ def option_value(path: str, name: str, value: Any, option: click.Option) -> Any:
     if isinstance(value, dict) and option.multiple:
         return [f"{key}={_text(path, f'{name}.{key}', child)}" for key, child in value.items()]
     if option.multiple:
-        return [_text(path, name, element) for element in (value if isinstance(value, list) else [value])]
+        elements = value if isinstance(value, list) else [value]
+        return [_text(path, name, element) for element in elements]
     if isinstance(value, bool) != option.is_flag:
-        raise CommandError(
-            f"{path}: {name}: {value!r} is not valid. Use "
-            f"{'true or false' if option.is_flag else 'a single string or number'}."
-        )
+        expected = "true or false" if option.is_flag else "a single string or number"
+        raise CommandError(f"{path}: {name}: {value!r} is not valid. Use {expected}.")
     return value if option.is_flag else _text(path, name, value)
 
 

@@ -114,8 +114,10 @@ def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findi
     from sim.replay.job_resolver import TOO_LARGE, UNEQUAL_SHARES
 
     for reason, count in queue.refusals(source.workload).items():
-        is_size = reason in (TOO_LARGE, UNEQUAL_SHARES)
-        findings.leave_out(reason if is_size else f"rejected by the settings: {reason}", count)
+        if reason in (TOO_LARGE, UNEQUAL_SHARES):
+            findings.leave_out(reason, count)
+        else:
+            findings.leave_out(f"rejected by the settings: {reason}", count)
 
 
 def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_option: str, *, on_nodes: bool) -> None:

@@ -52,7 +52,16 @@ def place_on_nodes(
         ratios = overcommit_options["overcommit"]
         directory = overcommit_options["usage"] or ""
         return overcommit.fill(
-            specs, directory, days, policies, [node_findings], ratios, seed, as_json, report=report, csv=csv
+            specs,
+            directory,
+            days,
+            policies,
+            files=[node_findings],
+            overcommit=ratios,
+            seed=seed,
+            as_json=as_json,
+            report=report,
+            csv=csv,
         )
     if any(value is not None for value in overcommit_options.values()):
         overcommit_options |= {"report": report, "csv": csv}
@@ -72,36 +81,43 @@ def place_on_nodes(
         pods, specs, arrivals, strict, mapping, landed=csv is not None or report is not None
     )
     print_findings(pod_findings)
+    runs = _play_all(play, policies, range(seed, seed + seeds))
+    if report:
+        _write_report(report, runs, node_findings, pod_findings)
+    if csv:
+        _write_csv(csv, runs)
+    input_counts = {"nodes": len(specs), "bad_lines": node_findings.count + pod_findings.count}
+    summaries = [summarize_runs(policy, outcomes, input_counts) for policy, outcomes in runs.items()]
+    _print(summaries, as_json, node_findings, pod_findings)
+    return all(outcome.complete for outcomes in runs.values() for outcome in outcomes)
+
+
+def _play_all(
+    play: Callable[[str, int], PlacementOutcome], policies: Sequence[str], seeds: range
+) -> dict[str, list[PlacementOutcome]]:
+    """Replay each policy with each seed, until a run is interrupted."""
     runs: dict[str, list[PlacementOutcome]] = {}
-    for policy, run_seed in itertools.product(policies, range(seed, seed + seeds)):
+    for policy, run_seed in itertools.product(policies, seeds):
         runs.setdefault(policy, []).append(play(policy, run_seed))
         if not runs[policy][-1].complete:
             break
-    if report:
-        from sim.results.report import placement_report
+    return runs
 
-        with open_result(report) as out:
-            out.write(
-                placement_report(
-                    [outcomes[0] for outcomes in runs.values()],
-                    title="Placement",
-                    notes=format_findings(node_findings, pod_findings),
-                )
-            )
-    if csv:
-        from sim.replay.tasks import write_csv
 
-        for policy, outcomes in runs.items():
-            with open_result(csv, policy if len(runs) > 1 else "") as out:
-                write_csv(out, outcomes[0])
-    about = {"nodes": len(specs), "bad_lines": node_findings.count + pod_findings.count}
-    _print(
-        [summarize_runs(policy, outcomes, about) for policy, outcomes in runs.items()],
-        as_json,
-        node_findings,
-        pod_findings,
-    )
-    return all(outcome.complete for outcomes in runs.values() for outcome in outcomes)
+def _write_csv(csv: str, runs: dict[str, list[PlacementOutcome]]) -> None:
+    from sim.replay.tasks import write_csv
+
+    for policy, outcomes in runs.items():
+        with open_result(csv, policy if len(runs) > 1 else "") as out:
+            write_csv(out, outcomes[0])
+
+
+def _write_report(path: str, runs: dict[str, list[PlacementOutcome]], *findings: Findings) -> None:
+    from sim.results.report import placement_report
+
+    first_runs = [outcomes[0] for outcomes in runs.values()]
+    with open_result(path) as out:
+        out.write(placement_report(first_runs, title="Placement", notes=format_findings(*findings)))
 
 
 def _run_overcommit(
@@ -179,7 +195,7 @@ def _make_replay(
     return replay_arrivals, findings
 
 
-def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[str, int]) -> dict[str, Any]:
+def summarize_runs(policy: str, outcomes: list[PlacementOutcome], input_counts: dict[str, int]) -> dict[str, Any]:
     """Return the metrics averaged over all seeds, and each seed's allocated fraction.
 
     An interrupted run is included only if it is the only run.
@@ -193,7 +209,7 @@ def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[st
 
     return {
         "policy": policy,
-        **about,
+        **input_counts,
         "allocated_fraction": mean([outcome.allocated_fraction for outcome in outcomes]),
         "peak_allocated_fraction": mean([outcome.peak_fraction for outcome in outcomes]),
         "gpu_allocated_fraction": mean([outcome.allocated.gpu for outcome in outcomes]),
@@ -211,11 +227,9 @@ def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[st
 
 
 def _print(runs: list[dict[str, Any]], as_json: bool, *files: Findings) -> None:
-
     if as_json:
-        print_json(
-            {**runs[0], **findings_document(*files)} if len(runs) == 1 else {"runs": runs, **findings_document(*files)}
-        )
+        document = runs[0] if len(runs) == 1 else {"runs": runs}
+        print_json({**document, **findings_document(*files)})
         return
     names = [name for name in runs[0] if name not in ("policy", "seeds", "complete")]
     rows = [[name, *(_cell(name, run[name]) for run in runs)] for name in names]

@@ -65,7 +65,7 @@ def play(
     """
     from sim.replay.overcommit import overcommit as run
 
-    (used, usage_findings) = read_usage(usage, seed, visits)
+    used, usage_findings = read_usage(usage, seed, visits)
     names = [spec.name for spec in specs]
     outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
 
@@ -97,9 +97,16 @@ def fill(
 
     def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
         with watching(f"{policy} {ratios}", round(until_s)) as watch:
-            report_progress = lambda _done, now_s: watch(round(now_s), now_s)  # noqa: E731
             return run(
-                specs, source, until_s, policy, ratios, source, seed, report_progress, landed=bool(results["csv"])
+                specs,
+                source,
+                until_s,
+                policy,
+                ratios,
+                usage=source,
+                seed=seed,
+                watch=lambda _done, now_s: watch(round(now_s), now_s),
+                landed=bool(results["csv"]),
             )
 
     return _play_all(play_one, policies, overcommit, [*files, findings], as_json, results)
@@ -116,8 +123,10 @@ def _play_all(
     for name, path in output_paths.items():
         check_writable(f"--{name}", path)
     text = "1" if overcommit is None else overcommit.strip()
+    if text == "auto":
+        text = AUTO_COMPARISON
     results: list[OvercommitResult] = []
-    for policy, ratios in itertools.product(policies, parse_ratios(AUTO_COMPARISON if text == "auto" else text)):
+    for policy, ratios in itertools.product(policies, parse_ratios(text)):
         results.append(play_one(policy, ratios))
         if not results[-1].complete:
             break
@@ -151,7 +160,12 @@ def parse_ratios(text: str) -> list[Ratios]:
         cpu, colon, memory = part.strip().partition(":")
         try:
             amount = parse_amount(cpu)
-            ratios = Ratios(amount, parse_amount(memory) if colon else 1.0 if isinstance(amount, str) else amount)
+            if colon:
+                ratios = Ratios(amount, parse_amount(memory))
+            elif isinstance(amount, str):
+                ratios = Ratios(amount, 1.0)
+            else:
+                ratios = Ratios(amount, amount)
             parsed.append(check_ratios(ratios))
         except BadValue:
             raise CommandError(
@@ -227,28 +241,28 @@ def read_scenario_failures(scenario: Scenario, text: str | None, seed: int) -> t
     submit_s = scenario.source.workload.submit_s
     begin_s = scenario.source.begin_unix_s
     outages, findings = read_failures(text, [host.name for host in scenario.hosts], submit_s[0], submit_s[-1], seed)
-    relative = [
-        outage._replace(down_s=max(0.0, outage.down_s - begin_s), up_s=outage.up_s - begin_s)
-        if outage.down_s > SECONDS_SINCE_1970
-        else outage
-        for outage in outages
-    ]
+    relative = []
+    for outage in outages:
+        if outage.down_s > SECONDS_SINCE_1970:
+            relative.append(outage._replace(down_s=max(0.0, outage.down_s - begin_s), up_s=outage.up_s - begin_s))
+        else:
+            relative.append(outage)
     return [outage for outage in relative if outage.up_s > 0], findings
 
 
+def _run_document(result: OvercommitResult) -> dict[str, Any]:
+    document = {name: value for name, value in result._asdict().items() if name != "landed"}
+    document["ratios"] = result.ratios._asdict()
+    document["curve"] = [point._asdict() for point in result.curve]
+    document["nodes"] = [node._asdict() for node in result.nodes]
+    return document
+
+
 def _print(results: Sequence[OvercommitResult], as_json: bool, *files: Findings) -> None:
-    runs = [
-        {
-            **{name: value for name, value in result._asdict().items() if name != "landed"},
-            "ratios": result.ratios._asdict(),
-            "curve": [point._asdict() for point in result.curve],
-            "nodes": [node._asdict() for node in result.nodes],
-        }
-        for result in results
-    ]
+    runs = [_run_document(result) for result in results]
     if as_json:
-        about = findings_document(*files)
-        output.print_json({**runs[0], **about} if len(runs) == 1 else {"runs": runs, **about})
+        document = runs[0] if len(runs) == 1 else {"runs": runs}
+        output.print_json({**document, **findings_document(*files)})
         return
     if any(isinstance(ratio, str) for result in results for ratio in result.ratios):
         output.print_table(list(FIGURES), [[text(result) for text in FIGURES.values()] for result in results])

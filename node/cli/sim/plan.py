@@ -26,6 +26,7 @@ from node.command_support.exit_codes import CommandError
 if TYPE_CHECKING:
     from sim.purchase.request import PurchaseRequest
     from sim.purchase.result import PurchasePlan
+    from sim.text_files import Findings
 
 RECORDED = "recorded"
 GC_THRESHOLDS = 200_000, 3, 3
@@ -111,15 +112,10 @@ def plan(
     fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
         --node-type cpu:cpu=64,memory=256G,price=9000 --node-type gpu:cpu=32,memory=512G,gpus=4,price=60000
     """
-    from sim.planning.cluster import warn_about_node_sizes
     from sim.purchase.offers import parse_offer
     from sim.purchase.planner import plan_purchase
-    from sim.purchase.report import purchase_report
     from sim.purchase.request import PurchaseRequest, parse_wait_target
-    from sim.purchase.summary import summary
     from sim.replay.outages import parse_rate
-    from sim.results.validation import GOOD
-    from sim.text_files import Findings
 
     no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
     if not target_texts and budget is None and files["trace"]:
@@ -129,28 +125,28 @@ def plan(
     targets = list(map(parse_wait_target, target_texts))
     retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
     request = PurchaseRequest(
-        offers,
-        targets,
-        budget,
-        _growth(growth_texts),
-        months,
-        years,
-        spare,
-        model,
-        replays or 0,
-        exact,
+        offers=offers,
+        targets=targets,
+        budget=budget,
+        growth=_growth(growth_texts),
+        months=months,
+        years=years,
+        spare=spare,
+        model=model,
+        replays=replays or 0,
+        exact=exact,
         confidence=_confidence(confidence),
         retire=retire,
         seed=seed,
     )
     rate = None if failures is None else parse_rate(failures)
     needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
-    scenario, name, findings, _ = inputs = read_inputs(**files, needs_history=needs_history)
+    inputs = read_inputs(**files, needs_history=needs_history)
+    scenario, name, findings, _ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal
     request = _with_service_growth(request, service_growth, inputs)
-    findings.append(Findings("--node-type"))
-    warn_about_node_sizes([offer.node for offer in offers], findings[-1])
+    findings.append(_check_offers(request))
     print_findings(*findings, rows="jobs")
     with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
         shares: list[float] = []
@@ -159,6 +155,29 @@ def plan(
             show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
 
         result = plan_purchase(scenario, request, rate, show_step, on_share=shares.append)
+    _write_results(result, name, findings, report, as_json)
+    if not result.is_feasible:
+        remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
+        raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
+    if as_json:
+        _print_cautions(result)
+
+
+def _check_offers(request: PurchaseRequest) -> Findings:
+    from sim.planning.cluster import warn_about_node_sizes
+    from sim.text_files import Findings
+
+    findings = Findings("--node-type")
+    warn_about_node_sizes([offer.node for offer in request.offers], findings)
+    return findings
+
+
+def _write_results(
+    result: PurchasePlan, name: str, findings: Sequence[Findings], report: str | None, as_json: bool
+) -> None:
+    from sim.purchase.report import purchase_report
+    from sim.results.validation import GOOD
+
     print_validation(result.validation)
     if result.recorded and result.recorded.is_used and result.validation.verdict != GOOD:
         print("validation: The plan therefore starts from the recorded waits.", file=sys.stderr)
@@ -168,15 +187,19 @@ def plan(
         with open_result(report) as out:
             out.write(purchase_report(result, name, format_findings(*findings, rows="jobs")))
     if as_json:
-        about = findings_document(*findings)
-        print_json({**result.document(), **about, "assumed": [*result.assumptions, *about["assumed"]]})
+        metadata = findings_document(*findings)
+        print_json({**result.document(), **metadata, "assumed": [*result.assumptions, *metadata["assumed"]]})
     else:
         _print_plan(result)
-    if not result.is_feasible:
-        remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
-        raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
-    for number, line in enumerate(summary(result)[0][1].splitlines() if as_json else ()):
-        if line.startswith("Caution: ") or not (number or result.meets_targets):
+
+
+def _print_cautions(result: PurchasePlan) -> None:
+    """Print the summary's cautions to stderr, and its first line if the plan misses the targets."""
+    from sim.purchase.summary import summary
+
+    _, first_section = summary(result)[0]
+    for number, line in enumerate(first_section.splitlines()):
+        if line.startswith("Caution: ") or (number == 0 and not result.meets_targets):
             print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
 
 

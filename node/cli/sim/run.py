@@ -137,16 +137,8 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
                 raise CommandError(f"--{name} requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
             raise CommandError(f"--{option} can only be used with {'TRACE' if node_wise else '--nodes and --pods'}.")
         options.pop(name)
-    for name in HOMES_OPTIONS if not node_wise and options["homes"] is None else ():
-        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
-            raise CommandError(f"--{name} can only be used with --homes.")
-    if (
-        not node_wise
-        and options["homes"] is None
-        and options["failures"] is None
-        and context.get_parameter_source("seed") is click.core.ParameterSource.COMMANDLINE
-    ):
-        raise CommandError("--seed can only be used with --nodes and --pods, with --homes, or with --failures.")
+    if not node_wise and options["homes"] is None:
+        _reject_homes_options(context, options)
     policies = tuple(dict.fromkeys(policies))
     if not node_wise:
         return _batch(trace, policies, cluster, **options)
@@ -165,6 +157,16 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
     from node.cli.sim.nodes import place_on_nodes
 
     return place_on_nodes(nodes, cluster, pods, policies or ("best-fit",), **options)
+
+
+def _reject_homes_options(context: click.Context, options: dict[str, Any]) -> None:
+    """Raise CommandError for an option that has no effect on a trace without --homes."""
+    for name in HOMES_OPTIONS:
+        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+            raise CommandError(f"--{name} can only be used with --homes.")
+    has_seed = context.get_parameter_source("seed") is click.core.ParameterSource.COMMANDLINE
+    if options["failures"] is None and has_seed:
+        raise CommandError("--seed can only be used with --nodes and --pods, with --homes, or with --failures.")
 
 
 def _batch(
@@ -227,18 +229,24 @@ def _batch(
         if outages and len(scenario.hosts) < 3:
             queue_findings.assume("fewer than three hosts have no failover, so jobs wait while their home node is down")
     findings = [source.bad, *failure_findings, queue_findings]
-    schedules: list[Schedule] = []
-    for policy in policies:
-        with watching(policy, len(source.workload)) as watch:
-            schedules.append(play(policy=policy, watch=watch))
-        if not schedules[-1].complete:
-            break
+    schedules = _play_all(play, policies, source)
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
     print_validation(validate(schedules[0]))
     _write_files(schedules, source, findings, files)
     _print(schedules, source, findings, as_json, strong)
     return schedules[-1].complete
+
+
+def _play_all(play: Callable[..., Schedule], policies: Sequence[str], source: BatchTrace) -> list[Schedule]:
+    """Replay the trace with each policy, until a replay is interrupted."""
+    schedules: list[Schedule] = []
+    for policy in policies:
+        with watching(policy, len(source.workload)) as watch:
+            schedules.append(play(policy=policy, watch=watch))
+        if not schedules[-1].complete:
+            break
+    return schedules
 
 
 def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | None, int, SlurmRules]:
@@ -315,7 +323,7 @@ def _print(
 
     summaries = [summarise(schedule) for schedule in schedules]
     if as_json:
-        about = {
+        metadata = {
             "trace": source.workload.name,
             "filter": strong,
             "complete": schedules[-1].complete,
@@ -323,7 +331,7 @@ def _print(
             **findings_document(*findings),
         }
         runs = [summary._asdict() for summary in summaries]
-        print_json({**runs[0], **about} if len(runs) == 1 else {**about, "runs": runs})
+        print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
     print_table(["", *(summary.policy for summary in summaries)], rows)

@@ -127,21 +127,20 @@ def _included(directory: Path, name: str) -> str | None:
 def cluster_of(read: SlurmSite) -> Cluster:
     from sim.planning.cluster import Cluster, NodeType
 
-    return Cluster(
-        tuple(
-            NodeType(
-                name=group.names[0],
-                cpu=group.processors,
-                memory=f"{group.memory_mib}M",
-                count=len(group.names),
-                gpus=group.gpus,
-                model=group.gpu_model,
-                labels=dict.fromkeys(group.features, ""),
-                names=group.names,
-            )
-            for group in read.nodes
+    node_types = tuple(
+        NodeType(
+            name=group.names[0],
+            cpu=group.processors,
+            memory=f"{group.memory_mib}M",
+            count=len(group.names),
+            gpus=group.gpus,
+            model=group.gpu_model,
+            labels=dict.fromkeys(group.features, ""),
+            names=group.names,
         )
+        for group in read.nodes
     )
+    return Cluster(node_types)
 
 
 def rules_of(read: SlurmSite) -> SlurmRules:
@@ -242,8 +241,8 @@ def _print_results(
     answers = answers_of(changes, columns)
     if as_json:
         waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
-        about = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
-        print_json({"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **about})
+        metadata = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
+        print_json({"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **metadata})
         return
     print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
     for question, answer in answers:

@@ -120,7 +120,8 @@ def size(
         # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
         needs_nodes = bool(type_texts) and needs_larger_nodes(source, types)
-        policy = policy or ("fofoca" if rules or needs_nodes else default_policy(source, on_nodes=bool(type_texts)))
+        if not policy:
+            policy = "fofoca" if rules or needs_nodes else default_policy(source, on_nodes=bool(type_texts))
         judge, start, unfit = _batch(source, policy, rules, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
         extra["validation"] = validate_recorded_cluster(Scenario(source, policy="easy")).document()
@@ -144,7 +145,7 @@ def size(
                     show(f"trying {_format_fleet(types, fleet)}")  # A search can take minutes.
                 return judge(fleet)
 
-            sizing = search(evaluate, types, targets, confidence, start, tried.append, unfit)
+            sizing = search(evaluate, types, targets, confidence, start, tried.append, unfit=unfit)
     except TargetsNotMet as error:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError(str(error)) from None
@@ -348,9 +349,8 @@ def _print(
     for trial in sizing.missed:
         values = ", ".join(f"{target.figure} {_format_metric(trial.figures[target.figure])}" for target in targets)
         print(
-            f"\nA larger size misses the targets: {_format_fleet(types, trial.counts)} meets them for {trial.share:.0%} "
-            "of the "
-            f"inputs. On the trace: {values}"
+            f"\nA larger size misses the targets: {_format_fleet(types, trial.counts)} meets them for "
+            f"{trial.share:.0%} of the inputs. On the trace: {values}"
         )
 
 

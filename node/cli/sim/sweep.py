@@ -27,7 +27,10 @@ from node.command_support.exit_codes import CommandError
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster
     from sim.planning.sweep import Parameters, Work
+    from sim.planning.trials import BatchInputs
     from sim.results.validation import Validation
+    from sim.text_files import Findings
+    from sim.traces.batch_trace import BatchTrace
 
 SHOWN_METRICS = {
     "batch": ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness"),
@@ -96,8 +99,8 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
     complete = _sweep(out, runs, work, processes)
     results = _results(out, runs)
     if as_json:
-        about = {"assumed": assumed, "validation": validation and validation.document()}
-        output.print_json([{"run": run, "figures": figures, **about} for run, figures in results])
+        metadata = {"assumed": assumed, "validation": validation and validation.document()}
+        output.print_json([{"run": run, "figures": figures, **metadata} for run, figures in results])
     else:
         _print(kind, results)
     if not complete:
@@ -201,6 +204,13 @@ class _ClusterSizes(NamedTuple):
     settings: str | None
 
 
+def _note_missing_types(full_cluster: Cluster, scaled: Cluster, findings: Findings) -> None:
+    """Record the node types of which a scaled cluster has no node left."""
+    pairs = zip(full_cluster.types, scaled.types, strict=True)
+    if missing := [new.name for old, new in pairs if old.count and not new.count]:
+        findings.assume(f"at {scaled.node_count} nodes, the count of {', '.join(missing)} is rounded to 0")
+
+
 def _batch(
     trace: str,
     mapping: str | None,
@@ -232,14 +242,7 @@ def _batch(
         clusters = {cluster.processors: cluster for cluster in (_scale(full_cluster, share) for share in on.shares)}
         sizes = list(clusters)
         for cluster in clusters.values():
-            if lost := [
-                new.name
-                for old, new in zip(full_cluster.types, cluster.types, strict=True)
-                if old.count and not new.count
-            ]:
-                cluster_findings.assume(
-                    f"at {cluster.node_count} nodes, the count of {', '.join(lost)} is rounded to 0"
-                )
+            _note_missing_types(full_cluster, cluster, cluster_findings)
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
     sizes = sizes or [source.processors]
     policies = policies or [default_policy(source, on_nodes=bool(clusters))]
@@ -250,20 +253,14 @@ def _batch(
         note_unused_nodes(Scenario(source, clusters[max(sizes)], settings), cluster_findings)
     trials = BatchInputs(source, settings)
     if AGENTS in policies and min(sizes) >= trials.largest:
-        queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))
-        record_rejected_jobs(queue, source, source.bad)
-        for cluster in clusters.values():
-            more = trials.queue(0, cluster).refusals(source.workload).total() - queue.refusals(source.workload).total()
-            if more > 0:
-                source.bad.assume(
-                    f"the results for {cluster.node_count} nodes exclude {more} jobs that do not fit there"
-                )
+        _note_rejected_jobs(trials, source, clusters, sizes)
     print_findings(source.bad, cluster_findings, rows="jobs")
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
 
-    validation = validate_recorded_cluster(Scenario(source, full_cluster if clusters else None, settings, policies[0]))
+    recorded_cluster = full_cluster if clusters else None
+    validation = validate_recorded_cluster(Scenario(source, recorded_cluster, settings, policies[0]))
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]
@@ -279,6 +276,18 @@ def _batch(
     contents = fingerprint(trace, mapping, on.cluster, on.settings)
     fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
     return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed, validation
+
+
+def _note_rejected_jobs(
+    trials: BatchInputs, source: BatchTrace, clusters: Mapping[int, Cluster], sizes: Sequence[int]
+) -> None:
+    """Record the jobs that the largest cluster rejects, and how many more each smaller one rejects."""
+    queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))
+    record_rejected_jobs(queue, source, source.bad)
+    for cluster in clusters.values():
+        more = trials.queue(0, cluster).refusals(source.workload).total() - queue.refusals(source.workload).total()
+        if more > 0:
+            source.bad.assume(f"the results for {cluster.node_count} nodes exclude {more} jobs that do not fit there")
 
 
 def _node_wise(
@@ -327,7 +336,8 @@ def _node_wise(
         "contents": [fingerprint(pods, cluster, mapping, usage)],
     }
     axes: dict[str, Sequence[Any]] = {"policy": policies, "nodes": shares, "overcommit": list(ratios), "input": inputs}
-    return "living" if use or len(ratios) > 1 else "nodes", grid({**fixed, **axes}), work, assumed, None
+    kind = "living" if use or len(ratios) > 1 else "nodes"
+    return kind, grid({**fixed, **axes}), work, assumed, None
 
 
 def _split_list(text: str) -> list[str]:
@@ -383,10 +393,11 @@ def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -
     if not results:
         return
     axes = [name for name in results[0][0] if len({str(run[name]) for run, _ in results}) > 1]
-    rows = [
-        [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in SHOWN_METRICS[kind])]
-        for run, figures in results
-    ]
+    rows = []
+    for run, figures in results:
+        parameters = [str(run[name]) for name in axes]
+        metrics = [f"{figures.get(name, 0):.4f}" for name in SHOWN_METRICS[kind]]
+        rows.append(parameters + metrics)
     head = [*(name.upper() for name in axes), *SHOWN_METRICS[kind]]
     if any("node_count" in figures for _, figures in results):  # Results of earlier versions lack the count.
         head.append("NODE_COUNT")

@@ -78,50 +78,49 @@ def what_if(
     fofoca sim what-if --remove n2 --add 4xbig --node-type big:cpu=64,memory=256G --job JOBS.json
     fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --ratio memory=2
     """
-    from sim.planning import what_if as machine
+    from sim.planning import what_if as planning
     from sim.planning.live_snapshot import read_live
 
     if types and not added:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
-    named = {node_type.name: node_type for node_type in map(_node_type, types)}
-    copy = read_live(file) if file else snapshot_client.fetch_snapshot()
+    node_types = {node_type.name: node_type for node_type in map(_node_type, types)}
+    snapshot = read_live(file) if file else snapshot_client.fetch_snapshot()
     by_resource = _ratios(ratios)
-    changes = machine.Changes(
-        drain={
-            name: parse_duration(after, "--drain") if after else None
-            for name, _, after in (drain.partition(":") for drain in drains)
-        },
+    drain_after_s = {}
+    for drain in drains:
+        name, _, after = drain.partition(":")
+        drain_after_s[name] = parse_duration(after, "--drain") if after else None
+    changes = planning.Changes(
+        drain=drain_after_s,
         remove=tuple(dict.fromkeys(removed)),
-        add=tuple(_addition(text, copy, cluster, named) for text in added),
+        add=tuple(_addition(text, snapshot, cluster, node_types) for text in added),
         cpu_ratio=by_resource.get("cpu"),
         memory_ratio=by_resource.get("memory"),
         jobs=tuple(spec for path in job_files for spec in _jobs(path)),
         owner=owner,
     )
     horizon_s = parse_duration(horizon, "--horizon")
-    today = None if history is None else read_history(history, copy)
+    baseline = None if history is None else read_history(history, snapshot)
     with watching("what if", round(horizon_s)) as watch:
-        comparison = machine.what_if(copy, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
-    assumed = list(machine.list_assumptions(copy, changes))
+        comparison = planning.what_if(snapshot, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
+    assumed = list(planning.list_assumptions(snapshot, changes))
     for text in assumed:
-        print(
-            f"assumed: {text}" + ("; set --owner to change this" if text.startswith("the new jobs") else ""),
-            file=sys.stderr,
-        )
+        hint = "; set --owner to change this" if text.startswith("the new jobs") else ""
+        print(f"assumed: {text}{hint}", file=sys.stderr)
     complete = comparison.now.complete and comparison.then.complete
-    if today and complete:
-        past = replay_history(today, copy, changes, comparison.then.moved)
+    if baseline and complete:
+        past = replay_history(baseline, snapshot, changes, comparison.then.moved)
     else:
         past = None
     if as_json:
-        if today and past:
-            replayed = {**past.document(), **findings_document(today.source.bad)}
+        if baseline and past:
+            replayed = {**past.document(), **findings_document(baseline.source.bad)}
         else:
             replayed = None
-        about = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
-        output.print_json({**document(copy, comparison), **about})
+        metadata = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
+        output.print_json({**document(snapshot, comparison), **metadata})
     else:
-        _print(copy, comparison, horizon_s)
+        _print(snapshot, comparison, horizon_s)
         if past is not None:
             print_history(past)
     if not complete:
@@ -147,23 +146,24 @@ def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
     return by_resource
 
 
-def _addition(text: str, copy: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
+def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
     from sim.planning.cluster import read_cluster
     from sim.planning.what_if import Addition
 
     match = _ADD.fullmatch(text)
     if match is None:
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
-    known: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, copy.nodes)}
+    known: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
         known |= {node_type.name: node_type for node_type in read_cluster(cluster).types}
     known |= named
-    if match[2] not in known:
+    count, type_name = match.groups()
+    if type_name not in known:
         hint = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
         raise CommandError(
-            f"--add: Unknown node type {match[2]!r}. {hint} it with --node-type {match[2]}:cpu=64,memory=256G."
+            f"--add: Unknown node type {type_name!r}. {hint} it with --node-type {type_name}:cpu=64,memory=256G."
         )
-    return Addition(int(match[1]), known[match[2]])
+    return Addition(int(count), known[type_name])
 
 
 def _type_of_node(node: Any) -> NodeType:
@@ -207,12 +207,12 @@ def _jobs(path: str) -> list[JobSpec]:
 # --- Output
 
 
-def document(copy: Live, comparison: Comparison) -> dict[str, Any]:
+def document(snapshot: Live, comparison: Comparison) -> dict[str, Any]:
     """Return the forecasts without (`now`) and with (`then`) the changes as a JSON-compatible dictionary."""
     return {
-        "taken_unix_s": copy.taken_unix_s,
-        "cluster": dict(copy.counts),
-        "missing": list(copy.missing),
+        "taken_unix_s": snapshot.taken_unix_s,
+        "cluster": dict(snapshot.counts),
+        "missing": list(snapshot.missing),
         "now": _future(comparison.now),
         "then": _future(comparison.then),
     }
@@ -230,29 +230,27 @@ def _future(future: Future) -> dict[str, Any]:
     }
 
 
-def _print(copy: Live, comparison: Comparison, horizon_s: float) -> None:
-    print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in copy.counts.items()))
+def _print(snapshot: Live, comparison: Comparison, horizon_s: float) -> None:
+    print(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in snapshot.counts.items()))
     _print_moved(comparison.then, horizon_s)
     _print_waits(comparison, horizon_s)
     _print_new(comparison.then, horizon_s)
     _print_loads(comparison)
 
 
-def _print_moved(then: Future, horizon_s: float) -> None:
-    stranded = [move for move in then.moved if not move.now]
-    if then.moved:
-        print(f"\n{len(then.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
-        rows = [
-            [
-                move.task,
-                move.name,
-                move.owner,
-                move.was,
-                move.now or "-",
-                _format_delay(move.in_s) if move.now else "lost" if move.lost else _not_started(then, horizon_s),
-            ]
-            for move in sorted(then.moved, key=lambda moved: bool(moved.now))
-        ]
+def _print_moved(forecast: Future, horizon_s: float) -> None:
+    stranded = [move for move in forecast.moved if not move.now]
+    if forecast.moved:
+        print(f"\n{len(forecast.moved)} running tasks are displaced, and {len(stranded)} of them are not rescheduled:")
+        rows = []
+        for move in sorted(forecast.moved, key=lambda moved: bool(moved.now)):
+            if move.now:
+                restart = _format_delay(move.in_s)
+            elif move.lost:
+                restart = "lost"
+            else:
+                restart = _not_started(forecast, horizon_s)
+            rows.append([move.task, move.name, move.owner, move.was, move.now or "-", restart])
         renamed = (("OLD NODE", "WAS ON"), ("NEW NODE", "THEN ON"), ("RESTARTS", "STARTS ANEW"))
         _table(["TASK", "NAME", "OWNER", *(output.heading(*names) for names in renamed)], rows)
 
@@ -276,28 +274,28 @@ def _print_waits(comparison: Comparison, horizon_s: float) -> None:
         _table(["JOB", "NAME", "OWNER", "TASKS", "NOW", "THEN", "THEN ON"], rows)
 
 
-def _print_new(then: Future, horizon_s: float) -> None:
-    if then.new_jobs:
+def _print_new(forecast: Future, horizon_s: float) -> None:
+    if forecast.new_jobs:
         print("\nThe new jobs would start:")
         rows = [
-            [wait.name, wait.waiting, wait.started, _format_start_range(wait, then, horizon_s), _format_nodes(wait)]
-            for wait in then.new_jobs
+            [wait.name, wait.waiting, wait.started, _format_start_range(wait, forecast, horizon_s), _format_nodes(wait)]
+            for wait in forecast.new_jobs
         ]
         _table(["NAME", "TASKS", "PLACED", "START", "ON"], rows)
-    for text in then.refused:
+    for text in forecast.refused:
         print(f"refused: {text}")
 
 
 def _print_loads(comparison: Comparison) -> None:
-    now = {load.node: load for load in comparison.now.loads}
-    then = {load.node: load for load in comparison.then.loads}
+    before = {load.node: load for load in comparison.now.loads}
+    after = {load.node: load for load in comparison.then.loads}
     span = output.duration(comparison.then.until_s)
     print(f"\nCommitted share of allocatable resources (now -> then; after settling, and mean over {span}):")
     fields = ("cpu", "cpu_mean", "memory", "memory_mean", "tasks")
-    rows = [
-        [name, *(_change(now.get(name), then.get(name), field) for field in fields)]
-        for name in dict.fromkeys([*now, *then])
-    ]
+    rows = []
+    for name in dict.fromkeys([*before, *after]):
+        changes = [_change(before.get(name), after.get(name), field) for field in fields]
+        rows.append([name, *changes])
     _table(["NODE", "CPU", "CPU MEAN", "MEMORY", "MEMORY MEAN", "TASKS"], rows)
 
 
@@ -307,9 +305,10 @@ def _table(head: list[str], rows: list[list[Any]]) -> None:
         print(f"... and {len(rows) - SHOWN_MAX} more (--json shows all)", file=sys.stdout)
 
 
-def _change(now: CommittedLoad | None, then: CommittedLoad | None, field: str) -> str:
+def _change(old: CommittedLoad | None, new: CommittedLoad | None, field: str) -> str:
     form = "d" if field == "tasks" else ".0%"
-    before, after = (f"{getattr(load, field):{form}}" if load is not None else "-" for load in (now, then))
+    before = "-" if old is None else format(getattr(old, field), form)
+    after = "-" if new is None else format(getattr(new, field), form)
     return before if before == after else f"{before} -> {after}"
 
 

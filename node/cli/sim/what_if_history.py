@@ -57,11 +57,11 @@ def print_history(result: HistoryComparison) -> None:
     rows = [
         [
             name,
-            f"{format_wait(now.mean_wait_s)} -> {format_wait(then.mean_wait_s)}",
-            f"{format_wait(now.p95_wait_s)} -> {format_wait(then.p95_wait_s)}",
-            f"{now.not_started} -> {then.not_started}",
+            f"{format_wait(before.mean_wait_s)} -> {format_wait(after.mean_wait_s)}",
+            f"{format_wait(before.p95_wait_s)} -> {format_wait(after.p95_wait_s)}",
+            f"{before.not_started} -> {after.not_started}",
         ]
-        for name, (now, then) in result.models.items()
+        for name, (before, after) in result.models.items()
     ]
     print_table(["MODEL", "MEAN", "95TH PERCENTILE", "CANNOT RUN"], rows)
     for warning in result.warnings:

@@ -30,7 +30,9 @@ def run_on_components(arguments: Sequence[str], parsed: ParsedOptions, program: 
         return None
     runs = list(_runs(arguments))
     if len(runs) > 1:
-        counts = [step_request(SRUN.parse(words), SlurmAllocation.read(_variables(at))).tasks for at, words in runs]
+        counts = [
+            step_request(SRUN.parse(words), SlurmAllocation.read(_variables(index))).tasks for index, words in runs
+        ]
         commands = [
             ([program, f"{GROUP[0]}={index}", *words], {RANKS_VARIABLE: f"{sum(counts[:position])},{sum(counts)}"})
             for position, (index, words) in enumerate(runs)

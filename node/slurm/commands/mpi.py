@@ -74,7 +74,10 @@ def wrap_in_launcher(
         *(f"V{name}={variables[name]}" for name in variables),
     ]
     rank_spec += [letter + parsed.get(name) for letter, name in (("o", "output"), ("e", "error")) if name in parsed]
-    rank_spec += [*["l"] * ("label" in parsed), *["a"] * parsed.get("open-mode").startswith("a")]
+    if "label" in parsed:
+        rank_spec.append("l")
+    if parsed.get("open-mode").startswith("a"):
+        rank_spec.append("a")
     words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
     values = {name: value for name, value in parsed.values.items() if name not in TASK_OPTIONS}
     values["quiet"] = ""  # The launcher names the rank that failed. Its own exit is not a failure of task 0.

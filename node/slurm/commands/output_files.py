@@ -46,16 +46,15 @@ def truncate_output_files(
         "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
     }
-    of_tasks = os.path.join(directory, parsed.get("chdir"))
+    task_directory = os.path.join(directory, parsed.get("chdir"))
     tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
-    files = {
-        os.path.join(
-            of_tasks if _PER_TASK.search(pattern.replace("%%", "")) else directory,
-            expand_file_pattern(pattern, {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}),
-        )
-        for pattern in patterns
-        for rank, node_index in tasks
-    }
+    files = set()
+    for pattern in patterns:
+        is_per_task = _PER_TASK.search(pattern.replace("%%", ""))
+        parent = task_directory if is_per_task else directory
+        for rank, node_index in tasks:
+            task_values = {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}
+            files.add(os.path.join(parent, expand_file_pattern(pattern, task_values)))
     for path in files:
         try:
             truncates = _keep_earlier_output(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))

@@ -73,7 +73,8 @@ def main(arguments: Sequence[str]) -> int:
     is_table = not parsed.values.keys() & {"batch-script", "json", "yaml"}
     columns = _columns(parsed) if is_table else []
     is_brief = is_table and not parsed.values.keys() & {"jobs", *RECORD_FILTERS}
-    selected = _select_records(parsed, fields_for(field.column.header for field in columns) if is_brief else None)
+    job_fields = fields_for(field.column.header for field in columns) if is_brief else None
+    selected = _select_records(parsed, job_fields)
     shown = chain(list(islice(selected, 1)), selected)  # An error must come before the table's header.
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
@@ -122,7 +123,13 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
         query["reruns"] = 1
     now_s = time.time()
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
-    since_s = _timestamp_option(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
+    if wanted:
+        default_since_s = 0.0
+    elif "state" in parsed:
+        default_since_s = now_s
+    else:
+        default_since_s = today
+    since_s = _timestamp_option(parsed, "starttime", default_since_s)
     is_instant = "state" in parsed and "starttime" in parsed  # as in Slurm: the state at that instant
     until_s = _timestamp_option(parsed, "endtime", since_s if is_instant else now_s + 1)
     if since_s:

@@ -37,9 +37,10 @@ def _column(name: str) -> Column[Row]:
     return Column(name, lambda row: row.get(normalize_name(name), ""))
 
 
+_LIMIT_NAMES = [name for word in WORDS for name in word.names.split()]
 COLUMNS = {
     normalize_name(name): (_column(name), _WIDTHS.get(name, max(len(name), 13)))
-    for name in (*_WIDTHS, *(name for word in WORDS for name in word.names.split()), *UNSUPPORTED)
+    for name in (*_WIDTHS, *_LIMIT_NAMES, *UNSUPPORTED)
 }
 _LIMITS = "grpjobs,grptres,grpsubmit,grptresmins,maxtres,maxwall"
 DEFAULTS = {
@@ -63,8 +64,9 @@ def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
         raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show account`.")
-    for name in filter(parsed.__contains__, IGNORED):
-        print(f"sacctmgr: --{name} is ignored: {IGNORED[name]}", file=sys.stderr)
+    for name, reason in IGNORED.items():
+        if name in parsed:
+            print(f"sacctmgr: --{name} is ignored: {reason}", file=sys.stderr)
     typed, *words = parsed.words
     verbs = {verb for name, verb in VERBS.items() if name.startswith(typed.lower())}
     verbs = verbs - {"load", "dump"} or verbs  # `l` and `d` mean list and delete.
@@ -104,13 +106,16 @@ def _kind(word: str) -> str:
 def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     words = [word for word in words if word.lower() not in ("where", "set")]
     flags = {word.lower() for word in words}.intersection(FLAGS)
-    joined = "associations" in parsed or not flags.isdisjoint(FLAGS[:2])
-    given = {normalize_name(name): value for name, equals, value in (word.partition("=") for word in words) if equals}
+    with_associations = "associations" in parsed or "withassoc" in flags or "withassociations" in flags
+    assignments = (word.split("=", 1) for word in words if "=" in word)
+    given = {normalize_name(name): value for name, value in assignments}
     if GENERIC_NAME in given.get("cluster", "").lower().split(","):
         del given["cluster"]
     if named := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         given["name"] = ",".join(named)
-    default_format = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind in ("account", "user") else "")
+    default_format = DEFAULTS[kind]
+    if with_associations and kind in ("account", "user"):
+        default_format += f",{DEFAULTS['association']}"
     if flags & {"withcoordinator", "withcoord"}:
         default_format += ",coordinators"
     columns = by_widths(given.pop("format", "") or default_format, COLUMNS)
@@ -118,11 +123,9 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
         raise OptionError(f"error: Unknown condition: {unknown[0]}={given[unknown[0]]}")
     if "withdeleted" in flags:
         print("sacctmgr: WithDeleted is ignored: deleted entries are not stored", file=sys.stderr)
-    rows = [
-        row
-        for row in _rows(kind, joined, flags)
-        if all(_matches(row, *condition, flags) for condition in given.items())
-    ]
+    rows = _rows(kind, with_associations, flags)
+    for name, wanted in given.items():
+        rows = [row for row in rows if _matches(row, name, wanted, flags)]
     if "tree" in flags:
         rows = [{**row, "account": row.get("indent", "") + row.get("account", "")} for row in rows]
         columns = [field._replace(right=False) if field.column.header == "Account" else field for field in columns]
@@ -139,11 +142,13 @@ def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
     return row_value is None or not set(row_value.lower().split(",")).isdisjoint(value.lower().split(","))
 
 
-def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
+def _rows(kind: str, with_associations: bool, flags: set[str]) -> list[Row]:
     if kind == "cluster":
         return [{"cluster": cluster_name(), "name": cluster_name(), "controlhost": "127.0.0.1", "controlport": "8642"}]
-    if kind in ("event", "transaction"):
-        return list((event_rows if kind == "event" else transaction_rows)(AgentClient()))
+    if kind == "event":
+        return list(event_rows(AgentClient()))
+    if kind == "transaction":
+        return list(transaction_rows(AgentClient()))
     if kind == "tres":
         extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (
@@ -156,11 +161,15 @@ def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
             {**_values({"priority": 0, "usage_factor": 1.0} | tree.fields("qos", name)), "qos": name, "name": name}
             for name in dict.fromkeys(("normal", *tree.names("qos")))
         ]
-    if kind == "user" and not joined:
+    if kind == "user" and not with_associations:
         users = sorted({*tree.names("user"), *(user for _, user in tree.pairs if user)})
         return [_user(tree, user) | {"name": user} for user in users]
-    rows = _associations(tree, "user" if kind == "user" else "account", flags)
-    return [row for row in rows if (row["user"] if kind == "user" else kind != "account" or joined or not row["user"])]
+    if kind == "user":
+        return [row for row in _associations(tree, "user", flags) if row["user"]]
+    rows = _associations(tree, "account", flags)
+    if kind == "account" and not with_associations:
+        return [row for row in rows if not row["user"]]
+    return list(rows)
 
 
 def _values(fields: Mapping[str, Any]) -> dict[str, str]:
@@ -176,11 +185,12 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
     for account, user in tree.pairs:
         inherits = flags.isdisjoint(("wolimits", "woplimits"))
         path = tree.path(account)
-        of_account = tree.fields("account", account)
-        fields = {"shares": 1} | (tree.effective(account, user) if inherits else tree.own(account, user))
-        fields["description"] = of_account.get("description") or account
-        fields["organization"] = of_account.get("organization") or of_account.get("parent") or account
-        fields["parent"] = "" if user or "wopinfo" in flags else of_account.get("parent") or "root"
+        account_fields = tree.fields("account", account)
+        limits = tree.effective(account, user) if inherits else tree.own(account, user)
+        fields = {"shares": 1} | limits
+        fields["description"] = account_fields.get("description") or account
+        fields["organization"] = account_fields.get("organization") or account_fields.get("parent") or account
+        fields["parent"] = "" if user or "wopinfo" in flags else account_fields.get("parent") or "root"
         row = (
             _values(fields)
             | _user(tree, user)
@@ -188,6 +198,6 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
         )
         row["partition"] = ",".join(fields.get("partitions", ()))
         if not user:
-            row |= {"coordinators": ",".join(of_account.get("coordinators", ()))}
+            row |= {"coordinators": ",".join(account_fields.get("coordinators", ()))}
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
             yield row | {"name": row[named_by], "indent": " " * (len(path) + bool(user))}

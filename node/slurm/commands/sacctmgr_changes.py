@@ -221,11 +221,16 @@ def _writes(command: Command) -> Iterator[Change]:
     if command.verb == "modify" and not (command.assignments or command.default_account):
         raise OptionError("error: You didn't give me anything to set. Put changes after the word `set`.")
     if kind == "user":
-        yield from _add_users(command) if command.verb == "add" else _modify_users(command)
+        if command.verb == "add":
+            yield from _add_users(command)
+        else:
+            yield from _modify_users(command)
         return
     for name in command.names:
         is_root = (kind, name) == ("account", ROOT)
-        if (tree.has(kind, name) or is_root or (kind, name) == ("qos", "normal")) != (command.verb == "modify"):
+        exists = tree.has(kind, name) or is_root or (kind, name) == ("qos", "normal")
+        must_exist = command.verb == "modify"
+        if exists != must_exist:
             continue
         fields = command.apply(kind, name, tree.effective(name, "")["qos"]).fields or {}
         if kind == "account" and not is_root and tree.has(kind, ROOT) and not fields.get("parent"):
@@ -328,7 +333,10 @@ def _delete_users(command: Command) -> Iterator[Change]:
     staying = {account for account, user in tree.pairs if user and account not in selected.get(user, ())}
     closed: dict[str, Fields] = {}
     for name in sorted({account for accounts in selected.values() for account in accounts} - staying):
-        if tree.has("account", name) and not (fields := tree.fields("account", name)).get("members_only"):
+        if not tree.has("account", name):
+            continue
+        fields = tree.fields("account", name)
+        if not fields.get("members_only"):
             closed[name] = fields | {"members_only": True}  # Otherwise it would be open to all users.
             yield Change("account", name, closed[name], is_optional=True)
     for user, accounts in selected.items():

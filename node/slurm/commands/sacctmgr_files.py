@@ -33,13 +33,15 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
     path, plain = _arguments(words)
     if "clean" in map(str.lower, plain):
         raise OptionError("error: `clean` is not supported. Delete the obsolete accounts and users instead.")
-    if len(paths := [*filter(None, [path]), *plain]) != 1:
+    paths = [path, *plain] if path else plain
+    if len(paths) != 1:
         raise OptionError("error: Specify one file, as in `sacctmgr load file=cluster.cfg`.")
     agent = AgentClient()
     tree = AccountTree(agent.list_settings())
     try:
         with open(paths[0], "rb") as file:
-            if len(content := file.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
+            content = file.read(FILE_BYTES_MAX + 1)
+            if len(content) > FILE_BYTES_MAX:
                 raise OptionError(f"error: {paths[0]} is larger than {FILE_BYTES_MAX >> 20} MiB.")
         settings, skipped = read_dump(decode_text(content), tree)
         changes = list(settings_writer.changes(settings, tree.settings))
@@ -50,10 +52,12 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
     for setting in skipped:
         print(f"sacctmgr: not imported: {setting}", file=sys.stderr)
     settings_writer.replace_all(agent, changes)
-    for key, _ in changes:
-        if not quiet:
-            print(f" {'Modify' if tree.has(*key) else 'Add'} {key[0]} {key[1]}")
-    if not changes and not quiet:
+    if quiet:
+        return 0
+    for (kind, name), _ in changes:
+        verb = "Modify" if tree.has(kind, name) else "Add"
+        print(f" {verb} {kind} {name}")
+    if not changes:
         print(" Nothing new added.")
     return 0
 

@@ -33,7 +33,8 @@ def main(arguments: Sequence[str]) -> int:
     parsed = SALLOC.parse(arguments)
     quiet = "quiet" in parsed
     no_shell = "no-shell" in parsed
-    nodes = allocation_request("salloc", parsed, SALLOC, "interactive", SLEEP_SCRIPT if no_shell else HOLD)
+    script = SLEEP_SCRIPT if no_shell else HOLD
+    nodes = allocation_request("salloc", parsed, SALLOC, "interactive", script)
     agents = connect.agents()
     placeholder = NewAllocation(
         agents, nodes, quiet=quiet, keep_alive=not no_shell, within_s=immediate_timeout_s(parsed)

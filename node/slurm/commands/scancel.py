@@ -173,11 +173,22 @@ def _signal_name(parsed: ParsedOptions) -> str:
     return name if name and normalize_signal(name) != "KILL" else ""
 
 
+def _batches(parsed: ParsedOptions, jobs: Sequence[JobSelector]) -> Iterator[Sequence[JobSelector]]:
+    """Yield all jobs at once, or with --interactive, each job as soon as the user confirms it."""
+    if "interactive" not in parsed:
+        yield jobs
+        return
+    for job, tasks in jobs:
+        if _confirmed(f"job_id={job}"):
+            yield [(job, tasks)]
+
+
 def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelector], *, reruns: bool) -> int:
     """Cancel or signal jobs or some of their tasks, and return the exit code."""
     name = _signal_name(parsed)
     code = 0
-    for batch in ([job] for job in jobs if _confirmed(f"job_id={job[0]}")) if "interactive" in parsed else [jobs]:
+    for batch in _batches(parsed, jobs):
+        results: Iterator[tuple[str, object]]
         ids = {api_selector(job, tasks): job for job, tasks in batch}
         if name:
             results = _signal_each(agent, parsed, ids)
@@ -195,10 +206,11 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
 def _signal_each(
     agent: AgentClient, parsed: ParsedOptions, ids: Mapping[str, int]
 ) -> Iterator[tuple[str, ApiProblem | None]]:
-    body: SignalBody = {
-        "signal": _signal_name(parsed),
-        "whom": "all" if "full" in parsed else "script" if "batch" in parsed else "steps",
-    }
+    body: SignalBody = {"signal": _signal_name(parsed), "whom": "steps"}
+    if "full" in parsed:
+        body["whom"] = "all"
+    elif "batch" in parsed:
+        body["whom"] = "script"
     for selector, job in ids.items():
         try:
             _signal(agent, job, selector, body)

@@ -159,7 +159,10 @@ def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) ->
 def _print_failure(word: str, problem: ApiProblem) -> None:
     text = INVALID_JOB if problem.status == 404 else str(problem)
     # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
-    print(f"scontrol: error: {word}: {text}" if text.endswith(".") else f"{text} for job {word}", file=sys.stderr)
+    if text.endswith("."):
+        print(f"scontrol: error: {word}: {text}", file=sys.stderr)
+    else:
+        print(f"{text} for job {word}", file=sys.stderr)
 
 
 def _control(agent: AgentClient, job: int, ranges: Ranges, *actions: JobAction) -> None:
@@ -219,15 +222,16 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction)
     jobs = agent.jobs(ids=job, tasks="live")
     job, ranges = ResolvedIds(jobs).own_run((job, ranges))
     running = [task["index"] for listed in jobs for task in listed["listed"] if task["state"] == "running"]
-    for index in [index for index in running if not ranges or ranges_contain(ranges, index)] or [
-        ranges[0][0] if ranges else 0
-    ]:
+    selected = [index for index in running if not ranges or ranges_contain(ranges, index)]
+    first_index = ranges[0][0] if ranges else 0
+    for index in selected or [first_index]:
         try:
             agent.control_job(job, action, task=index)
         except ApiProblem as problem:
             if action != "suspend" or problem.code not in CANNOT_SUSPEND:
                 raise
-            agent.control_job(job, action := "freeze", task=index)
+            action = "freeze"
+            agent.control_job(job, action, task=index)
             print(f"scontrol: Job {job} is only frozen, so its time limit keeps counting. {problem}", file=sys.stderr)
 
 
@@ -307,9 +311,12 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
             return code
     if reruns and not any(line.state in UNFINISHED for line in selected):
         return 0
-    spec, start_unix_s = (
-        (selected[0].asked, selected[0].start_unix_s) if len(selected) == 1 else (listed[0]["asked"], 0.0)
-    )
+    if len(selected) == 1:
+        spec = selected[0].asked
+        start_unix_s = selected[0].start_unix_s
+    else:
+        spec = listed[0]["asked"]
+        start_unix_s = 0.0
     try:
         nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
         agent.update_job(_selector(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
@@ -317,7 +324,8 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         detail = released_reasons.without_limit_tag(str(problem))
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
-        detail, sentence = str(error), job_changes.invalid_value_message(error)
+        detail = str(error)
+        sentence = job_changes.invalid_value_message(error)
     else:
         resized = listed[0]["state"] == "pending" and any(name.startswith(("Num", "MinMemory")) for name in fields)
         if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):

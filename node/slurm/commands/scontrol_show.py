@@ -87,14 +87,16 @@ def _topology(wanted: str) -> str:
         while name := node["labels"].get(f"switch{level + 1}" if level else "switch"):
             members.setdefault((level, name), []).append(node["name"])
             children.setdefault((level, name), set()).add(below)
-            level = level + 1
+            level += 1
             below = name
-    shown = [
-        f"SwitchName={name} Level={level} LinkSpeed=1 Nodes={compress_hosts(nodes)}"
-        + (f" Switches={compress_hosts(sorted(children[level, name]))}" if level else "")
-        for (level, name), nodes in sorted(members.items())
-        if wanted in ("", name, *nodes)
-    ]
+    shown = []
+    for (level, name), switch_nodes in sorted(members.items()):
+        if wanted not in ("", name, *switch_nodes):
+            continue
+        line = f"SwitchName={name} Level={level} LinkSpeed=1 Nodes={compress_hosts(switch_nodes)}"
+        if level:
+            line += f" Switches={compress_hosts(sorted(children[level, name]))}"
+        shown.append(line)
     return "\n".join(shown) or "No topology information available"
 
 
@@ -160,8 +162,10 @@ def _print(shown: Sequence[entries.Entry], one_line: bool, kind: str, value: str
     if not shown and value:
         print(f"{kind.capitalize()} {value} not found", file=sys.stderr)
         return 1
-    if not shown:
-        print("No licenses configured in Slurm." if kind == "license" else f"No {kind}s in the system")
+    if not shown and kind == "license":
+        print("No licenses configured in Slurm.")
+    elif not shown:
+        print(f"No {kind}s in the system")
     for entry in shown:
         print(entries.text(entry, one_line))
     return 0
@@ -192,7 +196,10 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     if as_json:
         from node.slurm.output.documents import document, jobs_document
 
-        print(document(steps=[_step_document(line) for line in shown]) if kind == "step" else jobs_document(shown))
+        if kind == "step":
+            print(document(steps=[_step_document(line) for line in shown]))
+        else:
+            print(jobs_document(shown))
         return 0
     if kind == "step":
         return _print(list(map(entries.step_entry, shown)), one_line, kind, "")

@@ -62,5 +62,5 @@ def _whole_job(agent: AgentClient, named: JobSelector) -> int:
 
 
 def _group(job: ListedJob) -> tuple[object, ...]:
-    asked = job["asked"]
-    return job["owner"], asked.get("account"), asked.get("partition"), asked.get("qos")
+    spec = job["asked"]
+    return job["owner"], spec.get("account"), spec.get("partition"), spec.get("qos")

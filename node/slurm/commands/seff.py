@@ -64,13 +64,12 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
     report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
     if use is None or line.state == "RUNNING":
-        return [
-            *report,
-            f"State: {line.state}",
-            "Efficiency is available after the job has finished. Use sstat for running jobs."
-            if line.state in UNFINISHED
-            else "The last attempt did not run. Use sacct --duplicates for earlier ones.",
-        ]
+        report.append(f"State: {line.state}")
+        if line.state in UNFINISHED:
+            report.append("Efficiency is available after the job has finished. Use sstat for running jobs.")
+        else:
+            report.append("The last attempt did not run. Use sacct --duplicates for earlier ones.")
+        return report
     report.append(f"State: {line.state} (exit code {code})")
     return [
         *report,
@@ -86,9 +85,15 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
     """
     cores = max(1, line.cpus // line.node_count)
     tasks = line.tasks if line.node_count > 1 else use.tasks * line.tasks  # A multi-node job has a result per node.
+    size_lines = []
+    if tasks > 1:
+        size_lines.append(f"Tasks: {tasks}")
+    if line.cpus == 1:
+        size_lines.append("Cores: 1")
+    else:
+        size_lines += [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]
     return [
-        *([f"Tasks: {tasks}"] if tasks > 1 else []),
-        *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),
+        *size_lines,
         f"CPU Utilized: {format_elapsed(use.cpu_s)}",
         f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
         f"Job Wall-clock time: {format_elapsed(use.longest_s)}",

@@ -129,7 +129,9 @@ def _groups(
             yield NodeGroup(partition, ())
         for node in sorted(partition.nodes, key=lambda node: 0 if "Node" in parsed else sinfo_rank(node)):
             single_node = NodeGroup(partition, (node,))
-            key = (*(column.value(single_node) for column in differing), *((node["name"],) if "Node" in parsed else ()))
+            key = tuple(column.value(single_node) for column in differing)
+            if "Node" in parsed:
+                key += (node["name"],)
             known = lines.setdefault(key, NodeGroup(partition, ()))
             if all(other["name"] != node["name"] for other in known.nodes):
                 lines[key] = NodeGroup(known.partition, (*known.nodes, node))

@@ -18,7 +18,7 @@ from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
 from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, narrowed
-from node.slurm.options.option_parser import table_of
+from node.slurm.options.option_parser import ParsedOptions, table_of
 from node.slurm.output.columns import Column, by_letters, print_lines, sort_items, table
 
 OPTIONS = table_of(
@@ -51,7 +51,9 @@ class Factors(NamedTuple):
 
 
 def _factor_column(header: str, letter: str) -> Column[Factors]:
-    return Column(header, lambda row: str(round(row.value(letter))) if letter.isupper() else f"{row.value(letter):.7f}")
+    if letter.isupper():
+        return Column(header, lambda row: str(round(row.value(letter))))
+    return Column(header, lambda row: f"{row.value(letter):.7f}")
 
 
 _FACTORS = {"Y": "PRIORITY", "S": "SITE", "A": "AGE", "B": "ASSOC", "F": "FAIRSHARE", "J": "JOBSIZE", "P": "PARTITION",
@@ -77,11 +79,11 @@ def _weights(tree: AccountTree) -> dict[str, float]:
     """Return the largest value of each factor. N is the worth of one priority point."""
     ranking = tree.fields("ranking", "default")
     point_s = ranking.get("priority_s", 3600.0)
-    highest = {
-        letter: point_s * max((abs(tree.fields(kind, name).get("priority", 0)) for name in tree.names(kind)), default=0)
-        for letter, kind in (("P", "partition"), ("Q", "qos"))
-    }
-    return {"A": AGE_MAX_S, "F": ranking.get("share_s", 86_400.0), "N": point_s, **highest}
+    weights = {"A": AGE_MAX_S, "F": ranking.get("share_s", 86_400.0), "N": point_s}
+    for letter, kind in (("P", "partition"), ("Q", "qos")):
+        priorities = [abs(tree.fields(kind, name).get("priority", 0)) for name in tree.names(kind)]
+        weights[letter] = point_s * max(priorities, default=0)
+    return weights
 
 
 def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, weights: Mapping[str, float]) -> Factors:
@@ -98,6 +100,17 @@ def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, we
     share_s = queued.get("share_s", 0.0) if queued else 0.0
     parts = {"A": age_s, "F": share_s, **{letter: n * weights["N"] for letter, n in points.items()}}
     return Factors(line, parts, weights)
+
+
+def _passes_filters(line: JobRow, parsed: ParsedOptions) -> bool:
+    """Return whether a job is not held and matches --user and --partition."""
+    if line.reason.startswith("JobHeld"):
+        return False
+    if "user" in parsed and line.job["owner"] not in parsed.each("user"):
+        return False
+    if "partition" in parsed:
+        return any(name in parsed.each("partition") for name in line.partition.split(","))
+    return True
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -121,16 +134,9 @@ def main(arguments: Sequence[str]) -> int:
     query: dict[str, QueryValue] = {"ids": ",".join(str(job) for job, _ in wanted), "reruns": 1} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
     named = by_job(ResolvedIds(jobs).current_runs(*wanted)) if wanted else {}
-    waiting = [
-        narrowed(line, named)
-        for job in jobs
-        for line in lines(job)
-        if line.state == "PENDING"
-        and is_selected(line, {}, named)
-        and not line.reason.startswith("JobHeld")
-        and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
-        and ("partition" not in parsed or set(line.partition.split(",")) & set(parsed.each("partition")))
-    ]
+    pending = (line for job in jobs for line in lines(job) if line.state == "PENDING")
+    selected = (line for line in pending if is_selected(line, {}, named) and _passes_filters(line, parsed))
+    waiting = [narrowed(line, named) for line in selected]
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0

@@ -58,11 +58,16 @@ def _by_account(used: Counter[tuple[str, str]], tree: AccountTree) -> Iterator[U
     has_root = any(ROOT in tree.path(account) for account, _ in used)
     totals: Counter[tuple[str, str]] = Counter()
     for (account, user), count in used.items():  # The row of root is the total, whatever the accounts' parents are.
-        above = {*tree.path(account), *[ROOT] * has_root}
+        above = set(tree.path(account))
+        if has_root:
+            above.add(ROOT)
         totals.update({(ancestor, ""): count for ancestor in above} | {(account, user): count})
-    for account, user in sorted(
-        totals, key=lambda pair: ([ancestor for ancestor in tree.path(pair[0])[::-1] if ancestor != ROOT], pair[1])
-    ):
+
+    def tree_order(association: tuple[str, str]) -> tuple[list[str], str]:
+        account, user = association
+        return [ancestor for ancestor in reversed(tree.path(account)) if ancestor != ROOT], user
+
+    for account, user in sorted(totals, key=tree_order):
         yield UsageRow(account, user, totals[account, user])
 
 
@@ -93,9 +98,8 @@ MORE_HELP = f"\n\nReports: {_NAMES}\nReport options: start=TIME end=TIME account
 def main(arguments: Sequence[str]) -> int:
     """Print a report. The default period is yesterday."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    given = {
-        normalize_name(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals
-    }
+    assignments = (word.split("=", 1) for word in parsed.words if "=" in word)
+    given = {normalize_name(name): value for name, value in assignments}
     if unknown := sorted(given.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
         print(f"sreport: {unknown[0]}={given[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
     names = [word.lower() for word in parsed.words if "=" not in word]
@@ -104,10 +108,13 @@ def main(arguments: Sequence[str]) -> int:
     now_s = time.time()
     today = parse_timestamp("today", "end", now_s, past=True)
     yesterday = parse_timestamp("today", "start", today - 1, past=True)
-    start_s, end_s = (
-        _day_boundary(parse_timestamp(given[name], name, now_s, past=True) if name in given else default, name, now_s)
-        for name, default in (("start", yesterday), ("end", today))
-    )
+
+    def boundary(name: str, default_unix_s: float) -> float:
+        unix_s = parse_timestamp(given[name], name, now_s, past=True) if name in given else default_unix_s
+        return _day_boundary(unix_s, name, now_s)
+
+    start_s = boundary("start", yesterday)
+    end_s = boundary("end", today)
     unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
     if not unit:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
@@ -131,10 +138,8 @@ def main(arguments: Sequence[str]) -> int:
     if "noheader" not in parsed:
         line = "-" * 80
         span = f"{_day(start_s)}T00:00:00 - {_day(end_s - 1)}T23:59:59 ({end_s - start_s:.0f} secs)"
-        print(
-            f"{line}\n{report.title} {span}\nUsage reported in {'TRES' if 'tres' in parsed else 'CPU'} "
-            f"{unit.capitalize()}\n{line}"
-        )
+        resource = "TRES" if "tres" in parsed else "CPU"
+        print(f"{line}\n{report.title} {span}\nUsage reported in {resource} {unit.capitalize()}\n{line}")
     columns = _columns(UNITS[unit])
     for text in record_table(by_widths(given.get("format") or default_format, columns), rows, parsed):
         print(text)

@@ -34,7 +34,8 @@ def main(arguments: Sequence[str]) -> int:
     """Run a command's tasks and return their highest exit code."""
     parsed = SRUN.parse(arguments)
     job = parsed.get("jobid") or os.environ.get("SLURM_JOB_ID", "")
-    for prefix in ("SRUN",) if job else ("SRUN", "SLURM"):  # inside a job, SLURM_* describes the job
+    prefixes = ["SRUN"] if job else ["SRUN", "SLURM"]  # inside a job, SLURM_* describes the job
+    for prefix in prefixes:
         for name, value in from_environment(prefix, SRUN, os.environ).items():
             if name not in parsed:
                 parsed.put(name, value)

@@ -87,13 +87,21 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
+def _parent(tree: AccountTree, account: str, user: str) -> str:
+    """Return the account above a user or an account, or "" for a top-level account."""
+    if user:
+        return account
+    path = tree.path(account)
+    return path[1] if len(path) > 1 else ""
+
+
 def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
     """Yield the whole cluster as `root`, and then each account followed by its users and its sub-accounts."""
     known = {(share["account"], share["user"]): share for share in view["shares"]}
     used = {pair: share["usage_s"] for pair, share in known.items()} | {("", ""): view["total_usage_s"]}
     pairs = sorted({*used, *tree.pairs}, key=lambda pair: (tree.path(pair[0])[::-1], pair[1]))
     shares = {pair: tree.own(*pair).get("shares", 1) for pair in pairs}
-    parents = {pair: pair[0] if pair[1] else "".join(tree.path(pair[0])[1:2]) for pair in pairs[1:]}
+    parents = {pair: _parent(tree, *pair) for pair in pairs[1:]}
     siblings: Counter[str] = Counter()
     for pair, parent in parents.items():
         siblings[parent] += shares[pair]
@@ -103,8 +111,10 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
         if quota["dimension"].endswith("-minutes") and not quota["dimension"].endswith("-run-minutes"):
             spent.setdefault(quota["quota"], {})[quota["dimension"].removesuffix("-minutes")] = round(quota["used"])
     has_root = tree.has("account", ROOT)  # It then represents the cluster.
-    for pair in pairs[has_root:]:
-        (account, user) = pair
+    shown = pairs[1:] if has_root else pairs
+    for pair in shown:
+        account, user = pair
+        quota_name = f"association/{account}:{user}" if user else f"account/{account}"
         used_s = used.get(pair, 0)
         above = parents.get(pair, "")
         yield Share(
@@ -118,9 +128,7 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
             part_of_cluster=used_s / (used["", ""] or 1),
             factor=known[pair].get("factor") if pair in known else None,
             budget=format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
-            spent=format_tres(
-                spent.get(f"association/{account}:{user}" if user else f"account/{account}", {}), memory_unit=False
-            ),
+            spent=format_tres(spent.get(quota_name, {}), memory_unit=False),
             is_visible=pair not in hidden,
         )
 

@@ -27,7 +27,7 @@ def main(arguments: Sequence[str]) -> int:
     if "helpformat" in parsed:
         return print_fields()
     words = parsed.each("jobs") + parsed.words
-    named = {step for word in words if (step := word.partition(".")[2])}
+    named_steps = {word.partition(".")[2] for word in words} - {""}
     wanted = [parse_current_job(word.partition(".")[0]) for word in words]
     if not wanted:
         raise OptionError("error: No job/step specified: use -j")
@@ -38,13 +38,12 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sstat: error: No steps running for job {wanted[0][0]}", file=sys.stderr)
         return 0
     wanted = ResolvedIds(jobs).current_runs(*wanted)
-    steps = (
-        record
-        for record in records(jobs, StepFetcher(agent))
-        if record.step
-        and (record.step in named if named else "allsteps" in parsed or record.step != "batch")
-        and any(matches_selector(record.line, job, ranges) for job, ranges in wanted)
-    )
+    steps = (record for record in records(jobs, StepFetcher(agent)) if record.step)
+    if named_steps:
+        steps = (record for record in steps if record.step in named_steps)
+    elif "allsteps" not in parsed:
+        steps = (record for record in steps if record.step != "batch")
+    steps = (record for record in steps if any(matches_selector(record.line, job, ranges) for job, ranges in wanted))
     for text in record_table(columns, steps, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0

@@ -162,7 +162,8 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
         own_variables = node_variables(parsed, request, allocation, nodes)
         if kind:
             parsed, variables = wrap_in_launcher(kind, parsed, request, nodes, variables)
-            request, nodes = StepRequest(tasks=1, node_count=1), nodes[:1]
+            request = StepRequest(tasks=1, node_count=1)
+            nodes = nodes[:1]
         environment = {**environment, **variables}
         parts = start_parts(containers, nodes)
         launch_spec_for = partial(

@@ -61,7 +61,8 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
         all_sizes.append(size)
     fields = gang_fields(all_sizes, [component.nodes for component in layouts])
     variables = {VARIABLE: format_components(layouts)}
-    if any(gpus := [size["extra"].get(GPU, 0) for size in all_sizes]):
+    gpus = [size["extra"].get(GPU, 0) for size in all_sizes]
+    if any(gpus):
         variables[GPUS_VARIABLE] = ",".join(map(str, gpus))
     return fields, sum(component.tasks for component in layouts), variables
 

@@ -33,13 +33,15 @@ class CrontabEntry(NamedTuple):
 
     def script(self) -> str:
         """Return the batch script that runs the command."""
-        shell = self.variables.get("SHELL")
+        command = self.command
+        if shell := self.variables.get("SHELL"):
+            command = f"exec {shlex.quote(shell)} -c {shlex.quote(command)}"
         lines = [
             "#!/bin/sh",
             "# This job was submitted through scrontab",
             f"# at: {self.every}",
             *(_export(name, value) for name, value in self.variables.items()),
-            f"exec {shlex.quote(shell)} -c {shlex.quote(self.command)}" if shell else self.command,
+            command,
         ]
         return "\n".join((*lines, ""))
 
@@ -63,7 +65,9 @@ def entries(text: str) -> Iterator[CrontabEntry]:
             elif _is_entry(line):
                 every, command = _split_entry(line, variables)
                 yield CrontabEntry(number, every, command, options, source, dict(variables))
-                words, options, source = [], ParsedOptions(), ""
+                words = []
+                options = ParsedOptions()
+                source = ""
         except (OptionError, ValueError) as error:
             raise OptionError(f"line {number}: {error}: {line.strip()!r}") from None
 

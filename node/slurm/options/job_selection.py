@@ -41,13 +41,13 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
     As in Slurm, a filter without values selects all jobs. With `empty_counts` it selects none, so that an empty
     variable in a script cannot cancel every job.
     """
-    given = {names: [name for name in names.split() if name in parsed] for names in FILTERS}
-    words = {
-        names: [word for name in option_names for word in parsed.each(name)]
-        for names, option_names in given.items()
-        if option_names
-    }
-    return {names: values for names, values in words.items() if values or empty_counts}
+    given = {}
+    for names in FILTERS:
+        option_names = [name for name in names.split() if name in parsed]
+        values = [word for name in option_names for word in parsed.each(name)]
+        if option_names and (values or empty_counts):
+            given[names] = values
+    return given
 
 
 def by_job(named: Iterable[Selector]) -> dict[int, list[Selector]]:

@@ -151,7 +151,8 @@ class OptionTable:
                 explanation = f"{definition.meaning.value}: {definition.why}"
             if definition.same_as and not definition.implied_value:
                 explanation = f"same as --{definition.same_as}"
-            rows += [*["", "Help options:"] * (definition.name == HELP[0])]
+            if definition.name == HELP[0]:
+                rows += ["", "Help options:"]
             rows.append(f"  {short}--{definition.name}{_shown_value(definition)}".ljust(40) + explanation)
         return "\n".join(map(str.rstrip, rows))
 

@@ -70,11 +70,11 @@ def _line(words: Sequence[str], extra_arguments: Sequence[str]) -> str:
     named, *program = words
     if named == OTHERS:
         return f"exec {_quote_program(program, extra_arguments, 0)}"
-    return "\n".join(
-        f'[ "$SLURM_PROCID" -lt {first} ] || [ "$SLURM_PROCID" -gt {last} ] || exec '
-        f"{_quote_program(program, extra_arguments, offset)}"
-        for first, last, offset in _with_offsets(parse_ranges(named))
-    )
+    lines = []
+    for first, last, offset in _with_offsets(parse_ranges(named)):
+        command = _quote_program(program, extra_arguments, offset)
+        lines.append(f'[ "$SLURM_PROCID" -lt {first} ] || [ "$SLURM_PROCID" -gt {last} ] || exec {command}')
+    return "\n".join(lines)
 
 
 def _with_offsets(ranges: Ranges) -> Iterator[tuple[int, int, int]]:
@@ -92,9 +92,11 @@ def _quote_program(program: Sequence[str], extra_arguments: Sequence[str], offse
     values = {"t": '"$SLURM_PROCID"', "o": f'"$((SLURM_PROCID - {offset}))"'}
     texts = []
     for word in program:
-        parts = _PLACEHOLDER.split(word)
-        known = [
-            values[part] if position % 2 else shlex.quote(part) * bool(part) for position, part in enumerate(parts)
-        ]
-        texts.append("".join(known) or "''")
+        quoted = ""
+        for position, part in enumerate(_PLACEHOLDER.split(word)):
+            if position % 2:  # Literal text and placeholders alternate.
+                quoted += values[part]
+            elif part:
+                quoted += shlex.quote(part)
+        texts.append(quoted or "''")
     return " ".join([*texts, *map(shlex.quote, extra_arguments)])

@@ -156,12 +156,16 @@ def submission_warnings(options: Mapping[str, str]) -> Iterator[str]:
         yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
 
 
+def _unquoted(word: str) -> str:
+    return word.strip(word[0]) if word[0] in "'\"" else word
+
+
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Return the submitter's variables that `export` selects: ALL, NONE, NIL, or a list of NAME and NAME=VALUE."""
     passed = {
         name: value for name, value in variables.items() if not name.startswith(JOB_VARIABLE_PREFIXES) and name != "_"
     }
-    words = [word.strip(word[0]) if word[0] in "'\"" else word for word in _EXPORTED.findall(export)]
+    words = [_unquoted(word) for word in _EXPORTED.findall(export)]
     chosen = dict(passed) if "ALL" in map(str.upper, words) else {}
     for word in words:
         name, equals, value = word.partition("=")
@@ -191,7 +195,9 @@ def _request_variables(options: Mapping[str, str], directory: str, tasks: int) -
     variables = {variable: options[name] for name, variable in OPTION_VARIABLES.items() if options.get(name)}
     amounts = {variable: options[name] for name, variable in MEMORY_VARIABLES.items() if name in options}
     amounts = amounts or {"MEM_PER_CPU": f"{MEMORY_PER_CORE_BYTES >> 20}"}
-    variables |= {name: str(megabytes) for name, text in amounts.items() if (megabytes := parse_memory(text) >> 20)}
+    for name, text in amounts.items():
+        if megabytes := parse_memory(text) >> 20:
+            variables[name] = str(megabytes)
     if any(name in options for name in COUNT_TASKS):
         variables |= dict.fromkeys(("NTASKS", "NPROCS"), str(tasks))
     if "threads-per-core" in options:  # it overrides --hint

@@ -213,6 +213,12 @@ def _raw_id(record: AccountingRecord) -> str:
     return str(record.line.number)
 
 
+def _task_count(record: AccountingRecord) -> str:
+    if not record.step:
+        return ""
+    return "1" if record.step == "batch" else str(record.tasks)
+
+
 _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     # name, width (negative for left alignment), value
     ("JobID", -12, lambda record: record.id),
@@ -254,7 +260,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("Layout", 9, _layout),
     ("NNodes", 8, _of_line(lambda line: str(line.node_count))),
     ("NCPUS", 10, _of_line(lambda line: str(line.cpus))),
-    ("NTasks", 8, lambda record: str(record.tasks if record.step != "batch" else 1) if record.step else ""),
+    ("NTasks", 8, _task_count),
     ("ReqCPUS", 8, _of_line(lambda line: str(line.requested_cpus))),
     ("ReqNodes", 8, _of_line(lambda line: str(line.node_count))),
     ("ReqMem", 10, _job_only(lambda line: requested(line).split(",")[1].removeprefix("mem="))),

@@ -37,12 +37,15 @@ def job_document(line: JobRow) -> dict[str, Any]:
     spec = line.asked
     limit_s = spec.get("time_limit_s")
     in_array = bool(spec.get("array"))
+    array_job_id = job["id"] if in_array else 0
+    array_task_id = line.index if in_array else None
+    dependency_separator = "?" if spec.get("after_any") else ","
     return {
         "job_id": line.number,
-        "array_job_id": number(job["id"] if in_array else 0),
-        "array_task_id": number(line.index if in_array else None),
+        "array_job_id": number(array_job_id),
+        "array_task_id": number(array_task_id),
         "array_task_string": line.waiting,
-        "array": {"job_id": job["id"] if in_array else 0, "task_id": number(line.index if in_array else None)},
+        "array": {"job_id": array_job_id, "task_id": number(array_task_id)},
         "name": line.name,
         "user_name": job["owner"],
         "user": job["owner"],
@@ -81,7 +84,7 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "command": " ".join(spec.get("command", ())),
         "standard_output": file_name(line, "stdout"),
         "standard_error": file_name(line, "stderr"),
-        "dependency": ("?" if spec.get("after_any") else ",").join(spec.get("after", ())),
+        "dependency": dependency_separator.join(spec.get("after", ())),
         "features": line.features,
         "cluster": cluster_name(),
         "qos": line.qos,

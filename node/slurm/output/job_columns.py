@@ -19,9 +19,9 @@ ISO = "%Y-%m-%dT%H:%M:%S"
 
 def _relative(unix_s: float) -> str:
     """Return the strftime format for `SLURM_TIME_FORMAT=relative`, which depends on the distance from today."""
-    then = time.localtime(unix_s)
+    date = time.localtime(unix_s)
     today = time.localtime()
-    days = 1000 * (then.tm_year - today.tm_year) + then.tm_yday - today.tm_yday
+    days = 1000 * (date.tm_year - today.tm_year) + date.tm_yday - today.tm_yday
     near = {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days)
     if near is not None or 0 < days < 7:
         return near or "%a %H:%M"
@@ -60,27 +60,35 @@ def expected_end(line: JobRow) -> float:
     """Return when a job finished or will reach its time limit, or 0 if that is unknown."""
     limit_s = line.asked.get("time_limit_s")
     start_unix_s = line.shown_start_unix_s
-    return line.end_unix_s or (start_unix_s + limit_s + line.suspended_s() if start_unix_s and limit_s else 0.0)
+    if line.end_unix_s:
+        return line.end_unix_s
+    if start_unix_s and limit_s:
+        return start_unix_s + limit_s + line.suspended_s()
+    return 0.0
 
 
 def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
-    from scheduler.model.spec.script import expand_file_pattern as named  # imported lazily: few tables need it
+    from scheduler.model.spec.script import expand_file_pattern  # imported lazily: few tables need it
 
     spec = line.asked
-    index = "" if line.index is None else str(line.index)
     if field == "stdin":
         default_pattern = ""
     else:
         default_pattern = "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
-    pattern = spec.get(field) or (spec.get("stdout") if field == "stderr" else "") or default_pattern
+    if field == "stderr":
+        default_pattern = spec.get("stdout") or default_pattern
+    pattern = spec.get(field) or default_pattern
     if not pattern or not spec.get("directory"):
         return "/dev/null"
     name = line.job["name"] if "/" in line.name else line.name
     job = spec.get("original_job") or line.job["id"]
     number = line.slurm_job_id
     values = {"A": str(job), "j": str(number), "J": str(number), "u": line.job["owner"], "x": name}
-    path = named(pattern, values | {"s": "batch", "t": "0", "n": "0"} | ({"a": index} if index else {}))
+    values |= {"s": "batch", "t": "0", "n": "0"}
+    if line.index is not None:
+        values["a"] = str(line.index)
+    path = expand_file_pattern(pattern, values)
     return path if path.startswith("/") else f"{spec['directory']}/{path}"
 
 
@@ -112,13 +120,16 @@ def dependencies(line: JobRow) -> str:
         return "(null)"
     if is_any and "satisfied" in states.values():
         states = dict.fromkeys(states, "satisfied")
-    texts = (
-        re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", dependency)
-        + ("(failed)" if states.get(dependency) == "failed" else "(unfulfilled)")
-        for dependency in after
-        if states.get(dependency) != "satisfied"
-    )
-    return ("?" if is_any else ",").join(texts) or "(null)"
+    texts = []
+    for dependency in after:
+        state = states.get(dependency)
+        if state == "satisfied":
+            continue
+        in_minutes = re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", dependency)
+        label = "failed" if state == "failed" else "unfulfilled"
+        texts.append(f"{in_minutes}({label})")
+    separator = "?" if is_any else ","
+    return separator.join(texts) or "(null)"
 
 
 def _extra(line: JobRow) -> str:

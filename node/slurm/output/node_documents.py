@@ -64,8 +64,10 @@ def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, A
 def _states(node: NodeDocument) -> list[str]:
     """Return a node's base state followed by its state flags."""
     state = state_of(node)
-    not_responding = ["NOT_RESPONDING"] * (node["state"] in ("failed", "suspect"))
-    return _STATES.get(state, [state.upper()]) + not_responding
+    states = list(_STATES.get(state, [state.upper()]))
+    if node["state"] in ("failed", "suspect"):
+        states.append("NOT_RESPONDING")
+    return states
 
 
 def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:

@@ -229,9 +229,10 @@ def totals(nodes: Iterable[NodeDocument], of: AmountsField = "allocatable") -> s
     cpus = sum(-(-amount["cpu_milli"] // 1000) for amount in amounts)
     size = sum(amount["memory_bytes"] for amount in amounts)
     names = sorted({name for amount in amounts for name in amount.get("extra", {})})
-    extra = "".join(
-        f",gres/{name.replace('/', ':')}={sum(e.get('extra', {}).get(name, 0) for e in amounts)}" for name in names
-    )
+    extra = ""
+    for name in names:
+        total = sum(amount.get("extra", {}).get(name, 0) for amount in amounts)
+        extra += f",gres/{name.replace('/', ':')}={total}"
     return f"cpu={cpus},mem={memory(size)},node={len(amounts)},billing={cpus}{extra}"
 
 

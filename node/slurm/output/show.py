@@ -141,36 +141,37 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
         "megabytes": line.memory_bytes >> 20,
         "gres_here": extra.replace("gres/", ""),
     }
-    return _fill_template(
-        JOB,
-        _Columns(
-            job_columns.BY_NAME,
-            line,
-            array=f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else "",
-            uid=spec.get("uid") or 0,
-            gid=spec.get("gid") or 0,
-            code=line.exit_code,
-            run=format_elapsed(line.run_s()),
-            limit=_limit(spec.get("time_limit_s")),
-            eligible=format_timestamp(max(job["submitted_unix_s"], spec.get("begin_unix_s", 0.0))),
-            start=format_timestamp(line.shown_start_unix_s, "Unknown"),
-            end=format_timestamp(expected_end(line), "Unknown"),
-            preempted=format_timestamp(line.task.get("preempted_unix_s", 0.0), "") or None,
-            now=format_timestamp(time.time()),
-            home=job["home"],
-            wanted=line.requested_nodes() or NONE,
-            unwanted=line.requested_nodes(excluded=True) or NONE,
-            first=line.nodes[0] if line.nodes else None,
-            per_task=max(1, line.requested_cpus // line.tasks),
-            requested=requested(line),
-            allocated=allocated(line) if line.start_unix_s else NONE,
-            memory=memory(line.memory_bytes),
-            reserved=spec.get("reservation") or None,
-            comment=spec.get("comment") or None,
-            gres=extra or None,
-            **(node_details if details and line.nodes else dict.fromkeys(node_details)),
-        ),
+    if not details or not line.nodes:
+        node_details = dict.fromkeys(node_details)
+    array = f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else ""
+    values = _Columns(
+        job_columns.BY_NAME,
+        line,
+        array=array,
+        uid=spec.get("uid") or 0,
+        gid=spec.get("gid") or 0,
+        code=line.exit_code,
+        run=format_elapsed(line.run_s()),
+        limit=_limit(spec.get("time_limit_s")),
+        eligible=format_timestamp(max(job["submitted_unix_s"], spec.get("begin_unix_s", 0.0))),
+        start=format_timestamp(line.shown_start_unix_s, "Unknown"),
+        end=format_timestamp(expected_end(line), "Unknown"),
+        preempted=format_timestamp(line.task.get("preempted_unix_s", 0.0), "") or None,
+        now=format_timestamp(time.time()),
+        home=job["home"],
+        wanted=line.requested_nodes() or NONE,
+        unwanted=line.requested_nodes(excluded=True) or NONE,
+        first=line.nodes[0] if line.nodes else None,
+        per_task=max(1, line.requested_cpus // line.tasks),
+        requested=requested(line),
+        allocated=allocated(line) if line.start_unix_s else NONE,
+        memory=memory(line.memory_bytes),
+        reserved=spec.get("reservation") or None,
+        comment=spec.get("comment") or None,
+        gres=extra or None,
+        **node_details,
     )
+    return _fill_template(JOB, values)
 
 
 def step_entry(line: JobRow) -> Entry:

@@ -57,10 +57,11 @@ class _Reader:
             parent = self._parent if self._has("account", self._parent) else ""
             closed = {} if self._has(kind, name) else {"members_only": True}
             self._entry(kind, name).update(self._limits(kind, words), parent=parent, **closed)
-        elif (limits := self._limits("account", words)).keys() - {"shares", "qos"} or limits.get("qos", ["normal"]) != [
-            "normal"
-        ]:
-            self._entry("account", ROOT).update(limits, members_only=True)
+        else:
+            limits = self._limits("account", words)
+            has_default_qos = limits.get("qos", ["normal"]) == ["normal"]
+            if limits.keys() - {"shares", "qos"} or not has_default_qos:
+                self._entry("account", ROOT).update(limits, members_only=True)
 
     def _converted(self, kind: str, words: Mapping[str, str]) -> Fields:
         cleared = (word for word, text in words.items() if re.search("(^|=)-1(,|$)", text))
@@ -113,8 +114,8 @@ class _Reader:
             entry["partitions"] = [*entry["partitions"], partition] if partition and entry["partitions"] else []
             if any(entry.get(field) != value for field, value in limits.items()):
                 self.skipped["different limits per partition (the user's first ones apply in all partitions)"] += 1
-        of_user = self._entry("user", user)
-        of_user["account"] = own.get("defaultaccount", "").lower() or of_user.get("account") or self._parent
+        user_fields = self._entry("user", user)
+        user_fields["account"] = own.get("defaultaccount", "").lower() or user_fields.get("account") or self._parent
 
     def finish(self) -> None:
         for account, user in self._coordinators:
@@ -130,7 +131,8 @@ def attach_to_root(settings: Settings, tree: AccountTree) -> None:
     """If the account root exists, make it the parent of all top-level accounts, as it is in Slurm."""
     if ("account", ROOT) in settings or tree.has("account", ROOT):
         for name in sorted({*tree.names("account"), *(name for kind, name in settings if kind == "account")} - {ROOT}):
-            if not (fields := settings.get(("account", name), tree.fields("account", name))).get("parent"):
+            fields = settings.get(("account", name), tree.fields("account", name))
+            if not fields.get("parent"):
                 settings["account", name] = fields | {"parent": ROOT}
 
 
@@ -148,10 +150,15 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
                 f"line {number}", line, "Begin it with Cluster, Parent, Account, User or QOS, and a dash."
             )
         name, *words = _split(match[2])
-        if bad := [word for word in words if "=" not in word] or [line] * (not _unquoted(name)):
+        bad = [word for word in words if "=" not in word]
+        if not _unquoted(name):
+            bad.append(line)
+        if bad:
             raise InvalidValue(f"line {number}", bad[0], "Use 'NAME':WORD=VALUE, with a colon before each word.")
         kind = match[1].lower()
-        if kind == "cluster" and len(clusters := clusters | {_unquoted(name)}) > 1:
+        if kind == "cluster":
+            clusters.add(_unquoted(name))
+        if len(clusters) > 1:
             raise InvalidValue(f"line {number}", line, "A file can describe only one cluster.")
         pairs = (word.partition("=") for word in words)
         try:
@@ -162,14 +169,21 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
     if not clusters and not reader.settings:
         raise InvalidValue("file", "", "It has no accounts. Use the output of `sacctmgr dump CLUSTER`.")
     reader.finish()
+    notes = _skipped_notes(reader, first_lines)
+    return reader.settings, notes
+
+
+def _skipped_notes(reader: _Reader, first_lines: dict[str, int]) -> list[str]:
+    """Describe each skipped setting, with the line on which it first occurs."""
     notes = []
     for text, count in reader.skipped.items():
-        if text in first_lines:
-            where = f"line {first_lines[text]}{f' and {count - 1} more' * (count > 1)}"
+        if text not in first_lines:
+            notes.append(text)
+        elif count > 1:
+            notes.append(f"{text} (line {first_lines[text]} and {count - 1} more)")
         else:
-            where = ""
-        notes.append(f"{text} ({where})" if where else text)
-    return reader.settings, notes
+            notes.append(f"{text} (line {first_lines[text]})")
+    return notes
 
 
 def _split(text: str) -> list[str]:
@@ -200,7 +214,9 @@ def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
             members.setdefault(fields.get("parent") or ROOT, []).append(line)
             members.setdefault(account, [])
     for parent, lines in members.items():
-        yield from (f"Parent - '{parent}'", *lines) if lines or parent == ROOT else ()
+        if lines or parent == ROOT:
+            yield f"Parent - '{parent}'"
+            yield from lines
 
 
 def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
@@ -211,7 +227,8 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
     with_members = {account for account, user in tree.pairs if user}
     for (kind, name), fields in tree.settings.items():
         if kind in ("account", "association", "qos", "user"):
-            old, new = (setting(kind, dict(values)) for values in (fields, loaded.get((kind, name), {})))
+            old = setting(kind, dict(fields))
+            new = setting(kind, dict(loaded.get((kind, name), {})))
             names = (field for field in old.__struct_fields__ if field not in _RESTORED_DIFFERENTLY)
             lost = [field for field in names if getattr(old, field) != getattr(new, field)]
             if kind == "association" and "shares" in lost and fields.get("shares") is None:
@@ -229,15 +246,20 @@ def _user_lines(tree: AccountTree, account: str, user: str, default_account: str
     if accounts := tree.coordinated_by(user):
         own += f":Coordinator='{','.join(accounts)}'"
     for partition in fields.get("partitions") or [""]:
-        yield _line("User", user, "association", fields) + own + (f":Partition='{partition}'" if partition else "")
+        suffix = f":Partition='{partition}'" if partition else ""
+        yield _line("User", user, "association", fields) + own + suffix
 
 
 def _line(label: str, name: str, kind: str, fields: Mapping[str, Any]) -> str:
     written: dict[str, str] = {}
-    for word in (word for word in WORDS if kind in word.kinds and word.field not in written):
+    for word in WORDS:
+        if kind not in word.kinds or word.field in written:
+            continue
         if word.syntax == "seconds":
             written[word.field] = f":{word.dump_name}={fields[word.field]:.0f}" if fields.get(word.field) else ""
         elif text := format_word(word, fields):
-            quote = '"' if "'" in text else "'"
-            written[word.field] = f":{word.dump_name}=" + (f"{quote}{text}{quote}" if word.is_quoted else text)
+            if word.is_quoted:
+                quote = '"' if "'" in text else "'"
+                text = f"{quote}{text}{quote}"
+            written[word.field] = f":{word.dump_name}={text}"
     return f"{label} - '{name}'{''.join(written.values())}"

@@ -27,7 +27,8 @@ def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     added = []
     for row in rows:
         added.append({"kind": "qos", "name": row["Name"], **convert_fields("qos", row, skipped)})
-        site.reservation_qos += [row["Name"]] * requires_reservation(row)
+        if requires_reservation(row):
+            site.reservation_qos.append(row["Name"])
     highest = max((qos.get("priority", 0) for qos in added), default=0)
     for qos in added:
         if points := round(site.qos_points * qos.pop("priority", 0) / (highest or 1)):
@@ -103,10 +104,11 @@ def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> 
             continue
         if syntax not in ("tres", "flags"):
             set_word(kind, fields, name, "=", text)
-        if syntax in ("tres", "flags"):
+        else:
+            operator = "+=" if syntax == "flags" else "="
             for part in text.split(","):
                 try:
-                    set_word(kind, fields, name, "+=" if syntax == "flags" else "=", part)
+                    set_word(kind, fields, name, operator, part)
                 except InvalidValue:
                     skipped[f"{part.partition('=')[0]} of {column}"] += 1
     skipped += Counter()  # Drops the zero counts.

@@ -75,6 +75,17 @@ _ADVICE = {
 }
 
 
+def _reasons_to_close(pairs: Mapping[str, str]) -> Iterator[str]:
+    """Yield the settings of a partition that make Slurm admit no job to it."""
+    if "nodes" not in pairs:
+        yield "a missing Nodes="
+    for key in ("MaxNodes", "MaxTime"):
+        if re.fullmatch("[0:-]+", pairs.get(key.lower(), "")):
+            yield f"{key}=0"
+    if pairs.get("allowgroups") == "":
+        yield "an empty AllowGroups="
+
+
 def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     """Complete the settings of a site, and yield what cannot be honoured. Raises InvalidValue."""
     for pairs in site.partitions:
@@ -85,9 +96,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         limits = _propagated_limits(site.rules)
         if limits is not None:
             settings["partition", name]["propagate"] = limits
-        zeros = [f"{key}=0" for key in ("MaxNodes", "MaxTime") if re.fullmatch("[0:-]+", pairs.get(key.lower(), ""))]
-        zeros += ["an empty AllowGroups="] * (pairs.get("allowgroups") == "")
-        for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
+        for reason in _reasons_to_close(pairs):
             settings["partition", name]["open"] = False
             yield Hazard(f"partition {name}: {reason} (it admits no job, so it is closed)")
         state = pairs.get("state", "").upper()

@@ -119,16 +119,12 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
                 defaults[kind] |= pairs
                 continue
             pairs = defaults[kind] | pairs
-            if not pairs[kind]:
-                raise InvalidValue(f"{kind[:-4].title()}Name", "", "Add a name after the equals sign.")
-            noted = len(site.not_taken)
-            _note(site, f"{kind[:-4]} {pairs[kind]}", kind, pairs)
-            site.not_taken_live += site.not_taken[noted:] if kind == "nodename" else ()
-            partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(site, pairs))
+            _add_definition(site, kind, pairs)
             if kind == "nodename" and pairs.get("state", "").upper() in UNAVAILABLE:
                 down += site.nodes[-1].names
         elif kind == "downnodes":
-            down += expand_hosts(pairs[kind], "DownNodes") if pairs.get("state", "DOWN").upper() in UNAVAILABLE else ()
+            if pairs.get("state", "DOWN").upper() in UNAVAILABLE:
+                down += expand_hosts(pairs[kind], "DownNodes")
         elif kind == "nodeset":
             sets[pairs[kind]] = pairs
         elif kind == "include":
@@ -156,6 +152,20 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     return site
 
 
+def _add_definition(site: SlurmSite, kind: str, pairs: dict[str, str]) -> None:
+    """Add the nodes of a NodeName line, or the partition of a PartitionName line."""
+    noun = kind.removesuffix("name")
+    if not pairs[kind]:
+        raise InvalidValue(f"{noun.title()}Name", "", "Add a name after the equals sign.")
+    earlier_notes = len(site.not_taken)
+    _note(site, f"{noun} {pairs[kind]}", kind, pairs)
+    if kind == "nodename":
+        site.not_taken_live += site.not_taken[earlier_notes:]
+        site.nodes.append(_nodes(site, pairs))
+    else:
+        site.partitions.append(pairs)
+
+
 def _describe_missing_nodes(skipped: list[str]) -> str:
     """Return the error for a file without nodes. Unreadable includes come first, because they may define the nodes."""
     text = "The file must contain at least one NodeName= line, such as NodeName=n[1-4] CPUs=16."
@@ -180,7 +190,8 @@ def _merge_repeated(site: SlurmSite) -> list[dict[str, str]]:
 
 
 def _accounts(partition: str, text: str) -> list[str]:
-    if not all(names := [name.strip() for name in text.split(",")]):
+    names = [name.strip() for name in text.split(",")]
+    if not all(names):
         raise InvalidValue(f"AllowAccounts of partition {partition}", text, "List accounts, or use ALL.")
     return names
 
@@ -223,13 +234,15 @@ def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator
     files = 0
     while remaining:
         line = remaining.pop()
-        more = included(line[8:].strip()) if line.lower().startswith("include ") else None
-        if more is None:
+        path = line[len("include ") :].strip()
+        content = included(path) if line.lower().startswith("include ") else None
+        if content is None:
             yield line
-        elif (files := files + 1) > INCLUDED_MAX:
-            raise InvalidValue("include", line[8:].strip(), "Files must not include each other in a cycle.")
-        else:
-            remaining += [*_lines(more)][::-1]
+            continue
+        files += 1
+        if files > INCLUDED_MAX:
+            raise InvalidValue("include", path, "Files must not include each other in a cycle.")
+        remaining += reversed(list(_lines(content)))
 
 
 def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
@@ -251,7 +264,8 @@ def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> N
     for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
         value = pairs.get(name, "")
         if has_effect(name, value):
-            site.not_taken.append(f"{f'{where}: ' if where else ''}{name}={value} ({meaning})")
+            prefix = f"{where}: " if where else ""
+            site.not_taken.append(f"{prefix}{name}={value} ({meaning})")
 
 
 def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
@@ -291,13 +305,13 @@ def _rank_tiers(partitions: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     names = tuple(expand_hosts(pairs["nodename"], "NodeName"))
-    sockets = parse_number(pairs, "sockets", 0) or parse_number(pairs, "socketsperboard", 1) * parse_number(
-        pairs, "boards", 1
-    )
+    sockets = parse_number(pairs, "sockets", 0)
+    if not sockets:
+        sockets = parse_number(pairs, "socketsperboard", 1) * parse_number(pairs, "boards", 1)
     cores = sockets * parse_number(pairs, "corespersocket", 1) * parse_number(pairs, "threadspercore", 1)
     processors = parse_number(pairs, "cpus", 0) or parse_number(pairs, "procs", 0) or cores
     entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
-    matches = [match for entry in entries if (match := _GRES_GPU.fullmatch(entry))]
+    matches = [match for match in map(_GRES_GPU.fullmatch, entries) if match]
     gpus = sum(int(gpu_match[2] or 1) for gpu_match in matches)
     models = {(gpu_match[1] or "").lower() for gpu_match in matches}
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
@@ -364,16 +378,22 @@ def _partition(
     if tier := parse_number(pairs, "prioritytier", parse_number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)
     if weights := pairs.get("tresbillingweights"):
-        supported = [
-            weight for weight in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", weight, re.IGNORECASE)
-        ]
-        partition["billing"] = dict(map(_billing_weight, supported))
-        for weight in (weight for weight in weights.split(",") if weight not in supported):
-            site.skip(f"billing weight {weight}")
+        partition["billing"] = _billing(site, weights)
     defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules
-    for key in (key for key in DEFAULT_MEMORY if defaults.get(key, "").isdigit()):
-        partition |= {DEFAULT_MEMORY[key]: size << 20} if (size := parse_number(defaults, key, 0)) else {}
+    for key, field_name in DEFAULT_MEMORY.items():
+        if defaults.get(key, "").isdigit() and (size_mib := parse_number(defaults, key, 0)):
+            partition[field_name] = size_mib << 20
     return partition
+
+
+def _billing(site: SlurmSite, weights: str) -> dict[str, float]:
+    """Convert TRESBillingWeights, and record the unsupported weights in `site`."""
+    supported = [weight for weight in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", weight, re.IGNORECASE)]
+    billing = dict(map(_billing_weight, supported))
+    for weight in weights.split(","):
+        if weight not in supported:
+            site.skip(f"billing weight {weight}")
+    return billing
 
 
 def _billing_weight(text: str) -> tuple[str, float]:
@@ -383,7 +403,11 @@ def _billing_weight(text: str) -> tuple[str, float]:
     if match is None:
         raise InvalidValue("TRESBillingWeights", text, "Use TRES=WEIGHT, such as CPU=1,Mem=0.25G,GRES/gpu=2.")
     name = resource_name(tres, "TRESBillingWeights")
-    return name, float(match[1]) * (1024 ** (2 - "KMGTP".index(match[2] or "M")) if name == "memory" else 1)
+    weight = float(match[1])
+    if name == "memory":
+        units_per_gib = 1024 ** (2 - "KMGTP".index(match[2] or "M"))
+        weight *= units_per_gib
+    return name, weight
 
 
 def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]:
@@ -413,7 +437,7 @@ def _worth_s(rules: Mapping[str, str], name: str) -> float:
     max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
     if age:
         return min(1e9, max_age_s * weight / age)
-    return 1e9 * bool(weight)
+    return 1e9 if weight else 0.0
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> list[dict[str, Any]]:
