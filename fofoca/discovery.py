@@ -86,10 +86,9 @@ def select_agents(
     if users_socket and not selection.urls and owner != str(os.geteuid()):
         return Agents([parse_address(users_socket)], None)
     if urls := selection.urls or tuple(filter(None, [os.environ.get("FOFOCA_API")])):
-        if lab:
-            lab_addresses = [_lab_address(lab, url_of(url)) for url in urls]
-            if all(lab_addresses):
-                return Agents(filter(None, lab_addresses), token or lab.token)
+        lab_addresses = [_lab_address(lab, url_of(url)) for url in urls] if lab else []
+        if lab and all(lab_addresses):
+            return Agents(filter(None, lab_addresses), token or lab.token)
         stored = (
             stored_login
             for stored_login in read_logins().clusters.values()

@@ -86,7 +86,7 @@ def _step(location: str, options: dict[str, Any]) -> Step:
     command = options.pop("command", [])
     needs = options.pop("needs", [])
     if isinstance(command, str):
-        words = ("sh", "-c", command)
+        words: tuple[str, ...] = ("sh", "-c", command)
     else:
         words = _strings(f"{location}.command", command)
     dependencies = (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs)

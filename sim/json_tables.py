@@ -92,7 +92,7 @@ def _notes(kind: str, items: list[Any]) -> Iterable[str]:
     if kind == "Node":
         amounts = (node["status"]["allocatable"] for node in items)
     else:
-        amounts = map(_requested, specs)
+        amounts = (_requested(spec) for spec in specs)
     if names := sorted({name for amount in amounts for name in amount if _is_unused_resource(name, amount[name])}):
         yield f"these resources are ignored: {', '.join(names)}"
     if kind == "Node" and any("pods" in node["status"]["allocatable"] for node in items):

@@ -147,13 +147,11 @@ def open_table(
             other = find_header(head, needed)
             if not other.missing:
                 reason = f"the columns are separated by {other.separator!r}, not {separator!r}"
+            elif head:
+                reason = _describe_missing(header) + advice
             else:
-                reason = ""
-            raise BadTrace(
-                findings.path,
-                reason or _describe_missing(header) + (advice if head else " (the file is empty)"),
-                header.line,
-            )
+                reason = _describe_missing(header) + " (the file is empty)"
+            raise BadTrace(findings.path, reason, header.line)
         lines_above = [line for line in head[: header.line - 1] if line.strip() and not line.startswith("sep=")]
         if lines_above:
             findings.assume(f"the header is on line {header.line}, and earlier lines are ignored")
@@ -222,13 +220,16 @@ def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str =
     for number, line in enumerate(lines, 1):
         for separator in separators:
             names = _cells(line, separator)
-            headers.append(
-                _Header(number, separator, names, [aliases for aliases in needed if _find_column(names, aliases) < 0])
-            )
-            if not headers[-1].missing:
-                return headers[-1]
-    nearest = lambda header: (-len(header.missing), len(header.names) > 1, -header.line, len(header.names))  # noqa: E731
-    return max(headers, key=nearest, default=_Header(1, ",", [], list(needed)))
+            missing = [aliases for aliases in needed if _find_column(names, aliases) < 0]
+            candidate = _Header(number, separator, names, missing)
+            if not missing:
+                return candidate
+            headers.append(candidate)
+
+    def closeness(header: _Header) -> tuple[int, bool, int, int]:
+        return -len(header.missing), len(header.names) > 1, -header.line, len(header.names)
+
+    return max(headers, key=closeness, default=_Header(1, ",", [], list(needed)))
 
 
 def _find_column(names: Sequence[str], wanted: Names) -> int:

@@ -202,7 +202,7 @@ class LocalModules:
             if isinstance(error, OSError):
                 reason = f"{error.filename} cannot be read ({error.strerror})"
             else:
-                reason = error
+                reason = str(error)
             warn_caller(
                 f"The module {package.name} is not sent to the tasks, because {reason}. "
                 "Pass the files that the tasks need in upload=, or install the package with pip=."

@@ -75,7 +75,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_containers(owner: str | None) -> Program[list[Container]]:
     """Return a user's containers, or by default all that the caller may see."""
-    volumes = {(volume["owner"], volume["name"]): volume for volume in (yield from call(API.list_volumes(owner=owner)))}
+    listed = yield from call(API.list_volumes(owner=owner))
+    volumes = {(volume["owner"], volume["name"]): volume for volume in listed}
     containers = []
     for service in (yield from call(API.list_services(owner=owner))):
         name = root_volume_name(service["name"])
@@ -110,9 +111,9 @@ def list_containers(owner: str | None) -> Program[list[Container]]:
 
 
 def find(name: str, owner: str | None) -> Program[Container]:
-    containers = {
-        container.name: container for container in (yield from list_containers((yield from user_name(owner))))
-    }
+    user = yield from user_name(owner)
+    listed = yield from list_containers(user)
+    containers = {container.name: container for container in listed}
     if name not in containers:
         hint = f"{did_you_mean(name, containers)} Run `fofoca container ls`."
         raise problem(f"You have no container {name!r}.{hint}", "unknown-container", 404)
@@ -171,9 +172,8 @@ class SetRunning(Step, frozen=True):
         return f"{'start' if self.running else 'stop'} {self.name}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        memo["earlier_jobs"] = [
-            instance["job"] for instance in (yield from call(API.get_service(self.name, owner=self.owner)))["instances"]
-        ]
+        earlier = yield from call(API.get_service(self.name, owner=self.owner))
+        memo["earlier_jobs"] = [instance["job"] for instance in earlier["instances"]]
         # Shared volumes are checked when a user starts the container. A container that was running must start again.
         status = yield from call(
             API.scale_service(self.name, {"replicas": int(self.running)}, shared=1, owner=self.owner)
@@ -262,8 +262,12 @@ def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Progra
     """Return how a new instance of a container exited, or "" if none has."""
     if not status["version"]:
         return str(status["failed_reason"])
-    for job_id in (instance["job"] for instance in status["instances"] if instance["job"] not in earlier_jobs):
-        for attempt in (yield from call(API.get_job(job_id)))["tasks"][0]["previous"]:
+    for instance in status["instances"]:
+        job_id = instance["job"]
+        if job_id in earlier_jobs:
+            continue
+        job = yield from call(API.get_job(job_id))
+        for attempt in job["tasks"][0]["previous"]:
             if attempt["result"] and attempt["result"].get("exit_code") is not None:
                 return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
     return ""
@@ -306,7 +310,8 @@ def plan_creation(name: str, owner: str | None, definition: Definition, *, clean
     """
     root = root_volume_name(name)
     command = definition.get("argv") or definition.get("arguments")
-    body = {"stop_grace_s": STOP_GRACE_S, **({} if command else {"argv": [INIT]}), **definition}
+    default_command = {} if command else {"argv": [INIT]}
+    body = {"stop_grace_s": STOP_GRACE_S, **default_command, **definition}
     files = body.get("files", {})
     life = body.get("life", {})
     mounts = [*files.get("volumes", ()), {"name": "own", "folder": root, "target": "/"}]
@@ -326,10 +331,9 @@ def plan_creation(name: str, owner: str | None, definition: Definition, *, clean
 
 
 def _check_new(step: CreateContainer) -> Program[None]:
-    if any(
-        service["name"] == step.name
-        for service in (yield from call(API.list_services(owner=(yield from user_name(step.owner)))))
-    ):
+    user = yield from user_name(step.owner)
+    services = yield from call(API.list_services(owner=user))
+    if any(service["name"] == step.name for service in services):
         raise problem(f"Cannot create {step.name}: you already have a container or service of that name.")
     yield from step.send(plan=1)
 
@@ -408,7 +412,8 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
             "there. Run `fofoca node ls` to see why. To move it anyway, stop it first."
         )
     stored = yield from volumes_of(owner)
-    if busy := [volume for volume in mounted if len(stored[volume]["used_by"]) > (container.state != "stopped")]:
+    own_tasks = 0 if container.state == "stopped" else 1
+    if busy := [volume for volume in mounted if len(stored[volume]["used_by"]) > own_tasks]:
         raise problem(f"Cannot move {name}: other tasks use its volume {busy[0]}. Stop them first.")
     moves: list[Step] = [MoveVolume(volume, node, owner=owner) for volume in mounted]
     undo: list[Step] = [MoveVolume(volume, nodes[volume], owner=owner) for volume in mounted]

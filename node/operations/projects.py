@@ -206,8 +206,8 @@ def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
                 first = publishers.setdefault((port, protocol), service.name)
                 if first != service.name:
                     raise problem(
-                        f"The services {first} and {service.name} both publish port {port}/{protocol}. Change one of them. "
-                        "Nothing was changed."
+                        f"The services {first} and {service.name} both publish port {port}/{protocol}. "
+                        "Change one of them. Nothing was changed."
                     )
 
 
@@ -247,8 +247,10 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
 
 def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]:
     selected = yield from _select(project, owner, body.services)
-    stages = reversed(stages_of(selected, body.depends_on or {}))
-    return Plan([step for stage in stages for step in _scale(dict.fromkeys(stage, 0), owner)], list(selected))
+    steps = []
+    for stage in reversed(stages_of(selected, body.depends_on or {})):
+        steps += _scale(dict.fromkeys(stage, 0), owner)
+    return Plan(steps, list(selected))
 
 
 def plan_start(project: str, owner: str | None, body: Selection) -> Program[Plan]:
@@ -264,7 +266,9 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
     selected = yield from _select(project, owner, body.services)
     steps = _removal(stages_of(selected, body.depends_on or {}), owner)
     listed = (yield from volumes_of(owner)) if body.volumes else {}
-    for name in (volume for volume in body.volumes if volume in listed):
+    for name in body.volumes:
+        if name not in listed:
+            continue
         is_given_up = body.lost and any(map(listed[name].get, ("missing", "lost", "unreachable")))
         if not is_given_up:
             yield from check_deletion(name, owner, list(selected), force=body.force)
@@ -275,12 +279,14 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
 
 
 def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, ServiceDocument]]:
-    listed = yield from call(API.list_services(owner=(yield from user_name(owner))))
+    user = yield from user_name(owner)
+    listed = yield from call(API.list_services(owner=user))
     services = {service["name"]: service for service in listed if service["project"] == project}
-    for name in (name for name in names or () if name not in services):
-        raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)
     if names is None:
         return services
+    for name in names:
+        if name not in services:
+            raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)
     return {name: services[name] for name in names}
 
 

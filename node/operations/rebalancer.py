@@ -132,4 +132,6 @@ class Rebalancer:
         for move in plan.moves:
             output.add(progress(f"Planned {move.service} from {move.source} to {move.target}: {move.reason}."))
         steps = steps_for(plan, secrets.token_hex(8), is_automatic=True)
-        await self._operations.start(AUTOMATIC, AUTOMATIC.principal.name, KIND, "the cluster", steps, output, ())
+        await self._operations.start(
+            AUTOMATIC, AUTOMATIC.principal.name, KIND, "the cluster", plan=steps, output=output, busy=()
+        )

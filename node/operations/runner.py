@@ -192,12 +192,12 @@ class Operations:
 
     def _require_free(self, targets: Collection[str], exclusive_before: Collection[str]) -> None:
         for operation in self.all():
-            if (operation.is_exclusive or operation.id in exclusive_before) and not set(targets).isdisjoint(
-                operation.targets
-            ):
+            is_exclusive = operation.is_exclusive or operation.id in exclusive_before
+            if is_exclusive and not set(targets).isdisjoint(operation.targets):
                 raise Conflict(
-                    f"The {operation.kind} of {operation.subject} is in progress. Wait for it with `fofoca operation logs -f "
-                    f"{operation.id}`, or stop it with `fofoca operation cancel {operation.id}`.",
+                    f"The {operation.kind} of {operation.subject} is in progress. "
+                    f"Wait for it with `fofoca operation logs -f {operation.id}`, "
+                    f"or stop it with `fofoca operation cancel {operation.id}`.",
                     code="operation-in-progress",
                 )
 

@@ -221,10 +221,10 @@ class Host:
         self._arm_timer()
 
     def _recover(self) -> None:
-        known = [
+        unfinished = [
             record for record in read_table(self.disk, ALLOCATIONS, AllocationRecord).values() if record.result is None
         ]
-        for record in known:
+        for record in unfinished:
             waits_for_lease = record.allocation.single and record.allocation.id not in self.world.checks.started
             if record.allocation.id not in self.containers and not waits_for_lease:
                 self.post(ContainerEnded(record.allocation.id, Result(error="the container is gone")))
@@ -607,9 +607,8 @@ class Host:
                 self._set_time_limit(container, allocation)
             container.allocation = allocation
             self.world.checks.amended(self.name, allocation)
-        self.world.kernel.after(
-            STEP_S, self._deliver, self._generation, ContainerUpdated(allocation.id, revision, reason)
-        )
+        event = ContainerUpdated(allocation.id, revision, reason)
+        self.world.kernel.after(STEP_S, self._deliver, self._generation, event)
 
     def _set_time_limit(self, container: Container, allocation: Allocation) -> None:
         assert container.timer is not None

@@ -175,9 +175,7 @@ def draw_plan(
     homes_share = rng.random()
     count = nodes or drawn_nodes
     names = tuple(f"n{number}" for number in range(1, count + 1))
-    drawn = FaultKinds(
-        **{field.name: rng.random() < 0.4 for field in fields(FaultKinds) if field.name not in SEPARATELY_DRAWN}
-    )
+    drawn = _basic_features(rng)
     tiers_rng = random.Random(f"preemption {seed}")
     preemption = tiers_rng.random() < 0.3
     freezing_rng = random.Random(f"freezing {seed}")
@@ -202,27 +200,24 @@ def draw_plan(
     ranges_rng = random.Random(f"ranges {seed}")
     drawn = replace(drawn, volumes=volumes_rng.random() < 0.3, ranges=ranges_rng.random() < 0.25)
     features = features or _with_rules(random.Random(f"rules {seed}"), drawn)
-    chosen = names[: homes or 1 + int(homes_share * count)]
+    home_names = names[: homes or 1 + int(homes_share * count)]
     fault_phase_s = rng.choice((20.0, 40.0, 60.0))
-    count_jobs = jobs or drawn_jobs
+    job_count = jobs or drawn_jobs
     plan = Plan(
         seed=seed,
         nodes=names,
-        homes=chosen,
+        homes=home_names,
         features=features,
         config=_config(rng, features),
         link=_link(rng, features),
         capacities=tuple(rng.choice(CAPACITIES) if features.extras else CAPACITIES[0] for _ in names),
-        labels=tuple(
-            (("zone", rng.choice("ab")), *_freeze_labels(freezing_rng, features), *_volume_labels(features))
-            for _ in names
-        ),
+        labels=tuple(_node_labels(rng, freezing_rng, features) for _ in names),
         # Use long run times only with few jobs, because a single node may have to run all of them in sequence.
-        run_mean_s=rng.choice((0.5, 3.0, 3.0, 20.0 if count_jobs <= 3 else 0.5)),
+        run_mean_s=rng.choice((0.5, 3.0, 3.0, 20.0 if job_count <= 3 else 0.5)),
         fault_phase_s=fault_phase_s,
         recovery_max_s=3000.0,
         faults=_sorted_by_time(
-            *_faults(rng, features, names, chosen, fault_phase_s),
+            *_faults(rng, features, names, home_names, fault_phase_s),
             *_ledger_faults(ledgers_rng, features, names, fault_phase_s),
             *_impairment_faults(impairment_rng, features, names, fault_phase_s),
             *_duplicate_name_faults(duplicates_rng, features, names, fault_phase_s),
@@ -231,11 +226,21 @@ def draw_plan(
         requests=_with_volume(
             volumes_rng,
             features,
-            _in_tiers(tiers_rng, features, _client_requests(rng, features, chosen, fault_phase_s, count_jobs)),
+            _in_tiers(tiers_rng, features, _client_requests(rng, features, home_names, fault_phase_s, job_count)),
         ),
         slow=tuple(name for name in names if features.slow_nodes and rng.random() < 0.4),
     )
     return _with_ranges(ranges_rng, plan) if features.ranges else plan
+
+
+def _basic_features(rng: random.Random) -> FaultKinds:
+    names = [field.name for field in fields(FaultKinds) if field.name not in SEPARATELY_DRAWN]
+    return FaultKinds(**{name: rng.random() < 0.4 for name in names})
+
+
+def _node_labels(rng: random.Random, freezing_rng: random.Random, features: FaultKinds) -> tuple[tuple[str, str], ...]:
+    zone = rng.choice("ab")
+    return (("zone", zone), *_freeze_labels(freezing_rng, features), *_volume_labels(features))
 
 
 def _with_rules(rng: random.Random, features: FaultKinds) -> FaultKinds:
@@ -392,32 +397,31 @@ def _impairment_faults(
         ("wrong clock", features.wrong_clocks),
         ("images away", features.absent_images),
     )
-    return tuple(
-        Fault(
-            rng.uniform(1.0, fault_phase_s),
-            rng.choice(kinds),
-            (rng.choice(names),),
-            rng.choice((2.0, 8.0, 40.0)),
-            steps=rng.choice((0, 1)),
-        )
-        for _ in range(rng.randint(1, 5) if kinds else 0)
-    )
+    if not kinds:
+        return ()
+    faults = []
+    for _ in range(rng.randint(1, 5)):
+        at_s = rng.uniform(1.0, fault_phase_s)
+        kind = rng.choice(kinds)
+        name = rng.choice(names)
+        lasts_s = rng.choice((2.0, 8.0, 40.0))
+        faults.append(Fault(at_s, kind, (name,), lasts_s, steps=rng.choice((0, 1))))
+    return tuple(faults)
 
 
 def _duplicate_name_faults(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
     """Generate faults in which a host is isolated and a new host takes its name."""
-    if features.namesakes and len(names) > 1:
-        chosen = rng.sample(names, rng.randint(1, min(2, len(names) - 1)))
-    else:
-        chosen = []
-    return tuple(
-        Fault(
-            rng.uniform(2.0, fault_phase_s), "namesake", (name,), rng.choice((0.2, 4.0, 15.0)), steps=rng.choice((0, 1))
-        )
-        for name in chosen
-    )
+    if not features.namesakes or len(names) <= 1:
+        return ()
+    count = rng.randint(1, min(2, len(names) - 1))
+    faults = []
+    for name in rng.sample(names, count):
+        at_s = rng.uniform(2.0, fault_phase_s)
+        lasts_s = rng.choice((0.2, 4.0, 15.0))
+        faults.append(Fault(at_s, "namesake", (name,), lasts_s, steps=rng.choice((0, 1))))
+    return tuple(faults)
 
 
 def _lost_hosts(
@@ -439,7 +443,7 @@ def _lost_hosts(
 
 
 def _enabled_kinds(*kinds: tuple[str, bool]) -> list[str]:
-    return [kind for kind, on in kinds if on]
+    return [kind for kind, is_enabled in kinds if is_enabled]
 
 
 def _sorted_by_time(*faults: Fault) -> tuple[Fault, ...]:
@@ -548,14 +552,20 @@ def _spec(rng: random.Random, features: FaultKinds, number: int) -> JobSpec:
         on_lost=OnLost.SINGLE if features.singles and not gang and rng.random() < 0.6 else rng.choice(LOSSES),
         stop_grace_s=rng.choice((0.0, 1.0)),
         constraints=constraints,
-        queueing=Queueing(
-            unmet=Unmet.CANCEL,
-            hold=features.holds and rng.random() < 0.1,
-            licences={LICENCE: rng.choice((1, 2))} if features.licences and rng.random() < 0.4 else {},
-            singleton=features.singletons and not features.dependencies and rng.random() < 0.3,
-            begin_unix_s=UNIX_ZERO_S + rng.uniform(0, 30.0) if features.begin_times and rng.random() < 0.3 else 0.0,
-        ),
+        queueing=_queueing(rng, features),
     )
+
+
+def _queueing(rng: random.Random, features: FaultKinds) -> Queueing:
+    hold = features.holds and rng.random() < 0.1
+    licences = {}
+    if features.licences and rng.random() < 0.4:
+        licences[LICENCE] = rng.choice((1, 2))
+    singleton = features.singletons and not features.dependencies and rng.random() < 0.3
+    begin_unix_s = 0.0
+    if features.begin_times and rng.random() < 0.3:
+        begin_unix_s = UNIX_ZERO_S + rng.uniform(0, 30.0)
+    return Queueing(unmet=Unmet.CANCEL, hold=hold, licences=licences, singleton=singleton, begin_unix_s=begin_unix_s)
 
 
 def _request(rng: random.Random, features: FaultKinds) -> Resources:

@@ -121,18 +121,20 @@ def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
 
     A service keeps its cancellation. It would otherwise run forever, which is also a violation.
     """
-    ends = {
+    cancellations = {
         index for index, request in enumerate(plan.requests) if request.of in remaining and _ends_service(plan, request)
     }
-    new_of: dict[int, int] = {}
+    new_indexes: dict[int, int] = {}
     requests: list[ClientRequest] = []
-    for old in sorted({*remaining, *ends}):
+    for old in sorted({*remaining, *cancellations}):
         request = plan.requests[old]
-        if request.of is None or request.of in new_of:
-            new_of[old] = len(requests)
-            of = None if request.of is None else new_of[request.of]
-            after = tuple((kind, new_of[dependency]) for kind, dependency in request.after if dependency in new_of)
-            requests.append(replace(request, of=of, after=after))
+        if request.of is None or request.of in new_indexes:
+            new_indexes[old] = len(requests)
+            target = None if request.of is None else new_indexes[request.of]
+            after = tuple(
+                (kind, new_indexes[dependency]) for kind, dependency in request.after if dependency in new_indexes
+            )
+            requests.append(replace(request, of=target, after=after))
     return replace(plan, requests=tuple(requests))
 
 

@@ -219,13 +219,13 @@ def warn_about_node_sizes(types: Iterable[NodeType], findings: Findings) -> None
     for node_type in types:
         if node_type.memory_bytes < MIB:
             findings.assume(
-                f"node {node_type.name}: memory: {node_type.memory_bytes} bytes is implausibly small (did you omit a unit, as in "
-                "256G?)"
+                f"node {node_type.name}: memory: {node_type.memory_bytes} bytes is implausibly small "
+                "(did you omit a unit, as in 256G?)"
             )
         if node_type.cpu_milli > CORES_MAX * 1000:
             findings.assume(
-                f"node {node_type.name}: cpu: {node_type.cpu_milli // 1000} cores is implausibly large (did you mean millicores, "
-                "as in 64000m?)"
+                f"node {node_type.name}: cpu: {node_type.cpu_milli // 1000} cores is implausibly large "
+                "(did you mean millicores, as in 64000m?)"
             )
 
 

@@ -64,7 +64,8 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
     if len({partition.constraints for partition in partitions}) > 1:
         shared = [
-            (name, replace(v, constraints=()) if isinstance(v, Partition) else v) for name, v in scenario.settings
+            (name, replace(setting, constraints=()) if isinstance(setting, Partition) else setting)
+            for name, setting in scenario.settings
         ]
         yield "Let every partition use every node", scenario._replace(settings=shared)
     work = scenario.source.workload
@@ -186,7 +187,9 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     events = [(time_s, 0, job) for time_s, job in samples]
     for job, wait_s in enumerate(work.recorded_waits_s):
         if wait_s is not None and work.run_s[job]:
-            events += (work.submit_s[job] + wait_s, 1, job), (work.submit_s[job] + wait_s + work.run_s[job], -1, job)
+            start_s = work.submit_s[job] + wait_s
+            events.append((start_s, 1, job))
+            events.append((start_s + work.run_s[job], -1, job))
     running: dict[str, tuple[int, int]] = {}
     peaks: dict[str, tuple[int, int]] = {}
     observed = []
@@ -282,9 +285,11 @@ class _Sweep:
         for cause, index, amount in ((GPUS, 2, gpus), (CPU, 0, cpu), (MEMORY, 1, memory)):
             if sum(node_free[index] for node_free in free) < amount * nodes:
                 return cause
-        apart_from_memory = [node_free for node_free in free if node_free[0] >= cpu and node_free[2] >= gpus]
-        if len(apart_from_memory) < nodes:
+        candidates_memory = [
+            free_memory for free_cpu, free_memory, free_gpus in free if free_cpu >= cpu and free_gpus >= gpus
+        ]
+        if len(candidates_memory) < nodes:
             return FRAGMENTATION
-        if sum(node_free[1] >= memory for node_free in apart_from_memory) < nodes:
+        if sum(free_memory >= memory for free_memory in candidates_memory) < nodes:
             return MEMORY
         return RESERVATIONS

@@ -66,17 +66,19 @@ class Demand:
         span_s = covered_s(work)
         self._rates: dict[tuple[str, str], list[list[float]]] = {}
         """The mean amounts of each resource in the whole history and in its last period."""
-        queue = scenario.resolver() if scenario.policy == AGENTS else None
-        for job, run_s in enumerate(work.run_s if span_s >= DAY_S else ()):
+        resolver = scenario.resolver() if scenario.policy == AGENTS else None
+        if span_s < DAY_S:
+            return
+        for job, run_s in enumerate(work.run_s):
             details = work.details_of(job)
             partition = ""
-            if queue is not None:
-                resolved = queue.resolve(0.0, work.needs[job], work.estimate_s[job], details)
+            if resolver is not None:
+                resolved = resolver.resolve(0.0, work.needs[job], work.estimate_s[job], details)
                 if isinstance(resolved, str):
                     continue
                 partition = resolved.spec.queueing.partition
             cores = details.cpu_milli / 1000 or work.needs[job]
-            amounts = (cores, 0, 0) if queue is None else (cores, details.memory_mib, details.gpus)
+            amounts = (cores, 0, 0) if resolver is None else (cores, details.memory_mib, details.gpus)
             whole, last = self._rates.setdefault((partition, details.account), [[0.0] * 3, [0.0] * 3])
             for index, amount in enumerate(amounts):
                 whole[index] += amount * run_s / span_s

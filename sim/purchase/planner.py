@@ -71,6 +71,11 @@ def estimate_need(scenario: Scenario, request: PurchaseRequest) -> Estimate | No
     return Study(scenario, request, None, Meter(), compares_models=False).estimate()
 
 
+def _describe_partitions(node_type: str, partitions: Sequence[str]) -> str:
+    noun = "partitions" if len(partitions) > 1 else "partition"
+    return f"New {node_type} nodes join the {noun} {', '.join(partitions)}."
+
+
 class _Planner(Study):
     """Adds the margin to the result of a study, and collects the evidence for the report."""
 
@@ -110,9 +115,10 @@ class _Planner(Study):
         options = {} if self.is_declined else self._options(chosen, choice.needed)
         by_month = self._months(self.expected)
         causes = self._causes(history)
-        alternatives, robust = (
-            self._alternatives(history) if choice.needed or choice.fleet != self.nothing else ({}, [])
-        )
+        alternatives: dict[str, Forecast] = {}
+        robust: list[str] = []
+        if choice.needed or choice.fleet != self.nothing:
+            alternatives, robust = self._alternatives(history)
         return PurchasePlan(
             request=self.request,
             metrics=self.metrics,
@@ -411,9 +417,8 @@ class _Planner(Study):
         else:
             left_out = 0
         assert self.today.cluster is not None
-        nodes = {spec.name for spec in self.today.cluster.specs} | {
-            replica.node for replica in services if replica.node
-        }
+        nodes = {spec.name for spec in self.today.cluster.specs}
+        nodes |= {replica.node for replica in services if replica.node}
         span_s = work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0
         if left_out and bought.cluster:
             left_out_example = describe_oversized(bought.source, bought.cluster.types)
@@ -480,10 +485,7 @@ class _Planner(Study):
                 notes.append("The history's days differ by more than chance, so its busy days grow in proportion.")
         notes += [f"{line} The forecasts assume that this continues." for line in self.method.rules.describe()]
         notes += [
-            f"New {offer.node.name} nodes join the partition{'s'[: len(offer.partitions) > 1]} "
-            f"{', '.join(offer.partitions)}."
-            for offer in request.offers
-            if offer.partitions
+            _describe_partitions(offer.node.name, offer.partitions) for offer in request.offers if offer.partitions
         ]
         queues = {details.partition for details in self.today.source.workload.details}
         if len(queues) > 1 and not partition_members(self.today):

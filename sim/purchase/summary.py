@@ -71,7 +71,8 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
             text += " while nodes are down"
         return text
     text = describe_waits(plan.metrics, forecast.waits_s)
-    stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"
+    subject = "jobs and service replicas" if plan.basis.replicas else "jobs"
+    stuck = f"{unrunnable:,} of the {subject} cannot run"
     if unrunnable and not any(forecast.waits_s):
         return stuck
     if forecast.unstable:
@@ -380,10 +381,8 @@ def _basis(plan: PurchasePlan) -> list[str]:
 
 def _uncertainty(plan: PurchasePlan) -> list[str]:
     lines = [] if plan.verdict == CANNOT_TELL else _spread(plan)
-    if (
-        plan.validation.jobs
-        and max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s) < NEGLIGIBLE_S
-    ):
+    longer_wait_s = max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s)
+    if plan.validation.jobs and longer_wait_s < NEGLIGIBLE_S:
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
     elif plan.model == PLAIN:
         if plan.validation.partitions:
@@ -491,12 +490,16 @@ def _free_changes(plan: PurchasePlan) -> list[str]:
     """Describe the changes of policy that meet the targets or, without targets, are as good as the purchase."""
     lines = []
     for change, forecast in plan.alternatives.items():
-        if forecast.score.met if plan.request.targets else forecast.score <= plan.recommendation.forecast.score:
+        if plan.request.targets:
+            is_sufficient = forecast.score.met
+        else:
+            is_sufficient = forecast.score <= plan.recommendation.forecast.score
+        if is_sufficient:
             if plan.margin and change not in plan.robust_alternatives:
-                limit = ", but with less margin"
+                caveat = ", but with less margin"
             else:
-                limit = ""
+                caveat = ""
             lines.append(
-                f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{limit}."
+                f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{caveat}."
             )
     return lines

@@ -76,10 +76,10 @@ class Percentile:
         self._predictions = dict[int, float]()
 
     def learn(self, used: Mapping[int, float]) -> None:
-        old = self._recent.record(used)
-        self._predictions = {
-            task: sorted(last)[min(len(last) - 1, int(self._percent * len(last) / 100))] for task, last in old.items()
-        }
+        self._predictions = {}
+        for task, history in self._recent.record(used).items():
+            rank = min(len(history) - 1, int(self._percent * len(history) / 100))
+            self._predictions[task] = sorted(history)[rank]
 
     def share(self, task: int, request: float) -> float:
         return self._predictions.get(task, request)
@@ -95,12 +95,12 @@ class Sigmas:
         self._old = set[int]()
 
     def learn(self, used: Mapping[int, float]) -> None:
-        old = self._recent.record(used)
-        self._old = set(old)
+        histories = self._recent.record(used)
+        self._old = set(histories)
         self.base = 0.0
-        if old:
-            common = min(map(len, old.values()))
-            sums = [sum(last[-back] for last in old.values()) for back in range(1, common + 1)]
+        if histories:
+            common = min(map(len, histories.values()))
+            sums = [sum(history[-back] for history in histories.values()) for back in range(1, common + 1)]
             mean = sum(sums) / common
             self.base = mean + self._count * sqrt(sum((total - mean) ** 2 for total in sums) / common)
 
@@ -117,7 +117,7 @@ class _UsageHistory:
         self._used = {task: self._used.get(task) or deque(maxlen=HISTORY_STEPS) for task in used}
         for task, amount in used.items():
             self._used[task].append(amount)
-        return {task: last for task, last in self._used.items() if len(last) >= HISTORY_STEPS_MIN}
+        return {task: history for task, history in self._used.items() if len(history) >= HISTORY_STEPS_MIN}
 
 
 def make_rules(text: str) -> list[Rule]:

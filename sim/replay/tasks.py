@@ -308,7 +308,9 @@ def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> f
         free = sum(node.cpu_milli for node in nodes)
         lost = 0.0
         for (cpu_milli, memory_mib), count in Counter((node.cpu_milli, node.memory_mib) for node in nodes).items():
-            misfits = sum(w for demand, w in shapes if demand.cpu_milli > cpu_milli or demand.memory_mib > memory_mib)
+            misfits = sum(
+                weight for demand, weight in shapes if demand.cpu_milli > cpu_milli or demand.memory_mib > memory_mib
+            )
             lost += count * cpu_milli * misfits / total
     return lost / free if free else 0.0
 

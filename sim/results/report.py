@@ -315,9 +315,9 @@ def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     near = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
     start = min(job.submit_s for job in near)
     end = max(job.end_s for job in near)
-    shown = sorted(
-        (job for job in jobs if job.start_s < end and job.end_s > start), key=lambda job: (job.start_s, job.id)
-    )[: 4 * CHART_JOBS]
+    overlapping = [job for job in jobs if job.start_s < end and job.end_s > start]
+    overlapping.sort(key=lambda job: (job.start_s, job.id))
+    shown = overlapping[: 4 * CHART_JOBS]
     end = min(end, max(job.end_s for job in shown))
     bars = [bar for job, pieces in assign_processors(shown, processors) for bar in _bars(job, pieces)]
     text = "The period around the job with the longest wait."

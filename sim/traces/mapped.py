@@ -336,8 +336,8 @@ class _FieldReaders:
         """Convert the rows that pass the `keep` filter. The others are counted in the findings."""
         if self._keep is None:
             return table.read(convert)
-        index = self._keep[0]
-        texts = frozenset(map(normalize_category, self._keep[1].values))
+        index, keep = self._keep
+        texts = frozenset(map(normalize_category, keep.values))
         skipped = matched = 0
 
         def parse_row(row: Row) -> Result | None:
@@ -349,8 +349,8 @@ class _FieldReaders:
             return None
 
         results = table.read(parse_row)
-        column = self._keep[1].column
-        wanted = ", ".join(map(repr, self._keep[1].values))
+        column = keep.column
+        wanted = ", ".join(map(repr, keep.values))
         if skipped and matched:
             self.findings.ignore(f"rows whose column {column!r} is not {wanted}", skipped)
         elif skipped:
@@ -553,7 +553,8 @@ class _EventParser:
         elif kind in self._leave:
             began = self._begun.pop(self._key(row), None)
             if began is not None:
-                return Visit(began[0], max(began[0], self._time(row)), began[1])
+                arrive_s, demand = began
+                return Visit(arrive_s, max(arrive_s, self._time(row)), demand)
             self._values.findings.leave_out("end event without an earlier start; are the rows in chronological order?")
         return None
 

@@ -59,7 +59,7 @@ COLUMNS = {
     "submit": ("submit", "eligible"),
     "run": ("elapsedraw", "elapsed", "end"),
     "need": ("alloccpus", "ncpus", "alloctres", "reqcpus", "reqtres"),
-    "asked": ("reqcpus", "reqtres", "alloccpus", "ncpus", "alloctres"),
+    "requested_cpus": ("reqcpus", "reqtres", "alloccpus", "ncpus", "alloctres"),
     "limit": ("timelimitraw", "timelimit"),
     "user": ("user", "uid", "account"),
     "start": ("start",),
@@ -112,8 +112,12 @@ def matches_format(head: Sequence[str]) -> bool:
     """Return whether the first lines of a file are sacct output, in either the parsable or the default format."""
     jobs = set(COLUMNS["job"])
     lines = [line for line in head if line[:1] not in ";#"]
-    cells = (re.split(separator, line) for line in lines for separator in (r"[|,;\t]", r"\s+"))
-    return any(jobs & names and SIGNATURE_COLUMNS & names for names in (set(map(normalize_name, row)) for row in cells))
+    for line in lines:
+        for separator in (r"[|,;\t]", r"\s+"):
+            names = set(map(normalize_name, re.split(separator, line)))
+            if jobs & names and SIGNATURE_COLUMNS & names:
+                return True
+    return False
 
 
 def read_sacct(
@@ -236,7 +240,7 @@ class _Reader:
             self.decimals += row[columns["job"]].strip().endswith(".0")
             return None
         run_s = self._ran_s(row)
-        need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["asked"]].strip())
+        need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["requested_cpus"]].strip())
         if self._is_of_other_cluster(row):
             self._findings.leave_out(f"not of the cluster {self._cluster}")
             return None
@@ -253,7 +257,10 @@ class _Reader:
         eligible_s = self._optional_time_s(row, "eligible")
         details = self._details(row, need)
         self.core_s[details.partition] += need * run_s
-        if columns["asked"] != columns["need"] and 0 < 2 * self._cpus(row[columns["asked"]].strip()) < need:
+        if (
+            columns["requested_cpus"] != columns["need"]
+            and 0 < 2 * self._cpus(row[columns["requested_cpus"]].strip()) < need
+        ):
             self.rounded_s[details.partition] += need * run_s
         return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s)
 
@@ -333,13 +340,13 @@ class _Reader:
         resources = self._cell(row, "resources") or self._cell(row, "requested")
         nodes_match = _NODES.search(resources)
         if nodes_match:
-            count = int(nodes_match[1])
+            node_count = int(nodes_match[1])
         else:
-            count = int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
+            node_count = int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
         gpus = {kind: int(number) for kind, number in _GPUS.findall(resources)}
         gpu_count = gpus.get("") or sum(gpus.values())
         memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
-        memory_mib = _memory_mib(memory_match, need, count) if memory_match else 0
+        memory_mib = _memory_mib(memory_match, need, node_count) if memory_match else 0
         licences = tuple((name, int(number)) for name, number in _LICENCES.findall(resources))
         requested = row[self._columns["requested"]] if gpu_count else ""
         models = [kind.lower() for kind, _ in _GPUS.findall(requested) if kind]
@@ -353,7 +360,7 @@ class _Reader:
             partition=partition,
             memory_mib=memory_mib,
             gpus=gpu_count,
-            nodes=count,
+            nodes=node_count,
             licences=licences,
             gpu_model=model,
             qos=qos,
@@ -429,8 +436,9 @@ def _element_count(job: str) -> int:
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:
     """Return the total MiB for a size such as `16G`, `4Gn` (per node) or `2Gc` (per CPU)."""
-    times = {"n": max(1, nodes), "c": need}.get(match[3], 1)
-    return ceil(float(match[1]) * _MIB[match[2]] * times)
+    amount, unit, scope = match.groups()
+    multiplier = {"n": max(1, nodes), "c": need}.get(scope, 1)
+    return ceil(float(amount) * _MIB[unit] * multiplier)
 
 
 def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
@@ -439,18 +447,18 @@ def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
     If the time decreases while job IDs increase, within an hour that can be repeated, all later jobs are shifted by one
     hour.
     """
-    before = None
-    late_s = 0
-    repeated = -1.0
+    previous = None
+    shift_s = 0
+    repeated_hour = -1.0
     for job in jobs:
-        if before is not None and before.id < job.id and before.submit_s > job.submit_s:
+        if previous is not None and previous.id < job.id and previous.submit_s > job.submit_s:
             hour = job.submit_s // HOUR_S
-            if hour == before.submit_s // HOUR_S != repeated and _can_be_dst_end(job.submit_s):
+            if hour == previous.submit_s // HOUR_S != repeated_hour and _can_be_dst_end(job.submit_s):
                 findings.assume(f"the clock was set back by an hour before job {job.id} was submitted")
-                late_s = late_s + HOUR_S
-                repeated = hour
-        before = job
-        yield job._replace(submit_s=job.submit_s + late_s) if late_s else job
+                shift_s = shift_s + HOUR_S
+                repeated_hour = hour
+        previous = job
+        yield job._replace(submit_s=job.submit_s + shift_s) if shift_s else job
 
 
 def _can_be_dst_end(local_s: float) -> bool:

@@ -31,7 +31,16 @@ from sim.values import DIGITS_MAX, QUOTED_CHARS_MAX, DecimalComma
 from sim.values import parse_number as read_number
 
 FIELDS = 18
+JOB_FIELD = 0
+SUBMIT_FIELD = 1
+WAIT_FIELD = 2
+RUN_FIELD = 3
+ALLOCATED_FIELD = 4
+REQUESTED_FIELD = 7
+LIMIT_FIELD = 8
 MEMORY_FIELD = 9
+STATUS_FIELD = 10
+USER_FIELD = 11
 TYPICAL_MEMORY_KIB_MAX = 256 << 20
 """A higher median request per processor shows that the file uses another unit, as some published logs do."""
 LINES_MAX = 10_000_000
@@ -88,21 +97,22 @@ class _Reader:
         for number, line in enumerate(islice(lines, LINES_MAX + 1), 1):
             fields = line.split()
             try:
-                if fields[10] in PARTIAL_STATUSES and line[0] != ";":
+                if fields[STATUS_FIELD] in PARTIAL_STATUSES and line[0] != ";":
                     self.parts.append((number, line))
                     continue
                 job = take(
-                    int(fields[0]),
-                    int(fields[1]),
-                    int(fields[3]),
-                    int(fields[4]),
-                    int(fields[7]),
-                    int(fields[8]),
-                    int(fields[11]),
+                    int(fields[JOB_FIELD]),
+                    int(fields[SUBMIT_FIELD]),
+                    int(fields[RUN_FIELD]),
+                    int(fields[ALLOCATED_FIELD]),
+                    int(fields[REQUESTED_FIELD]),
+                    int(fields[LIMIT_FIELD]),
+                    int(fields[USER_FIELD]),
                     len(fields),
                 )
                 if job is not None:
-                    self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _optional_number(fields[2])
+                    wait = fields[WAIT_FIELD]
+                    self.waits[job] = int(wait) if wait.isdecimal() else _optional_number(wait)
                     if fields[MEMORY_FIELD] != "-1":
                         self.memory_kib[job] = _optional_number(fields[MEMORY_FIELD])
                 else:
@@ -185,17 +195,22 @@ class _Reader:
             self.has_pipes = self.has_pipes or "|" in line
         try:
             _check_field_count(len(fields))
-            submit_s, run_s, requested_s = [_number(fields[index]) for index in (1, 3, 8)]
-            job, allocated, requested, user = [int(_number(fields[index])) for index in (0, 4, 7, 11)]
+            submit_s = _number(fields[SUBMIT_FIELD])
+            run_s = _number(fields[RUN_FIELD])
+            requested_s = _number(fields[LIMIT_FIELD])
+            job = int(_number(fields[JOB_FIELD]))
+            allocated = int(_number(fields[ALLOCATED_FIELD]))
+            requested = int(_number(fields[REQUESTED_FIELD]))
+            user = int(_number(fields[USER_FIELD]))
         except ValueError as error:
             self.bad.add(number, str(error), bool(self.workload))
             return None
         if self.is_fofoca_history:
-            start_s = submit_s + _number(fields[2])
+            start_s = submit_s + _number(fields[WAIT_FIELD])
             self.ran.append((start_s, start_s + run_s, allocated))
         parsed = self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
         if parsed is not None:
-            self.waits[parsed] = _optional_number(fields[2])
+            self.waits[parsed] = _optional_number(fields[WAIT_FIELD])
             self.memory_kib[parsed] = _optional_number(fields[MEMORY_FIELD])
         else:
             self._note_unserved(fields)
@@ -203,9 +218,14 @@ class _Reader:
 
     def _note_unserved(self, fields: list[str]) -> None:
         """Record a skipped job as demand if it was cancelled after a long wait, or as unknown without that evidence."""
-        job, submit_s, run_s, requested, limit_s, user = (_number(fields[index]) for index in (0, 1, 3, 7, 8, 11))
-        wait_s = _optional_number(fields[2])
-        is_cancelled = fields[10].removesuffix(".0") == str(CANCELLED) and wait_s >= 0
+        job = _number(fields[JOB_FIELD])
+        submit_s = _number(fields[SUBMIT_FIELD])
+        run_s = _number(fields[RUN_FIELD])
+        requested = _number(fields[REQUESTED_FIELD])
+        limit_s = _number(fields[LIMIT_FIELD])
+        user = _number(fields[USER_FIELD])
+        wait_s = _optional_number(fields[WAIT_FIELD])
+        is_cancelled = fields[STATUS_FIELD].removesuffix(".0") == str(CANCELLED) and wait_s >= 0
         if run_s >= 0 or submit_s < 0 or (is_cancelled and wait_s < GAVE_UP_S):
             return
         need = max(0, int(requested)) if is_cancelled else 0
@@ -223,9 +243,17 @@ class _Reader:
             self.nodes = int(re.sub(r"\D", "", match[2]))
 
     def _strong(
-        self, job: int, submit_s: float, run_s: float, allocated: int, requested: int, limit_s: float, user: int, n: int
+        self,
+        job: int,
+        submit_s: float,
+        run_s: float,
+        allocated: int,
+        requested: int,
+        limit_s: float,
+        user: int,
+        field_count: int,
     ) -> Job | None:
-        machine = self._machine(n)
+        machine = self._machine(field_count)
         if allocated > machine or requested > machine:
             self._skip_job("request exceeds the cluster's processors", job)
             return None
@@ -243,9 +271,17 @@ class _Reader:
         )
 
     def _unfiltered(
-        self, job: int, submit_s: float, run_s: float, allocated: int, requested: int, limit_s: float, user: int, n: int
+        self,
+        job: int,
+        submit_s: float,
+        run_s: float,
+        allocated: int,
+        requested: int,
+        limit_s: float,
+        user: int,
+        field_count: int,
     ) -> Job | None:
-        machine = self._machine(n)
+        machine = self._machine(field_count)
         need = requested if requested > 0 else allocated
         if need <= 0:
             self._skip_job("no processors", job)

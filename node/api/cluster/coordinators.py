@@ -22,10 +22,9 @@ def require_coordinator(settings: ClusterSettings, user: str, name: str) -> None
     kind, _, short_name = name.partition("/")
     if kind == "association":
         accounts = account_path(settings, short_name.partition(":")[0]).values()
-    else:
-        accounts = ()
-    if not any(user in account.coordinators for account in accounts):
-        raise NotPermitted("Only operators can change cluster settings.")
+        if any(user in account.coordinators for account in accounts):
+            return
+    raise NotPermitted("Only operators can change cluster settings.")
 
 
 def check_change(settings: ClusterSettings, name: str, value: Setting | None) -> None:

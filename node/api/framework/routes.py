@@ -72,7 +72,7 @@ class Route:
     """If set, only operators may use the route. The text names the action in the error message."""
     admins: str
     """Like `operators`, but for administrators."""
-    door: bool
+    allows_proxies: bool
     """Whether tokens with the role `gateway` may use the route."""
 
     @cached_property
@@ -133,7 +133,7 @@ def route(
     headers: tuple[str, ...] = (),
     operators: str = "",
     admins: str = "",
-    door: bool = False,
+    allows_proxies: bool = False,
 ) -> Callable[[Handler], Handler]:
     """Register the decorated function as the handler for `METHOD /PATH`.
 
@@ -153,7 +153,7 @@ def route(
             headers=headers,
             operators=operators,
             admins=admins,
-            door=door,
+            allows_proxies=allows_proxies,
         )
         return handler
 
@@ -249,7 +249,7 @@ class Resource:
         if principal is None:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
         self._services.authenticator.check_not_suspended(principal)
-        if principal.role is Role.DOOR and not route.door:
+        if principal.role is Role.DOOR and not route.allows_proxies:
             raise NotPermitted("A token with the role `gateway` can be used only for the gateway.")
         if route.operators and not principal.operator:
             raise NotPermitted(f"Only operators can {route.operators}.")

@@ -264,14 +264,13 @@ async def jobs_from_executors(
     others, _ = services.homes.others()
     query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, job_filter.ids))}
     query |= {"owner": job_filter.owner or "", "name": job_filter.name or "", "service": job_filter.service or ""}
-    responses, _ = await fan_out(
-        context, others, get=f"{PREFIX}jobs?{urlencode({k: v for k, v in query.items() if v})}"
-    )
-    here = services.jobs.machine.held_jobs(
+    query_string = urlencode({name: value for name, value in query.items() if value})
+    responses, _ = await fan_out(context, others, get=f"{PREFIX}jobs?{query_string}")
+    local_jobs = services.jobs.machine.held_jobs(
         homes, msgspec.structs.replace(job_filter, states=frozenset(), tasks=ShownTasks.ALL)
     )
     jobs: dict[int, JobSummaryDocument] = {}
-    local_summaries = (redact_for_caller(context, render.summary(job)) for job in here)
+    local_summaries = (redact_for_caller(context, render.summary(job)) for job in local_jobs)
     for job in chain(local_summaries, *(_decode_summaries(response.body) for response in responses.values())):
         jobs[job.id] = _merge_views(jobs[job.id], job) if job.id in jobs else job
     return list(jobs.values())
@@ -315,19 +314,21 @@ async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> 
 
 def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
     """Return whether a job that was reconstructed from its executing nodes matches the filter."""
-    return (
-        job_filter.name in (None, job.name)
-        and (not job_filter.states or job.state in job_filter.states)
-        and (
-            not job_filter.ids
-            or job.id in job_filter.ids
-            or (job_filter.reruns and job.asked.original_job in job_filter.ids)
-            or job.asked.elements_have_ids  # only its home node can resolve element IDs
-        )
-        and job.submitted_unix_s >= job_filter.since_unix_s
-        and (not job_filter.until_unix_s or job.submitted_unix_s <= job_filter.until_unix_s)
-        and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s)
-    )
+    if job_filter.name not in (None, job.name):
+        return False
+    if job_filter.states and job.state not in job_filter.states:
+        return False
+    if job_filter.ids and job.id not in job_filter.ids:
+        is_selected_rerun = job_filter.reruns and job.asked.original_job in job_filter.ids
+        # Only its home node can resolve element IDs.
+        if not is_selected_rerun and not job.asked.elements_have_ids:
+            return False
+    if job.submitted_unix_s < job_filter.since_unix_s:
+        return False
+    if job_filter.until_unix_s and job.submitted_unix_s > job_filter.until_unix_s:
+        return False
+    finished_earlier = 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
+    return job.state in UNFINISHED_STATES or not finished_earlier
 
 
 def _filter(context: RequestContext, owner: str | None) -> JobFilter:

@@ -81,7 +81,7 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)
     operations = context.services.operations
-    operation = await operations.start(caller, owner, kind, subject, plan, output, before)
+    operation = await operations.start(caller, owner, kind, subject, plan, output, busy=before)
     return _document(operation)
 
 

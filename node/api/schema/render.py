@@ -59,6 +59,7 @@ def _shared_fields(
 ) -> tuple[tuple[str, ...], Callable[[object], tuple[Any, ...]]]:
     """Return the field names that the document and view share, and a function that reads them."""
     names = tuple(name for name in kind.__struct_fields__ if hasattr(view, name) and name not in overrides)
+    # The two extra attributes make `attrgetter` return a tuple even for fewer than two names.
     return names, attrgetter(*names, "__class__", "__class__")
 
 
@@ -172,8 +173,8 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
     if failure is None:
         return None
     result = failure.result or Result()
-    ended = {name: getattr(result, name) for name in ("exit_code", "signal", "last_lines")}
-    return to_document(FailureDocument, failure, task=failure.index, **ended)
+    exit_fields = {name: getattr(result, name) for name in ("exit_code", "signal", "last_lines")}
+    return to_document(FailureDocument, failure, task=failure.index, **exit_fields)
 
 
 def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:

@@ -58,12 +58,13 @@ def parse_array(text: str) -> ArrayRange:
     match = _ARRAY.fullmatch(text.strip()) if len(text) < 64 else None
     if match is None:
         raise InvalidValue("array", text, ARRAY_EXPECTED)
-    first = int(match[1])
-    last = int(match[2]) if match[2] else first
-    step = int(match[3]) if match[3] else 1
-    if last < first or step < 1 or last > TASK_INDEX_MAX or match[4] == "0":
+    first_text, last_text, step_text, throttle_text = match.groups()
+    first = int(first_text)
+    last = int(last_text) if last_text else first
+    step = int(step_text) if step_text else 1
+    if last < first or step < 1 or last > TASK_INDEX_MAX or throttle_text == "0":
         raise InvalidValue("array", text, ARRAY_EXPECTED)
-    array = ArrayRange(first, last, step, int(match[4] or 0))
+    array = ArrayRange(first, last, step, int(throttle_text or 0))
     if len(array) > MAX_TASKS_PER_JOB:
         raise InvalidValue("array", text, f"An array can have at most {MAX_TASKS_PER_JOB:,} tasks.")
     return array
@@ -150,17 +151,20 @@ class _ConstraintParser:
 
 
 def _compared(match: re.Match[str]) -> Constraint:
-    operator = Operator.IN if match[2] == "=" else Operator.NOT_IN
-    return Constraint(match[1], operator, (match[3],))
+    label, sign, value = match.groups()
+    operator = Operator.IN if sign == "=" else Operator.NOT_IN
+    return Constraint(label, operator, (value,))
 
 
 def _listed(match: re.Match[str]) -> Constraint:
-    values = tuple(value.strip() for value in match[3].split(","))
-    return Constraint(match[1], Operator.NOT_IN if match[2] else Operator.IN, values)
+    label, negation, listed = match.groups()
+    values = tuple(value.strip() for value in listed.split(","))
+    return Constraint(label, Operator.NOT_IN if negation else Operator.IN, values)
 
 
 def _present(match: re.Match[str]) -> Constraint:
-    return Constraint(match[2], Operator.ABSENT if match[1] else Operator.EXISTS)
+    negation, label = match.groups()
+    return Constraint(label, Operator.ABSENT if negation else Operator.EXISTS)
 
 
 _CONDITIONS = ((_EQUALS, _compared), (_IN, _listed), (_EXISTS, _present))

@@ -144,7 +144,8 @@ async def show(context: RequestContext) -> Any:
             spec = view.service.spec_of(view.service.version) or view.service.versions[-1].spec
             return msgspec.structs.replace(document(context, view), definition=definition(view.service, spec))
         with context.services.long_polls.by(context.principal.name):
-            return document(context, _mark_suspect_nodes(context, await services.wait(key, revision, wait_s)))
+            view = await services.wait(key, revision, wait_s)
+            return document(context, _mark_suspect_nodes(context, view))
 
     return await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
 
@@ -212,7 +213,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     async def handle_locally() -> ServiceDocument:
         async with _lock(context, key):
             old = services.spec_of(key) if is_patch else None
-            old = old or (services.as_clone(service_key(owner, like), name) if like else None)
+            if old is None and like:
+                old = services.as_clone(service_key(owner, like), name)
             requested = changed_spec(old, spec, fields_of(content)) if old is not None else spec
             change = _deployment(context, key, requested, body.replicas)
             if change.old is None:  # A clone inherits what an operator has granted its original.
@@ -327,11 +329,11 @@ def _version_in_project(context: RequestContext, key: str) -> int:
     if operations is None or services.spec_of(key) is None:
         return 0
     service = services.show(key).service
-    if name := project_of(service):
-        project = operations.projects.get(f"{service.owner}/{name}")
-    else:
-        project = None
-    member = project.versions[-1].members.get(service.name) if project is not None else None
+    name = project_of(service)
+    project = operations.projects.get(f"{service.owner}/{name}") if name else None
+    if project is None:
+        return 0
+    member = project.versions[-1].members.get(service.name)
     return member.stored_version(service) if member is not None else 0
 
 

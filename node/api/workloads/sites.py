@@ -67,7 +67,11 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @route(
-    "POST /v1/sites", WAIT, ASLEEP, responses=(ResponseType(SiteDocument), ResponseType(SiteDocument, 201)), door=True
+    "POST /v1/sites",
+    WAIT,
+    ASLEEP,
+    responses=(ResponseType(SiteDocument), ResponseType(SiteDocument, 201)),
+    allows_proxies=True,
 )
 async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirectory, catalogue: Catalogue) -> Response:
     """Create or update a site and wake it. With `wait_s`, respond when the site is awake or the time expires."""
@@ -99,7 +103,7 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
     return Response(msgspec.json.encode(document(view)), status, media_type="application/json")
 
 
-@route("GET /v1/sites", OWNER, CACHE, headers=MISSING, door=True)
+@route("GET /v1/sites", OWNER, CACHE, headers=MISSING, allows_proxies=True)
 async def list_sites(context: RequestContext, *, sites: SiteDirectory) -> list[SiteDocument]:
     """List the sites of all controllers that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter(sees_all=_can_access_all_sites(context))
@@ -111,13 +115,13 @@ async def list_sites(context: RequestContext, *, sites: SiteDirectory) -> list[S
     return list(map(document, views))
 
 
-@route("GET /v1/sites/{key}", door=True)
+@route("GET /v1/sites/{key}", allows_proxies=True)
 async def show(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Show a site."""
     return document(await _visible(context, sites))
 
 
-@route("DELETE /v1/sites/{key}", door=True)
+@route("DELETE /v1/sites/{key}", allows_proxies=True)
 async def remove(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Stop a site's container and remove the site."""
     return await _apply_action(context, sites, lambda sites, key: sites.drop(key))
@@ -135,7 +139,7 @@ async def restart(context: RequestContext, *, sites: SiteDirectory) -> SiteDocum
     return await _apply_action(context, sites, lambda sites, key: sites.restart(key))
 
 
-@route("POST /v1/sites/{key}/wake", WAIT, door=True)
+@route("POST /v1/sites/{key}/wake", WAIT, allows_proxies=True)
 async def wake(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Start or thaw a site's container. With `wait_s`, respond when the site is awake or the time expires."""
     wait_s = context.wait_s()
@@ -151,7 +155,7 @@ async def busy(context: RequestContext, body: Busy, *, sites: SiteDirectory) -> 
     return await _apply_action(context, sites, lambda sites, key: sites.busy(key, for_s))
 
 
-@route("GET /v1/applications", door=True)
+@route("GET /v1/applications", allows_proxies=True)
 async def applications(context: RequestContext, *, catalogue: Catalogue) -> list[ApplicationDocument]:
     """List the applications in this node's catalogue."""
     known = ((name, catalogue.get(name)) for name in catalogue.names())
