@@ -70,10 +70,9 @@ def tokens() -> Iterable[tuple[str, str]]:
 
 def keys() -> Iterable[tuple[str, str]]:
     response = _fetch(lambda agents: agents.get_keys(read_timeout_s=REQUEST_TIMEOUT_S))
-    if response:
-        ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"])
-    else:
-        ids = ()
+    if not response:
+        return []
+    ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"])
     return [(key, "") for key in ids]
 
 

@@ -60,6 +60,7 @@ def parse_signal(text: str) -> int:
     from fofoca.job_syntax import normalize_signal
 
     name = normalize_signal(text)
+    number: int | None
     if name.isdecimal() and len(name) < 3:
         number = int(name)
     else:

@@ -222,10 +222,9 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
         "WAITING",
     ]
     alive = [node for node in nodes if node["state"] == "alive"]
-    if len(alive) > 1:
-        nodes = [*nodes, _aggregate_nodes(alive)]
+    totals = [_aggregate_nodes(alive)] if len(alive) > 1 else []
     rows = []
-    for node in nodes:
+    for node in [*nodes, *totals]:
         for name in ("cpu", "memory"):
             format_amount = _rough_cores if name == "cpu" else _rough_size
             allocatable = node["allocatable"]

@@ -422,9 +422,8 @@ def command_words(value: Any) -> list[str]:
 
 def _environment(value: Any, file: ComposeFile) -> Table:
     if isinstance(value, dict):
-        pairs = value.items()
-    else:
-        pairs = (str(variable).split("=", 1) for variable in list_of(value))
+        return {"env": [_variable(name, text, file=file) for name, text in value.items()]}
+    pairs = (str(variable).split("=", 1) for variable in list_of(value))
     return {"env": [_variable(name, *rest, file=file) for name, *rest in pairs]}
 
 

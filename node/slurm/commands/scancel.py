@@ -122,10 +122,8 @@ def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobS
         rows = list(lines(job))
         chosen_rows = [line for line in rows if line.state in in_states and is_selected(line, given, selectors)]
         if chosen_rows:
-            if len(chosen_rows) == len(rows):
-                chosen = ()
-            else:
-                chosen = union_ranges(*(line.elements for line in chosen_rows))
+            is_whole_job = len(chosen_rows) == len(rows)
+            chosen = () if is_whole_job else union_ranges(*(line.elements for line in chosen_rows))
             selections = [ranges for _, ranges in selectors.get(job["id"], ())]
             named = union_ranges(*selections) if all(selections) else ()
             selected.append((job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named))
