@@ -159,10 +159,9 @@ class Assembly:
         self._local_version = LocalVersion(directory.root, has_data=directory.ledger.exists())
         self.version = self._local_version.active
         self.containers = NodeContainers(config, directory, edges, failover_host, has_keys=self._keys is not None)
+        self.tls = None
         if config.api.tls_cert:
             self.tls = server_context(config.api.tls_cert, config.api.tls_key or "")
-        else:
-            self.tls = None
 
     @property
     def api_address(self) -> str:

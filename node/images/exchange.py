@@ -95,10 +95,9 @@ class ImageExchange:
             Dependents(peers, alive, homes),
             self.settings.unnamed_keep_s,
         )
+        self.pulls: ClusterPulls | None = None
         if client is not None:
             self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled)
-        else:
-            self.pulls = None
         self._name_changes: deque[tuple[NamedImage | None, NamedImage]] = deque()
         names.watch(lambda previous, entry: self._name_changes.append((previous, entry)))
         peers.register(HAS, self._on_has)

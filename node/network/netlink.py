@@ -46,7 +46,8 @@ def table_handle(family: int, name: str) -> int:
         (response,) = query_netlink(NETFILTER, _GET_TABLE, REQUEST, struct.pack("=BBH", family, 0, 0) + wanted)
     except FileNotFoundError:
         return 0
-    return int.from_bytes(dict(attributes(response[4:])).get(_TABLE_HANDLE, b""), "big")
+    table_attributes = dict(attributes(response[4:]))
+    return int.from_bytes(table_attributes.get(_TABLE_HANDLE, b""), "big")
 
 
 def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
@@ -104,7 +105,8 @@ def raise_reported_error(connection: socket.socket) -> None:
         response = connection.recv(HEADER.size + 4, socket.MSG_DONTWAIT | socket.MSG_PEEK)
     except BlockingIOError:
         return
-    if HEADER.unpack_from(response)[1] == _ERROR:
+    _, kind, *_ = HEADER.unpack_from(response)
+    if kind == _ERROR:
         connection.recv(1)
         number = -struct.unpack_from("=i", response, HEADER.size)[0]
         raise OSError(number, os.strerror(number))

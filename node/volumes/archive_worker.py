@@ -145,23 +145,28 @@ def _read_attributes(path: str) -> dict[str, str]:
 
 def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[bytes]:
     extents = list(_extents(file, size))
-    table = b""
     entry.size = sum(length for _, length in extents)
     if entry.size < size:
         extents.append((size, 0))
-        table = "".join([f"{len(extents)}\n", *(f"{start}\n{length}\n" for start, length in extents)]).encode()
+        table = b"%d\n" % len(extents)
+        table += b"".join(b"%d\n%d\n" % extent for extent in extents)
         table += bytes(-len(table) % tarfile.BLOCKSIZE)
-        sparse = {"major": "1", "minor": "0", "name": entry.name, "realsize": str(size)}
-        entry.pax_headers = {**entry.pax_headers, **{f"GNU.sparse.{key}": value for key, value in sparse.items()}}
+        entry.pax_headers = {
+            **entry.pax_headers,
+            "GNU.sparse.major": "1",
+            "GNU.sparse.minor": "0",
+            "GNU.sparse.name": entry.name,
+            "GNU.sparse.realsize": str(size),
+        }
         entry.name = "./GNUSparseFile.0/data"
-        entry.size = entry.size + len(table)
+        entry.size += len(table)
         # Python misreads a sparse member whose size is in a PAX record, so the size goes into a GNU header.
         records = tarfile.TarInfo.create_pax_global_header(entry.pax_headers)[tarfile.BLOCKSIZE :]
         extended = tarfile.TarInfo("./PaxHeader")
         extended.type = tarfile.XHDTYPE
         extended.size = len(records.rstrip(b"\0"))
-        tar_format = tarfile.USTAR_FORMAT if entry.size < 8**11 and entry.mtime >= 0 else tarfile.GNU_FORMAT
-        header = entry.tobuf(tar_format)
+        fits_ustar = entry.size < 8**11 and entry.mtime >= 0
+        header = entry.tobuf(tarfile.USTAR_FORMAT if fits_ustar else tarfile.GNU_FORMAT)
         yield extended.tobuf(tarfile.USTAR_FORMAT) + records + header + table
     else:
         yield entry.tobuf(tarfile.PAX_FORMAT, "utf-8")

@@ -263,10 +263,9 @@ class Restic:
 
     async def with_rebuilt_index(self) -> Restic:
         """Return this repository with an index that is completed from its data. Only one in S3 is changed itself."""
-        if isinstance(self.location, str):
-            location = self.location
-        else:
-            location = RepositoryOverlay(self.location)
+        location = self.location
+        if not isinstance(location, str):
+            location = RepositoryOverlay(location)
         rebuilt = type(self)(location, self._env, self._work)
         if isinstance(location, str):
             await rebuilt.run("unlock")  # This removes only stale locks.

@@ -111,7 +111,10 @@ def _line_at(directory: Path, stream: Stream, offset: int) -> int:
 def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
     """Return the offset of the last `lines` lines, or of as many of them as are still stored."""
     segments = list_segments(directory, stream)
-    end = segments[-1][0] + segments[-1][1] if segments else 0
+    if not segments:
+        return 0
+    last_start, last_length, _ = segments[-1]
+    end = last_start + last_length
     if not lines:
         return end
     remaining = lines
@@ -122,7 +125,9 @@ def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
         while offset > first:
             begin = max(first, offset - READ_BYTES)
             data = read_log(directory, stream, begin, offset - begin).data
-            position = len(data) - (offset == end and data.endswith(b"\n"))
+            position = len(data)
+            if offset == end and data.endswith(b"\n"):
+                position -= 1  # The final newline starts no line.
             while (position := data.rfind(b"\n", 0, position)) >= 0:
                 remaining -= 1
                 if not remaining:
@@ -140,18 +145,21 @@ def add_timestamps(
     is very long or `last` is true.
     """
     lines: list[bytes] = []
-    used = size = 0
+    used = 0
+    size = 0
     while used < len(data) and (not lines or size < bytes_max):
-        end = data.find(b"\n", used, used + LINE_BYTES_MAX) + 1 or min(len(data), used + LINE_BYTES_MAX)
+        newline = data.find(b"\n", used, used + LINE_BYTES_MAX)
+        end = newline + 1 if newline >= 0 else min(len(data), used + LINE_BYTES_MAX)
         line = data[used:end]
         if not line.endswith(b"\n"):
             if len(line) < LINE_BYTES_MAX and not last:
                 break
             line += b"\n"
         position = max(0, bisect_right(marks, offset + used, key=_offset) - 1)
-        lines.append(_format_timestamp(marks[position].unix_ms if marks else 0) + line)
+        unix_ms = marks[position].unix_ms if marks else 0
+        lines.append(_format_timestamp(unix_ms) + line)
         used = end
-        size = size + len(lines[-1])
+        size += len(lines[-1])
     return b"".join(lines), used
 
 

@@ -173,10 +173,9 @@ def _life(chosen: ChosenApp) -> Life:
 
 
 def _files(request: SiteRequest, chosen: ChosenApp) -> Files:
+    home: tuple[Volume, ...] = ()
     if request.home:
         home = (Volume(name=HOMES, target=_home(request, chosen), folder=request.home),)
-    else:
-        home = ()
     tmp = Scratch(parse_size(chosen.app.tmp), TMP) if chosen.app.tmp else None
     return Files(volumes=home, scratch=tmp)
 

@@ -139,9 +139,9 @@ class HaStatusTable:
             name = member.name
             status = self.of(member.name)
             port = status.port if status else 0
-            client_url, peer_url = (
-                f"https://{join_address(member.address[0], url_port)}" for url_port in (port, port + 1)
-            )
+            host, _ = member.address
+            client_url = f"https://{join_address(host, port)}"
+            peer_url = f"https://{join_address(host, port + 1)}"
             hosts[name] = HostView(name, status, name in alive, self._is_draining(name), client_url, peer_url)
         return hosts
 
@@ -182,6 +182,7 @@ class HaStatusTable:
             tolerance = 0
         present = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
         own_etcd = [name for name, status in published.items() if status.record == EXTERNAL_ETCD]
+        expected = present | (names - statuses.keys())
         return ProtectionStatus(
             protected=bool(location.etcd),
             hosts_that_may_be_lost=max(0, tolerance),
@@ -189,7 +190,7 @@ class HaStatusTable:
             unprotected=tuple(sorted(unprotected)),
             moving=tuple(sorted(moving)),
             own_etcd=tuple(sorted(own_etcd)),
-            away=tuple(sorted((present | names - statuses.keys()) - alive - self._removed.keys())),
+            away=tuple(sorted(expected - alive - self._removed.keys())),
             joining=tuple(eligible[: max(0, MEMBERS - len(members))]),
             ineligible={name: reason for name, reason in reasons.items() if reason},
         )

@@ -111,11 +111,10 @@ class ServiceNames:
         else:
             owners = (candidate for candidate in services if dns_name(candidate) == query.owner)
             owner = min(owners, key=lambda candidate: (candidate != query.owner, candidate), default="")
-        seen = [
-            (node, instance) for node, instance in services.get(owner, ()) if owner == requester_owner or instance.open
-        ]
-        if seen or (owner == requester_owner and owner in services):
-            yield owner, [pair for pair in seen if query.job in (0, pair[1].id.job)]
+        is_own = owner == requester_owner
+        visible = [(node, instance) for node, instance in services.get(owner, ()) if is_own or instance.open]
+        if visible or (is_own and owner in services):
+            yield owner, [(node, instance) for node, instance in visible if query.job in (0, instance.id.job)]
 
     def _reachable_addresses(self, node: str, instance: Instance) -> Iterator[str]:
         """Yield one address per IP version from the first interface, since the requester may not be in other
@@ -125,13 +124,10 @@ class ServiceNames:
         if is_remote and not self._routed:
             addresses = [port.address for port in instance.ports]
         else:
-            addresses = instance.addresses
-        for six in (False, True):
-            usable = (
-                address
-                for address in addresses
-                if address and (":" in address) == six and not (is_remote and not has_route_to(address))
-            )
+            addresses = list(instance.addresses)
+        for is_ipv6 in (False, True):
+            same_family = (address for address in addresses if address and (":" in address) == is_ipv6)
+            usable = (address for address in same_family if not is_remote or has_route_to(address))
             yield from islice(usable, 1)
 
     def _addresses_by_port(self, query: ServiceQuery, node: str, instance: Instance) -> dict[int, list[str]]:

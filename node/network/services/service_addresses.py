@@ -48,7 +48,7 @@ class ServiceAddresses:
         self._known: dict[str, str] = {}
         self._taken: set[str] = set()
         self.displaced: dict[str, int] = {}
-        """The steps of services that collided in the last `follow`. They must be stored in the definitions."""
+        """The steps of services that collided in the last `assign`. They must be stored in the definitions."""
 
     def assign(self, steps: Mapping[str, int]) -> Mapping[str, str]:
         """Assign addresses to services, given the oldest first and each with its stored `address_step`.
@@ -67,7 +67,7 @@ class ServiceAddresses:
         return self._known
 
     def address_of(self, key: str) -> str:
-        """Return a service's address, even if the service was created after the last `follow`."""
+        """Return a service's address, even if the service was created after the last `assign`."""
         return self._known.get(key) or self._first_free(key, 0)[1]
 
     def _first_free(self, key: str, step: int) -> tuple[int, str]:
@@ -98,12 +98,14 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
     published: dict[PortKey, set[Backend]] = {}
     if not routed:
         for node, instance in served:
-            for port in (port for port in instance.ports if node == me or not port.loopback):
+            for port in instance.ports:
                 if node == me:
                     targets = [(instance_address, port.container_port) for instance_address in instance.addresses]
+                elif port.loopback:
+                    continue
                 else:
                     targets = [(port.address, port.target_port)]
-                backends = {target for target in targets if (":" in target[0]) == is_ipv6}
+                backends = {(host, host_port) for host, host_port in targets if (":" in host) == is_ipv6}
                 container_ports.setdefault((port.protocol, port.container_port), set()).update(backends)
                 published.setdefault((port.protocol, port.port), set()).update(backends)
     ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}

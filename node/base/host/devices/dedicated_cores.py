@@ -106,7 +106,7 @@ class DedicatedCores:
         used_sockets = {
             core.socket for core in self._cores if core.memory_node in request.near or not chosen.isdisjoint(core.cpus)
         }
-        socket_sizes: Counter[int] = Counter()
+        socket_sizes: Counter[str] = Counter()
         for node, groups in by_node.items():
             socket_sizes[sockets[node]] += sum(map(len, groups))
 

@@ -59,7 +59,7 @@ def rename_in_place(directory: Path, name: str) -> None:
         if error.errno != errno.EXDEV:
             raise
         with _opened(directory.parent) as parent, _opened(directory) as descriptor:
-            project = _attributes(parent)[3]
+            _, _, _, project, _ = _attributes(parent)
             flags, extent, extents, _, copied = _attributes(descriptor)
             fcntl.ioctl(descriptor, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags, extent, extents, project, copied))
         directory.rename(directory.with_name(name))

@@ -40,6 +40,8 @@ _RESOLVE_NO_MAGICLINKS = 0x02
 _RESOLVE_NO_SYMLINKS = 0x04
 _RESOLVE_BENEATH = 0x08
 _RESOLVE_CACHED = 0x20
+_OPEN_HOW_BYTES = 24
+_MOUNT_ATTR_BYTES = 32
 
 RDONLY = 0x1
 NOSUID = 0x2
@@ -66,9 +68,10 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
     failure, with EXDEV or ELOOP for a forbidden symlink.
     """
     resolve = _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS | (0 if follow else _RESOLVE_NO_SYMLINKS)
-    how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, resolve), 24)
+    flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+    how = ctypes.create_string_buffer(struct.pack("QQQ", flags, 0, resolve), _OPEN_HOW_BYTES)
     while True:
-        descriptor = _syscall(_OPENAT2, directory, os.fsencode(path), how, 24)
+        descriptor = _syscall(_OPENAT2, directory, os.fsencode(path), how, _OPEN_HOW_BYTES)
         if descriptor >= 0:
             return descriptor
         # EAGAIN means that a concurrent rename prevented the kernel from verifying the path.
@@ -79,8 +82,8 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
 
 def is_cached(path: str) -> bool:
     """Return whether the kernel can resolve `path` from memory, without waiting for a disk, server or automounter."""
-    how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_CACHED), 24)
-    descriptor = _syscall(_OPENAT2, _AT_FDCWD, os.fsencode(path), how, 24)
+    how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_CACHED), _OPEN_HOW_BYTES)
+    descriptor = _syscall(_OPENAT2, _AT_FDCWD, os.fsencode(path), how, _OPEN_HOW_BYTES)
     if descriptor >= 0:
         os.close(descriptor)
     return descriptor >= 0
@@ -105,7 +108,7 @@ def attach(
         flags = attributes | (IDMAP if namespace else 0)
         propagation = _MS_SLAVE if recursive and not attributes & RDONLY else _MS_PRIVATE
         packed = _mount_attr(flags, propagation, namespace)
-        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", depth, packed, 32)
+        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", depth, packed, _MOUNT_ATTR_BYTES)
         _checked("attach", label, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
@@ -114,7 +117,8 @@ def require_idmap(directory: Path, namespace: int) -> None:
     label = str(directory)
     flags = _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
     with closing_fd(_checked("open", label, _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), flags)) as tree:
-        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, _mount_attr(IDMAP, 0, namespace), 32)
+        packed = _mount_attr(IDMAP, 0, namespace)
+        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, packed, _MOUNT_ATTR_BYTES)
 
 
 def isolate(directory: Path) -> None:
@@ -126,30 +130,34 @@ def isolate(directory: Path) -> None:
         attach(source, str(directory), directory, 0)
     # A mount below a shared parent becomes shared when it is attached, so its type can be set only afterwards.
     unbindable = _mount_attr(0, _MS_UNBINDABLE, 0)
-    _checked("isolate", str(directory), _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(directory), 0, unbindable, 32)
+    path = os.fsencode(directory)
+    _checked("isolate", str(directory), _MOUNT_SETATTR, _AT_FDCWD, path, 0, unbindable, _MOUNT_ATTR_BYTES)
 
 
 def allow_execution(target: Path) -> None:
     """Clear the noexec attribute of the mount at `target`. Raises MountError on failure."""
-    packed = ctypes.create_string_buffer(struct.pack("QQQQ", 0, _NOEXEC, 0, 0), 32)
-    _checked("change", str(target), _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(target), _AT_SYMLINK_NOFOLLOW, packed, 32)
+    packed = ctypes.create_string_buffer(struct.pack("QQQQ", 0, _NOEXEC, 0, 0), _MOUNT_ATTR_BYTES)
+    path = os.fsencode(target)
+    _checked("change", str(target), _MOUNT_SETATTR, _AT_FDCWD, path, _AT_SYMLINK_NOFOLLOW, packed, _MOUNT_ATTR_BYTES)
 
 
 @cache
 def has_mount_setattr() -> bool:
     """Return whether this kernel has mount_setattr(2), which was added in Linux 5.12."""
     packed = _mount_attr(0, 0, 0)
-    return _syscall(_MOUNT_SETATTR, -1, b"", _AT_EMPTY_PATH, packed, 32) >= 0 or ctypes.get_errno() != errno.ENOSYS
+    result = _syscall(_MOUNT_SETATTR, -1, b"", _AT_EMPTY_PATH, packed, _MOUNT_ATTR_BYTES)
+    return result >= 0 or ctypes.get_errno() != errno.ENOSYS
 
 
 def detach(target: Path) -> None:
     """Lazily unmount everything at `target`. Processes that use a mount keep it. Raises MountError on failure."""
     path = os.fsencode(target)
+    flags = _AT_RECURSIVE | _AT_SYMLINK_NOFOLLOW | _AT_NO_AUTOMOUNT
     private = _mount_attr(0, _MS_PRIVATE, 0)
     while True:  # an automounter stacks its file system on its own mount
         # An earlier agent may have staged peers of the host's mounts. This call fails if `target` is not a mount point,
         # and umount2 reports every error that matters.
-        _syscall(_MOUNT_SETATTR, _AT_FDCWD, path, _AT_RECURSIVE | _AT_SYMLINK_NOFOLLOW | _AT_NO_AUTOMOUNT, private, 32)
+        _syscall(_MOUNT_SETATTR, _AT_FDCWD, path, flags, private, _MOUNT_ATTR_BYTES)
         if _libc.umount2(path, _MNT_DETACH | _UMOUNT_NOFOLLOW) != 0:
             break
     number = ctypes.get_errno()
@@ -165,7 +173,7 @@ def mount(kind: str, target: Path, options: str = "") -> None:
 
 
 def _mount_attr(attributes: int, propagation: int, namespace: int) -> ctypes.Array[ctypes.c_char]:
-    return ctypes.create_string_buffer(struct.pack("QQQQ", attributes, 0, propagation, namespace), 32)
+    return ctypes.create_string_buffer(struct.pack("QQQQ", attributes, 0, propagation, namespace), _MOUNT_ATTR_BYTES)
 
 
 def _checked(step: str, label: str, number: int, *arguments: object) -> int:
@@ -208,7 +216,9 @@ def mount_types(table: bytes | None = None) -> dict[str, str]:
 
 
 def _lines(table: bytes | None) -> list[bytes]:
-    return list(filter(None, (Path("/proc/self/mountinfo").read_bytes() if table is None else table).split(b"\n")))
+    if table is None:
+        table = Path("/proc/self/mountinfo").read_bytes()
+    return [line for line in table.split(b"\n") if line]
 
 
 def _mount_point(line: bytes) -> str:

@@ -61,7 +61,8 @@ def check_firewall(host: HostView) -> Iterator[Finding]:
     for hook in _HOOKS:
         yield _containers(host, hook, [chain for chain in closed if chain.hook == hook])
     if host.nodes_network:
-        yield _nodes_finding(host, [deny for deny in closed if deny.hook == "input" and not _allows_nodes(host, deny)])
+        blocking = [deny for deny in closed if deny.hook == "input" and not _allows_nodes(host, deny)]
+        yield _nodes_finding(host, blocking)
 
 
 def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
@@ -69,11 +70,9 @@ def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
     name = f"firewall, {hook}"
     bridge = host.bridge
     chains = [deny_chain.chain for deny_chain in closed if not _allows_bridge(bridge, deny_chain)]
-    forwarding = [
-        deny_chain.chain
-        for deny_chain in closed
-        if hook == "forward" and not _ACCEPTS_FORWARDED.search(deny_chain.rules)
-    ]
+    forwarding = []
+    if hook == "forward":
+        forwarding = [deny_chain.chain for deny_chain in closed if not _ACCEPTS_FORWARDED.search(deny_chain.rules)]
     fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, chain) for chain in forwarding)]
     fix = " && ".join(filter(None, fixes))
     if chains:

@@ -53,12 +53,10 @@ class CgroupJoiner:
 
     def __init__(self, library: Path | None, cgroups: Cgroups) -> None:
         self._built = library
-        self._library = library = library if cgroups.layout.has_v1 else None
+        self._library = library if cgroups.layout.has_v1 else None
         self._cgroups = cgroups
-        if library is not None:
-            shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, SHARED_CONTROLLERS))
-        else:
-            shared = ()
+        controllers = SHARED_CONTROLLERS if self._library is not None else ()
+        shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, controllers))
         self._monitors = ":".join(map(self._ensure_pivot_group, shared))
 
     @property

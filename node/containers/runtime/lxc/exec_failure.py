@@ -115,7 +115,9 @@ def _foreign_architecture(head: bytes) -> str:
     """Return a program's architecture if this host cannot run it, and otherwise ""."""
     if not head.startswith(b"\x7fELF") or len(head) < 20:
         return ""
-    name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another architecture")
+    is_little_endian = head[5] == 1
+    (machine,) = struct.unpack_from("<H" if is_little_endian else ">H", head, 18)
+    name = _MACHINES.get(machine, "another architecture")
     native = platforms.host_platform().architecture
     return "" if name in (native, _ALSO_RUNS.get(native)) else name
 

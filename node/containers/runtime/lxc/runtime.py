@@ -85,10 +85,9 @@ class LxcRuntime(Runtime):
         self._filesystems = ContainerFilesystems(root, self._root, self._cgroups, self._files)
         memory = self._cgroups.layout.hierarchy_for("memory")
         self._warm = WarmContainers(self)
+        self._throttler: CgroupThrottler | None = None
         if memory:
             self._throttler = CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm)
-        else:
-            self._throttler = None
         self._shared_networks = SharedNetworks(
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )

@@ -85,10 +85,7 @@ class LxcTemplate(Template):
         self._own_files: list[str] = []
         entries = list(self._entries(prepared.directory, LAYER, network.etc_files(spec)))
         layer = os.fsencode("".join(entries))
-        if prepared.has_groups:
-            steps = creation_steps(cgroups, spec.name, group_limits(spec))
-        else:
-            steps = ()
+        steps = creation_steps(cgroups, spec.name, group_limits(spec)) if prepared.has_groups else ()
         shared_config = self._generalize(config.without_task_keys((prepared.directory / "config").read_text()))
         self._files = {
             "config": shared_config.replace(self._generalize(prepared.staging), str(prepared.staging)).encode(),
