@@ -378,7 +378,9 @@ def _latest_local_version(peer: Peer) -> int:
 def overlap(pools: Iterable[str], others: tuple[str, ...]) -> bool:
     """Return whether two nodes' pools have an address in common."""
     return any(
-        one.start < other.stop and other.start < one.stop for one in map(_span, pools) for other in map(_span, others)
+        span.start < other.stop and other.start < span.stop
+        for span in map(_span, pools)
+        for other in map(_span, others)
     )
 
 

@@ -120,21 +120,21 @@ class AntiEntropy:
 
     def _rejoin(self) -> None:
         core = self._core
-        lost = [address for address in self._contacts if not self._is_live(address)]
-        lost += [entry.address for entry in core.table.failed.values() if not self._is_live(entry.address)]
+        unreachable = [address for address in self._contacts if not self._is_live(address)]
+        unreachable += [entry.address for entry in core.table.failed.values() if not self._is_live(entry.address)]
         if not self.joined:
             fresh = [entry for entry in core.table.live if entry.name not in self._joined]
             for entry in core.rng.sample(fresh, min(1, len(fresh))):
                 self._open(entry.address, entry.name)
         if not core.table.live:
-            for address in core.rng.sample(lost, min(3, len(lost))):
+            for address in core.rng.sample(unreachable, min(3, len(unreachable))):
                 self._open(address, "")
-        elif lost:
-            self._open(core.rng.choice(lost), "")
+        elif unreachable:
+            self._open(core.rng.choice(unreachable), "")
         if self._may_catch_up and self._contacts and len(core.table) > core.config.direct_peers:
             self._may_catch_up = False
             core.timers.at(core.now_s + CATCH_UP_S, self._catch_up, CATCH_UP_S, len(core.table))
-        if not lost and self.joined:
+        if not unreachable and self.joined:
             self._backoff_s = core.config.rejoin_max_s
         core.timers.at(core.now_s + self._backoff_s * core.rng.uniform(0.75, 1.25), self._rejoin)
         self._backoff_s = min(self._backoff_s * 2, core.config.rejoin_max_s)
@@ -267,18 +267,19 @@ class AntiEntropy:
         core = self._core
         alive = record.alive
         status = record.status
-        about = (alive.name, alive.boot_epoch, alive.incarnation)
+        identity = (alive.name, alive.boot_epoch, alive.incarnation)
         if alive.name != core.identity.name:
             ended = status > Status.SUSPECT
             if ended and record.age_s >= self._membership.retention_s(status) and core.table.get(alive.name) is None:
                 return
             initial_status = status if ended else Status.ALIVE
-            self._membership.apply_alive(alive, source, initial_status, core.now_s - record.age_s if ended else 0.0)
+            since_s = core.now_s - record.age_s if ended else 0.0
+            self._membership.apply_alive(alive, source, initial_status, since_s)
         by = source or alive.name
         if status == Status.LEFT:
-            self._membership.apply(wire.Left(*about), source)
+            self._membership.apply(wire.Left(*identity), source)
         elif status == Status.DOWN:
-            self._membership.apply(wire.Down(*about, by), source)
+            self._membership.apply(wire.Down(*identity, by), source)
         elif status == Status.FAILED:
             self._merge_failed(alive, by, source)
         elif alive.name == core.identity.name:
@@ -288,11 +289,11 @@ class AntiEntropy:
         # The peer's verdict may come from the other side of a partition. A member that is alive in the local table
         # first gets a chance to refute it.
         entry = self._core.table.get(alive.name)
-        about = (alive.name, alive.boot_epoch, alive.incarnation)
+        identity = (alive.name, alive.boot_epoch, alive.incarnation)
         if entry is not None and not entry.live:
-            self._membership.apply(wire.Failed(*about, by), source)
+            self._membership.apply(wire.Failed(*identity, by), source)
         else:
-            self._membership.apply(wire.Suspect(*about, by, False), source)
+            self._membership.apply(wire.Suspect(*identity, by, False), source)
 
     def on_delta(self, delta: wire.Delta, source: str, *, forward: bool = True) -> None:
         """Merge newer entries of a member's state, and forward them unless the owner sends them to all members

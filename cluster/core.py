@@ -291,7 +291,9 @@ class Core:
         return self.now_s < self.starved_until_s and len(self.table.live) > self.config.direct_peers
 
     def _round_interval_s(self) -> float:
-        return self.config.spread_interval_s * (STARVED_INTERVAL_FACTOR if self._saves_cpu and not self.rumours else 1)
+        if self._saves_cpu and not self.rumours:
+            return self.config.spread_interval_s * STARVED_INTERVAL_FACTOR
+        return self.config.spread_interval_s
 
     def _skipped_sends(self, sends: int) -> int:
         """Return the send count at which an update must start so that it is sent only `sends` times."""

@@ -40,8 +40,10 @@ class RumourQueue:
     def add(self, key: Hashable, data: bytes, source: str = "", sends: int = 0) -> None:
         """Queue a rumour, replacing any with the same key. It starts with a send count of `sends`."""
         self.drop(key)
-        item = self._items[key] = QueuedRumour(key, data, {source} if source else set(), sends)
-        self._add_to_tier(item)
+        known_by = {source} if source else set()
+        rumour = QueuedRumour(key, data, known_by, sends)
+        self._items[key] = rumour
+        self._add_to_tier(rumour)
 
     def drop(self, key: Hashable) -> None:
         item = self._items.pop(key, None)

@@ -29,8 +29,8 @@ from cluster.probe import Prober
 from cluster.wire import Status
 
 LEAVE_FANOUT: Final = 8
-# Tolerance for floating-point rounding. Without it, a timer that is due now might never fire.
 STARVED_S: Final = 5.0  # How long a node saves CPU after a timer was late.
+# Tolerance for floating-point rounding. Without it, a timer that is due now might never fire.
 ROUNDING_S: Final = 1e-6
 
 
@@ -130,7 +130,9 @@ class Gossip:
             return self._take_effects()
         if reply is not None:
             sender = core.table.by_session(session)
-            core.effects.append(StreamReply(core.encrypt_frame(reply, sender, data[:HEADER_BYTES])))
+            request_nonce = data[:HEADER_BYTES]
+            encrypted_reply = core.encrypt_frame(reply, sender, request_nonce)
+            core.effects.append(StreamReply(encrypted_reply))
         return self._take_effects()
 
     def _handle_request(self, frame: wire.Frame) -> wire.Frame | None:
@@ -269,7 +271,8 @@ class Gossip:
         return None if entry is None else entry.snapshot()
 
     def self_member(self) -> Member:
-        return member_of(self._core.alive, Status.LEFT if self._membership.leaving else Status.ALIVE)
+        status = Status.LEFT if self._membership.leaving else Status.ALIVE
+        return member_of(self._core.alive, status)
 
     def excluded(self) -> Mapping[str, wire.Alive]:
         """Return the agents that have tried to join but cannot be members because of their release, by name."""
@@ -311,6 +314,7 @@ class Gossip:
     # -- Time
 
     def _advance_time(self, now: float) -> None:
+        """Advance the protocol's clock. It omits this node's own stalls, which would make healthy peers time out."""
         if not self._started:
             raise NotRunning("The gossip state machine is not running. Call `start()` first.")
         core = self._core
@@ -329,6 +333,8 @@ class Gossip:
         core.counters.loop_lag_s = lag_s
         core.starved_until_s = core.now_s + STARVED_S
         core.health.change(1 + int(lag_s / core.config.probe_interval_s))
+
+    # -- Packets and effects
 
     def _decrypt(self, decryptor: Decryptor, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
         if len(data) > bytes_max:

@@ -77,11 +77,13 @@ class MemberStateMachine:
             core.counters.suspicions_false += 1
         if restarted:
             reason = "restarted"
+        elif entry.status != Status.ALIVE:
+            reason = "refuted"
         else:
-            reason = "refuted" if entry.status != Status.ALIVE else "new incarnation"
-        self._change(
-            entry, Status.ALIVE, f"{reason} at {alive.host}:{alive.port}" if moved else reason, alive.name, alive
-        )
+            reason = "new incarnation"
+        if moved:
+            reason += f" at {alive.host}:{alive.port}"
+        self._change(entry, Status.ALIVE, reason, alive.name, alive)
         core.spread(alive.name, alive, source)
 
     def accepts(self, alive: wire.Alive) -> bool:
@@ -132,9 +134,8 @@ class MemberStateMachine:
             self._core.rumours.mark_known(message.name, wire.encode(message), source)
             return
         by = message.name if isinstance(message, wire.Left) else message.by
-        self._mark_departed(
-            entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response"), by, source
-        )
+        reason = {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response")
+        self._mark_departed(entry, status, reason, by, source)
 
     def _is_current(self, entry: MemberEntry, boot_epoch: int, incarnation: int) -> bool:
         """Return whether a statement applies to the member's current boot and incarnation.
@@ -188,7 +189,8 @@ class MemberStateMachine:
             entry.suspicion = suspicion = Suspicion(core.now_s, by, silent)
             core.counters.suspicions += 1
             if entry.status == Status.ALIVE:
-                self._change(entry, Status.SUSPECT, "host responds, agent does not" if silent else "no response", by)
+                reason = "host responds, agent does not" if silent else "no response"
+                self._change(entry, Status.SUSPECT, reason, by)
             if by != core.identity.name:
                 self._check(entry)
         elif not suspicion.confirm(by, silent, core.config.suspicion_confirmations):
@@ -228,12 +230,12 @@ class MemberStateMachine:
 
     def _mark_departed(self, entry: MemberEntry, status: Status, reason: str, by: str, source: str) -> None:
         alive = entry.alive
-        about = (alive.name, alive.boot_epoch, alive.incarnation)
-        statement: wire.Rumour = wire.Left(*about)
+        identity = (alive.name, alive.boot_epoch, alive.incarnation)
+        statement: wire.Rumour = wire.Left(*identity)
         if status == Status.DOWN:
-            statement = wire.Down(*about, by)
+            statement = wire.Down(*identity, by)
         elif status == Status.FAILED:
-            statement = wire.Failed(*about, by)
+            statement = wire.Failed(*identity, by)
         self._clear_suspicion(entry)
         self._change(entry, status, reason, by)
         self._core.spread(alive.name, statement, source)
@@ -244,12 +246,10 @@ class MemberStateMachine:
     ) -> None:
         core = self._core
         old = entry.status
-        moved = alive is not None and (alive.host, alive.port, alive.boot_epoch) != (
-            entry.alive.host,
-            entry.alive.port,
-            entry.alive.boot_epoch,
-        )
+        moved = False
         if alive is not None:
+            known = entry.alive
+            moved = (alive.host, alive.port, alive.boot_epoch) != (known.host, known.port, known.boot_epoch)
             self._clear_suspicion(entry)
         core.table.change(entry, status, core.now_s, alive)
         core.refresh_digest(entry)

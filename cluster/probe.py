@@ -24,12 +24,12 @@ STREAM_PROBES_MAX: Final = 32
 
 
 class _Probe:
-    __slots__ = ("asked", "entry", "helpers_refused", "nacks", "refused", "sequence", "silent", "timer")
+    __slots__ = ("entry", "helpers_contacted", "helpers_refused", "nacks", "refused", "sequence", "silent", "timer")
 
     def __init__(self, entry: MemberEntry, sequence: int) -> None:
         self.entry = entry
         self.sequence = sequence
-        self.asked = 0
+        self.helpers_contacted = 0
         self.nacks = 0
         self.refused = False
         self.helpers_refused: list[str] = []
@@ -172,14 +172,14 @@ class Prober:
         entry = probe.entry
         request = [wire.encode(wire.PingRequest(probe.sequence, entry.name, *entry.address))]
         for helper in self._core.table.sample(self._core.rng, count, without=entry.name):
-            probe.asked += 1
+            probe.helpers_contacted += 1
             self._core.send(helper.address, request, helper)
 
     def _on_probe_failed(self, probe: _Probe) -> None:
         self._finish(probe)
         core = self._core
-        missing = probe.asked - probe.nacks
-        core.health.change(missing if probe.asked else 1)
+        missing = probe.helpers_contacted - probe.nacks
+        core.health.change(missing if probe.helpers_contacted else 1)
         core.counters.probe_failures += 1
         if core.table.get(probe.entry.name) is probe.entry and probe.entry.status <= Status.DOWN:
             self.membership.accuse(probe.entry, probe.silent or probe.refused)

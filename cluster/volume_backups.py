@@ -161,9 +161,11 @@ def retained(backups: Sequence[Backup], keep: str) -> set[str]:
     for rule in keep.split(","):
         period_s = PERIOD_S[rule[-1]]
         recent = [backup for backup in ordered if ordered[-1].unix_s - backup.unix_s < int(rule[:-1]) * period_s]
-        ids.update(
-            {backup.id if rule[-1] == "h" else backup.unix_s // period_s: backup.id for backup in recent}.values()
-        )
+        if rule.endswith("h"):
+            ids.update(backup.id for backup in recent)
+        else:
+            last_of_period = {backup.unix_s // period_s: backup.id for backup in recent}
+            ids.update(last_of_period.values())
     return ids
 
 

@@ -59,8 +59,9 @@ class Components:
         self.config = config
         self.timers = Timers()
         self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
-        self.diagnoses, self.releases = DiagnosisCache(self.view), ReleaseEstimates(self.view)
-        self.job_policy = JobPolicy(config, ClusterSettings(), WallClock(), self.version)
+        self.diagnoses = DiagnosisCache(self.view)
+        self.releases = ReleaseEstimates(self.view)
+        self.job_policy = JobPolicy(config, ClusterSettings(), WallClock())
         self.clock = self.job_policy.wall
         shared = Shared(
             config=config,

@@ -14,7 +14,9 @@ from typing import NamedTuple
 from scheduler.components import Components
 from scheduler.model.job import JobSpec
 
-SERVICE, CONTAINER = SERVICE_KINDS = "service", "container"
+SERVICE = "service"
+CONTAINER = "container"
+SERVICE_KINDS = (SERVICE, CONTAINER)
 """The `kind` of a service without a root volume, and with one."""
 
 
@@ -87,7 +89,7 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
     if kind is DataKind.UPLOAD:
         names = spec.files.archives
     else:
-        names = [str(job_input.job) for job_input in spec.files.inputs]
+        names = tuple(str(job_input.job) for job_input in spec.files.inputs)
     return [f"{workload.owner}/{name}" for name in names]
 
 

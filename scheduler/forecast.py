@@ -151,13 +151,13 @@ def find_stranded(
 
 def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
     """Add to a deployment plan whether it would fail or wait, given the forecast for one new instance."""
-    why = forecast.why
-    causes = why.causes or why.summary
-    if why.fits_no_node:
+    explanation = forecast.why
+    causes = explanation.causes or explanation.summary
+    if explanation.fits_no_node:
         return msgspec.structs.replace(plan, would_fail=causes)
     # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.
     replaces = any(instance.action == "replace" for instance in plan.instances)
-    freed = replaces and (why.short or why.quota) and not (forecast.never or why.unschedulable)
+    freed = replaces and (explanation.short or explanation.quota) and not (forecast.never or explanation.unschedulable)
     if freed or (forecast.start_in_s is not None and not forecast.needs_preemption):
         return plan
     unless = " unless it can preempt lower-tier tasks" if forecast.needs_preemption else ""

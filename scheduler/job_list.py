@@ -97,10 +97,10 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter, tasks_max: int) -> 
     first = 0
     while first < len(candidates) and remaining > 0:
         examined = candidates[first : first + SCAN_BATCH_SIZE]
-        sizes = [
-            len(job.record.spec.queueing.after) // DEPENDENCIES_PER_TASK + has_tasks * len(job.tasks)
-            for job in examined
-        ]
+        sizes = []
+        for job in examined:
+            shown_tasks = len(job.tasks) if has_tasks else 0
+            sizes.append(len(job.record.spec.queueing.after) // DEPENDENCIES_PER_TASK + shown_tasks)
         examined = examined[: max(1, bisect_right(list(accumulate(sizes)), tasks_max))]
         first += len(examined)
         batch = list(islice(filter(job_filter.matches, examined), remaining))

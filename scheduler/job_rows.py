@@ -130,7 +130,8 @@ class JobRows:
             if entry is None or entry.inputs != inputs or not _has_current_reasons(entry, job, reasons):
                 summary, shape, node_reasons = self._summary(job, tasks, reasons)
                 row = (summary.submitted_unix_s, summary.id, encode(summary))
-                entry = _Entry(row, None if summary.why == UNEXPLAINED else inputs, shape, node_reasons)
+                reusable_for = None if summary.why == UNEXPLAINED else inputs
+                entry = _Entry(row, reusable_for, shape, node_reasons)
                 self._store(entries, entry)
             rows.append(entry.row)
         return rows

@@ -40,8 +40,8 @@ class NodeReasons(NamedTuple):
         if self.unschedulable:
             summary = replace(summary, waits_for="resources", unschedulable=self.unschedulable)
         if self.reservations:
-            why = f"its nodes are {RESERVED_AS} {', '.join(self.reservations)}"
-            summary = replace(summary, waits_for="reservation", why=why, why_code="")
+            reason = f"its nodes are {RESERVED_AS} {', '.join(self.reservations)}"
+            summary = replace(summary, waits_for="reservation", why=reason, why_code="")
         return summary
 
 

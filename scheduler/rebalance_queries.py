@@ -112,13 +112,17 @@ def _template(parts: Components, service: Service, resident: Resident, now: floa
     except SchedulerError as error:
         return replace(resident, obstacle=f"its replacement would be refused: {error}")
     delay = next((reason.text for reason, _ in policy.pending_reasons(queued, now)), "")
+    reason = move_obstacle(spec) or delay
+    if not reason and not _is_settled(parts, service):
+        reason = UNSETTLED
+    spread_label = spec.placement.spread or spec.placement.prefer_spread or RACK
     return replace(
         resident,
-        obstacle=move_obstacle(spec) or delay or ("" if _is_settled(parts, service) else UNSETTLED),
+        obstacle=reason,
         is_global=spec.deploy.is_global,
         rules=tuple(rule for rule in policy.constraints(queued, now) if not rule.soft),
         preferences=tuple(rule for rule in requirements(spec) if rule.soft),
-        spread_label="" if spec.deploy.is_global else spec.placement.spread or spec.placement.prefer_spread or RACK,
+        spread_label="" if spec.deploy.is_global else spread_label,
         must_spread=bool(spec.placement.spread),
     )
 

@@ -13,7 +13,7 @@ raises an exception leaves the state unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from copy import copy
 from typing import Any
@@ -72,10 +72,10 @@ class Scheduler(Queries):
     @classmethod
     def of_archived_job(cls, config: SchedulerConfig, finished: FinishedJob, now: float, unix_s: float) -> Scheduler:
         """Return a temporary scheduler that has only this job, and responds as the job's home did."""
-        machine = cls(config, finished.home, home_number(finished.job.id), 1, 0)
-        machine.restore(now, unix_s, {})
-        machine._parts.home.jobs.add(copy(finished.job))
-        return machine
+        scheduler = cls(config, finished.home, home_number(finished.job.id), 1, 0)
+        scheduler.restore(now, unix_s, {})
+        scheduler._parts.home.jobs.add(copy(finished.job))
+        return scheduler
 
     def report_unexplained(self, report: Callable[[int, Exception], None]) -> None:
         """Pass bugs in the explanation of a job to `report`, instead of raising them."""
@@ -177,7 +177,7 @@ class Scheduler(Queries):
 
     def _event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
         home = self._parts.home
-        node = self._parts.executor
+        executor = self._parts.executor
         services = self._parts.service_requests
         return {
             events.Timer: lambda _fx, _: None,
@@ -195,20 +195,20 @@ class Scheduler(Queries):
             events.HomeHeldUntil: lambda _, event: home.leases.hold_home_until(event.until_s),
             events.BeginTimeline: self._begin_timeline,
             events.ContainerEvents: self._on_container_events,
-            events.ContainerStarted: node.on_started,
-            events.ContainerCondition: node.on_condition,
-            events.ContainerEnded: node.on_ended,
-            events.RangeProgressed: node.ranges.on_progress,
-            events.ContainerUpdated: node.on_updated,
-            events.ContainerFrozen: node.on_freeze_change,
-            events.ContainerThawed: node.on_freeze_change,
-            events.ResourcesMeasured: node.on_measured,
-            events.MemoryMeasured: node.on_memory_measured,
-            events.DiskMeasured: node.disk_guard.on_measured,
-            events.SetAccepting: node.drain_state.on_accepting,
+            events.ContainerStarted: executor.on_started,
+            events.ContainerCondition: executor.on_condition,
+            events.ContainerEnded: executor.on_ended,
+            events.RangeProgressed: executor.ranges.on_progress,
+            events.ContainerUpdated: executor.on_updated,
+            events.ContainerFrozen: executor.on_freeze_change,
+            events.ContainerThawed: executor.on_freeze_change,
+            events.ResourcesMeasured: executor.on_measured,
+            events.MemoryMeasured: executor.on_memory_measured,
+            events.DiskMeasured: executor.disk_guard.on_measured,
+            events.SetAccepting: executor.drain_state.on_accepting,
             events.Drain: self._on_drain,
-            events.SuspendTask: node.freezer.on_suspend_task,
-            events.StopOrphans: node.on_stop_orphans,
+            events.SuspendTask: executor.freezer.on_suspend_task,
+            events.StopOrphans: executor.on_stop_orphans,
             events.ObjectsStored: self._on_objects_stored,
             events.ProposalCommitted: self._on_proposal_committed,
             events.SetSetting: self._parts.settings.on_set,
@@ -229,7 +229,7 @@ class Scheduler(Queries):
             events.RunClaimsEnabled: self._parts.schedules.on_claims_enabled,
             events.RunClaimed: self._parts.schedules.on_claimed,
             **self._site_event_handlers(),
-            events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
+            events.WakeSiteTask: lambda fx, event: executor.on_wake(fx, event.id),
             events.DeployService: services.on_deploy,
             events.ScaleService: services.on_scale,
             events.RollBackService: services.on_roll_back,
@@ -452,7 +452,7 @@ class Scheduler(Queries):
     def _on_messages(self, fx: Effects, event: events.MessagesReceived) -> None:
         decoded = [codec.decode(message) for message in (event.message, *event.more)]
         if len(decoded) == 1:
-            items = decoded[0]
+            items: Sequence[messages.Item] = decoded[0]
         else:
             items = _with_newest_report([item for items in decoded for item in items])
         fx.report_only = len(items) == 1 and isinstance(items[0], messages.ReportUpdate)
@@ -462,20 +462,20 @@ class Scheduler(Queries):
     def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
         home = self._parts.home
         leader = self._parts.leader
-        node = self._parts.executor
+        executor = self._parts.executor
         responses = home.node_responses
         services = self._parts.services
         schedules = self._parts.schedules
         return {
             messages.Admit: self._on_admit,
-            messages.Stop: node.on_stop,
-            messages.StartCommand: node.on_start_command,
-            messages.TasksFailHere: node.reporter.on_tasks_fail_here,
-            messages.Reconcile: node.on_reconcile,
-            messages.EndedAck: node.on_ended_ack,
+            messages.Stop: executor.on_stop,
+            messages.StartCommand: executor.on_start_command,
+            messages.TasksFailHere: executor.reporter.on_tasks_fail_here,
+            messages.Reconcile: executor.on_reconcile,
+            messages.EndedAck: executor.on_ended_ack,
             messages.BindRange: self._on_bind_range,
-            messages.CheckRange: node.ranges.on_check,
-            messages.RangeAck: node.ranges.on_ack,
+            messages.CheckRange: executor.ranges.on_check,
+            messages.RangeAck: executor.ranges.on_ack,
             messages.RangeStatus: home.ranges.on_status,
             messages.RangeRefused: home.ranges.on_refused,
             messages.Admitted: responses.on_admitted,
@@ -510,21 +510,21 @@ class Scheduler(Queries):
             messages.LeaseRequest: home.on_lease_request,
             messages.Evict: home.requeues.on_evict,
             messages.PreemptTasks: home.requeues.on_preempt_tasks,
-            messages.PreemptDeclined: node.preemption.on_preempt_declined,
-            messages.Preempt: node.preemption.on_preempt,
+            messages.PreemptDeclined: executor.preemption.on_preempt_declined,
+            messages.Preempt: executor.preemption.on_preempt,
             messages.PreemptResponse: leader.on_preempt_response,
             messages.PoolWorkers: leader.on_pool_workers,
-            messages.YieldWorkers: node.pool_workers.on_yield_workers,
+            messages.YieldWorkers: executor.pool_workers.on_yield_workers,
             messages.TasksUpdated: home.updates.on_tasks_updated,
-            messages.UpdateTasks: node.updates.on_update_tasks,
-            messages.LeaseGrant: node.leases.on_lease_grant,
+            messages.UpdateTasks: executor.updates.on_update_tasks,
+            messages.LeaseGrant: executor.leases.on_lease_grant,
             messages.PendingJob: leader.on_pending_job,
             messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item),
             messages.DirectiveProcessed: leader.on_directive_processed,
             messages.GangMemberEnded: lambda fx, sender, item: leader.on_gang_member_ended(fx, item),
             messages.DirectiveDeclined: lambda fx, sender, item: leader.on_directive_declined(item),
             messages.NodeInstances: services.table.on_announcement,
-            messages.NodeInstancesAck: node.instances.on_ack,
+            messages.NodeInstancesAck: executor.instances.on_ack,
             messages.StopInstance: services.on_stop_instance,
             messages.VoteRequest: schedules.on_vote_request,
             messages.VoteResponse: lambda _, sender, item: schedules.on_voted(sender, item),
@@ -595,8 +595,10 @@ def _with_newest_report(items: list[messages.Item]) -> list[messages.Item]:
         return items
     first = reports[0]
     newest = replace(reports[-1], push=any(report.push for report in reports))
-    return [
-        newest if item is first else item
-        for item in items
-        if item is first or not isinstance(item, messages.ReportUpdate)
-    ]
+    merged: list[messages.Item] = []
+    for item in items:
+        if item is first:
+            merged.append(newest)
+        elif not isinstance(item, messages.ReportUpdate):
+            merged.append(item)
+    return merged

@@ -54,12 +54,12 @@ def shares_view(waitlist: Waitlist, settings: ClusterSettings, owner: str | None
     accounts = {name for account, _ in shown for name in account_path(settings, account) or (account,)}
     shares = [ShareView(name, "", totals.get(name, 0.0), None) for name in sorted(accounts)]
     shares += [ShareView(*pair, usage.get(pair, 0.0), waitlist.shares.factor(*pair)) for pair in shown]
-    quotas = [
-        QuotaView(name, dimension, natural_amount(dimension, used.get(dimension)), natural_amount(dimension, maximum))
-        for name, used in sorted(waitlist.quotas.totals.items())
-        if owner is None or _affects(name, owner, accounts)
-        for dimension, maximum in quota_limits(settings, name).items()
-    ]
+    quotas = []
+    for name, used in sorted(waitlist.quotas.totals.items()):
+        if owner is None or _affects(name, owner, accounts):
+            for dimension, maximum in quota_limits(settings, name).items():
+                used_amount = natural_amount(dimension, used.get(dimension))
+                quotas.append(QuotaView(name, dimension, used_amount, natural_amount(dimension, maximum)))
     return SharesView(sum(usage.values()), shares, quotas)
 
 

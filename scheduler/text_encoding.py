@@ -67,9 +67,13 @@ def detect_archive_format(head: bytes) -> str:
 def describe_non_text(head: bytes) -> str:
     """Return a description and remedy if a file is of a kind that is often mistaken for text, or else ""."""
     kind = next((kind for kind, magic in _NON_TEXT_MAGIC.items() if magic.match(head)), "")
+    if kind:
+        return kind
     archive_format = detect_archive_format(head)
+    if not archive_format:
+        return ""
     article = "an" if archive_format == "xz" else "a"
-    return kind or (f"is {article} {archive_format} archive; extract it first" if archive_format else "")
+    return f"is {article} {archive_format} archive; extract it first"
 
 
 def detect_encoding(head: bytes) -> str:
@@ -139,11 +143,10 @@ def _depth(document: object) -> int:
     level = [document]
     while containers := [child for child in level if isinstance(child, dict | list)]:
         depth += 1
-        level = [
-            value
-            for container in containers
-            for value in (container.values() if isinstance(container, dict) else container)
-        ]
+        level = []
+        for container in containers:
+            children = container.values() if isinstance(container, dict) else container
+            level.extend(children)
     return depth
 
 

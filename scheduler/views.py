@@ -54,7 +54,8 @@ class TaskView(msgspec.Struct, frozen=True):
     @property
     def freeze_totals(self) -> FreezeTotals:
         """The number and total duration of the latest attempt's completed freezes for higher-tier jobs."""
-        return (self.result.stood if self.result is not None else self.condition.freeze_totals) or FreezeTotals()
+        totals = self.result.stood if self.result is not None else self.condition.freeze_totals
+        return totals or FreezeTotals()
 
 
 class JobFacts(msgspec.Struct, frozen=True):
@@ -210,23 +211,23 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     if may_retry and (cause := describe_failed_start(job)):
         waiting = PendingReason(waiting.kind, cause, "failed-start")
     free, held = job.unattempted_ranges
+    ended_unix_s = job.ended_unix_s if job.finished else 0.0
+    listed = islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
+    task_views = tuple(_task_view(job, index, job.task(index), "") for index in listed)
     return JobSummary(
         *_facts(job, home),
-        frozen,
-        unhealthy,
-        record.spec,
-        job.first_start_unix_s,
-        job.ended_unix_s if job.finished else 0.0,
-        waiting.kind,
-        waiting.text,
-        waiting.code,
-        tuple(
-            _task_view(job, index, job.task(index), "")
-            for index in islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
-        ),
-        _unattempted_bounds(job, free, held),
-        _unattempted_by_state(job, free, held),
-        parse_run_key(record.key)[0],
+        frozen=frozen,
+        unhealthy=unhealthy,
+        spec=record.spec,
+        started_unix_s=job.first_start_unix_s,
+        ended_unix_s=ended_unix_s,
+        waits_for=waiting.kind,
+        why=waiting.text,
+        why_code=waiting.code,
+        tasks=task_views,
+        untouched=_unattempted_bounds(job, free, held),
+        untried=_unattempted_by_state(job, free, held),
+        schedule=parse_run_key(record.key)[0],
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
@@ -283,7 +284,9 @@ def _unattempted_bounds(job: Job, free: Ranges, held: Ranges) -> tuple[int, int]
     untouched = union_ranges(free, held)
     if not untouched:
         return None
-    return (job.indices[untouched[0][0]], job.indices[untouched[-1][1]])
+    first, _ = untouched[0]
+    _, last = untouched[-1]
+    return job.indices[first], job.indices[last]
 
 
 def _unattempted_by_state(job: Job, free: Ranges, held: Ranges) -> dict[str, str]:
@@ -303,8 +306,13 @@ def _format_indices(job: Job, positions: Ranges) -> str:
     ranges: Ranges = tuple((job.indices[first], job.indices[last]) for first, last in shown)
     if array.listed:
         ranges = intersect_ranges(array.listed, ranges)
-    parts = [f"{first}-{last}{f':{step}' * (step > 1)}" if last > first else str(first) for first, last in ranges]
-    return ",".join(parts + ["..."] * (len(positions) > len(shown)))
+    step_suffix = f":{step}" if step > 1 else ""
+    parts = []
+    for first, last in ranges:
+        parts.append(f"{first}-{last}{step_suffix}" if last > first else str(first))
+    if len(positions) > len(shown):
+        parts.append("...")
+    return ",".join(parts)
 
 
 _NOT_WAITING = PendingReason("", "")
@@ -336,7 +344,9 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
     if not tasks and not states:
         return None
     if tasks:
-        chosen = chain.from_iterable(job.indices[low : high + 1] for low, high in job.find_positions(tasks))
+        chosen: Iterable[int] = chain.from_iterable(
+            job.indices[low : high + 1] for low, high in job.find_positions(tasks)
+        )
     else:
         chosen = job.indices
     if not states:

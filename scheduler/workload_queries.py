@@ -103,8 +103,10 @@ class WorkloadQueries:
         project = allocation.spec.project
         if project:
             name = requests.resolve_in_project(owner, name, project)
-        elif len(candidates := requests.matching_names(owner, name)) == 1:
-            name = candidates[0]
+        else:
+            candidates = requests.matching_names(owner, name)
+            if len(candidates) == 1:
+                name = candidates[0]
         service = self._parts.services.definitions.get(service_key(owner, name))
         spec = service.spec_of(service.version) if service is not None else None
         if spec is not None and are_separated(allocation.spec, spec):

@@ -18,7 +18,8 @@ import msgspec
 
 MEMBERS = 3
 MEMBERS_LARGE = 5
-LARGE_CLUSTER_HOSTS, LARGE_CLUSTER_HOSTS_MIN = 10, 7
+LARGE_CLUSTER_HOSTS = 10
+LARGE_CLUSTER_HOSTS_MIN = 7
 """etcd grows to five members at the first host count, and shrinks back below the second."""
 LOST_S = 10.0
 """How long a host and etcd may disagree about a member before it counts as lost."""
@@ -135,13 +136,15 @@ def next_step(
         return None
     silent_s = {member.host: member.silent_s for member in members}
     retiring = {member.host for member in members if member.retiring}
-    eligible = [
-        host
-        for host in hosts
-        if not host.leaving
-        and host.name not in retiring
-        and (silent_s[host.name] < replace_after_s if host.name in silent_s else host.alive)
-    ]
+
+    def is_eligible(host: CandidateHost) -> bool:
+        if host.leaving or host.name in retiring:
+            return False
+        if host.name in silent_s:
+            return silent_s[host.name] < replace_after_s
+        return host.alive
+
+    eligible = [host for host in hosts if is_eligible(host)]
     desired = choose_members(eligible, silent_s, requested)
     voters = [member for member in members if not member.is_learner]
     outgoing = sorted((member for member in voters if member.host not in desired), key=lambda member: -member.silent_s)

@@ -27,7 +27,8 @@ CAUGHT_UP_FRACTION = 0.9
 """Fraction of the leader's log that a learner needs before promotion. etcd uses the same threshold."""
 UNKNOWN_HOST_S = 60.0
 """How long a member's host may be absent from gossip, for example after a power failure, before it is replaced."""
-RETRY_HOST_S, AVOID_HOST_S = 30.0, 600.0
+RETRY_HOST_S = 30.0
+AVOID_HOST_S = 600.0
 """After a learner has failed, its host is not tried for the first duration, and is tried last for the second."""
 
 
@@ -177,11 +178,13 @@ def learners_to_start(
 ) -> dict[str, EtcdMembership]:
     """Return the memberships of the learners that have been added but have not started, by host."""
     urls = {host_of(member, hosts) or member.id: member.peer_url for member in members}
-    return {
-        name: EtcdMembership(location.etcd, location.version, urls, member.id)
-        for member in members
-        if member.is_learner and not member.name and (name := host_of(member, hosts))
-    }
+    memberships = {}
+    for member in members:
+        if member.is_learner and not member.name:
+            host = host_of(member, hosts)
+            if host:
+                memberships[host] = EtcdMembership(location.etcd, location.version, urls, member.id)
+    return memberships
 
 
 def describe_change(change: Change, hosts: Mapping[str, HostView]) -> tuple[str, str]:

@@ -216,12 +216,13 @@ class Supervisor:
         is_damaged = self.fault is Fault.DAMAGED
         fault_text = describe_fault(self.fault) if self.fault and not is_damaged else ""
         is_unusable_learner = is_damaged and membership.id and not membership.started_as
+        if is_unusable_learner:
+            fault_text = describe_fault(Fault.DAMAGED)
         return msgspec.structs.replace(
             base,
             member_of="" if is_damaged else membership.etcd,
             member_id=membership.member_id,
             serves=self.state is State.SERVING,
             fault=str(self.fault or ""),
-            ineligible_reason=base.ineligible_reason
-            or (describe_fault(Fault.DAMAGED) if is_unusable_learner else fault_text),
+            ineligible_reason=base.ineligible_reason or fault_text,
         )

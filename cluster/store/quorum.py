@@ -159,10 +159,14 @@ def promote(keys: Sequence[str], replica: Replica, merge: Merge, unix_s: float) 
     for _ in range(ATTEMPTS_MAX):
         if result.records is None:
             return Outcome.NO_QUORUM
-        merge(filter(None, old := result.records))
+        old = result.records
+        merge(filter(None, old))
         newest = (replica.get(key) or stored for key, stored in zip(keys, old, strict=True))
         new = tuple(None if record is None or record.has_expired(unix_s) else record for record in newest)
-        if new == old or (result := (yield Swap(tuple(keys), old, new))).swapped:
+        if new == old:
+            return Outcome.COMMITTED
+        result = yield Swap(tuple(keys), old, new)
+        if result.swapped:
             return Outcome.COMMITTED
     return Outcome.CONTENDED
 
@@ -172,7 +176,8 @@ def outdated_keys(stored: Mapping[str, Record], records: Iterable[Record], unix_
     ahead = [
         record.key for record in records if record.outranks(stored.get(record.key)) and not record.has_expired(unix_s)
     ]
-    return list(dict.fromkeys((*ahead, *(key for key, record in stored.items() if record.has_expired(unix_s)))))
+    expired = [key for key, record in stored.items() if record.has_expired(unix_s)]
+    return list(dict.fromkeys(ahead + expired))
 
 
 def batches(keys: Iterable[str], replica: Replica) -> list[list[str]]:
@@ -180,7 +185,8 @@ def batches(keys: Iterable[str], replica: Replica) -> list[list[str]]:
     groups: list[list[str]] = []
     size = 0
     for key in keys:
-        length = len(record.value) if (record := replica.get(key)) is not None else 0
+        record = replica.get(key)
+        length = len(record.value) if record is not None else 0
         if not groups or len(groups[-1]) == BATCH_RECORDS or size + length > BATCH_BYTES:
             groups.append([])
             size = 0

@@ -72,7 +72,8 @@ def next_version(current: int, unix_s: float) -> int:
 def successor(key: str, current: Record | None, value: bytes, unix_s: float) -> Record:
     """Return the record that replaces `current` with `value`. An empty value removes the object."""
     version = next_version(current.version if current is not None else 0, unix_s)
-    return Record(key, version, 0, value, 0.0 if value else unix_s + TOMBSTONE_TTL_S)
+    expires_unix_s = 0.0 if value else unix_s + TOMBSTONE_TTL_S
+    return Record(key, version, 0, value, expires_unix_s)
 
 
 def _hash(data: bytes) -> int:

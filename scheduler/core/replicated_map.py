@@ -44,7 +44,8 @@ class ReplicatedMap(Generic[E]):
         """Store and return the entries that outrank the stored ones and that `accepts` allows."""
         newer = []
         for entry in entries:
-            current = self._entries.get(key := self.key(entry))
+            key = self.key(entry)
+            current = self._entries.get(key)
             if (current is None or self._rank(entry) > self._rank(current)) and accepts(entry):
                 self._entries[key] = entry
                 self._digest = b""

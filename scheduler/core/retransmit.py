@@ -26,7 +26,8 @@ from scheduler.model.config import SchedulerConfig
 TIMEOUT_DECAY = 0.75
 """The factor by which a slow peer's timeout decays with each fast response."""
 
-LOADED_WAIT_FACTOR, LOADED_WAIT_MAX_S = 2.0, 8.0
+LOADED_WAIT_FACTOR = 2.0
+LOADED_WAIT_MAX_S = 8.0
 """Under load, the timeout is this multiple of the typical response time, up to this limit."""
 
 K = TypeVar("K", bound=Hashable)

@@ -19,6 +19,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from scheduler.model.formatting import pluralize
+
 FAILURES_MAX = 2
 """The number of instance failures at which the rollout of a new version is aborted."""
 STUCK_S = 600.0
@@ -204,4 +206,4 @@ def _format_instances(instances: Sequence[RolloutInstance]) -> str:
 
 
 def _format_count(count: int) -> str:
-    return f"{count} instance{'s' * (count != 1)}"
+    return f"{count} {pluralize('instance', count)}"

@@ -79,5 +79,5 @@ class Timers:
             heapq.heappop(self._heap)
 
     def _compact(self) -> None:
-        self._heap = [(at, count, key) for key, (at, count) in self._at.items()]
+        self._heap = [(due_s, count, key) for key, (due_s, count) in self._at.items()]
         heapq.heapify(self._heap)

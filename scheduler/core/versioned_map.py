@@ -73,7 +73,10 @@ class VersionedMap(ReplicatedMap[E]):
         """
         old = self._entries.get(name)
         oldest = self._oldest_tombstone() if self.full else None
-        return max(next_version(old, unix_s), oldest.version + 1 if old is None and oldest is not None else 0)
+        lowest_version = 0
+        if old is None and oldest is not None:
+            lowest_version = oldest.version + 1
+        return max(next_version(old, unix_s), lowest_version)
 
     def evict_tombstone(self, entry: E) -> str:
         """If the map is full, evict the oldest tombstone, provided that it is older than `entry`.

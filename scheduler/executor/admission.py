@@ -80,7 +80,7 @@ class Admission(NodePart):
             return self._reporter.disabled_reason, 0, 0
         affinity = affinity_constraints(request.spec, request.job)
         constraints = (*requirements(request.spec), *affinity)
-        constraint = first_unmet(constraints, self._labels(bool(affinity)))
+        constraint = first_unmet(constraints, self._labels(running_tags=bool(affinity)))
         if constraint is not None:
             return describe_missing(constraint), 0, 0
         reserved = self._job_policy.refusal(request.spec, self._me, fx.now)
@@ -108,9 +108,10 @@ class Admission(NodePart):
         name = request.spec.files.root_volume
         if not name:
             return ""
-        others = (allocation.allocation for allocation in self._allocations.values() if allocation.live)
-        if any((allocation.owner, allocation.spec.files.root_volume) == (request.owner, name) for allocation in others):
-            return name
+        for local in self._allocations.values():
+            other = local.allocation
+            if local.live and other.owner == request.owner and other.spec.files.root_volume == name:
+                return name
         return ""
 
     def _labels(self, running_tags: bool) -> dict[str, str]:
@@ -122,8 +123,16 @@ class Admission(NodePart):
 
     def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
         """Return a refusal if the task would use capacity that the queue leader reserved for a higher-ranked job."""
-        need = request.spec.request
-        run_s = occupancy_s(request.spec, self._config)
-        leader_position = (request.epoch, request.directive_id)
-        hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)
-        return (f"held {for_job(hold.job)}", 0, 0) if hold is not None else None
+        hold = self._holds.blocking_hold(
+            now=fx.now,
+            requester=home,
+            job=request.job,
+            rank=request.rank,
+            leader_position=(request.epoch, request.directive_id),
+            estimate_s=occupancy_s(request.spec, self._config),
+            need=request.spec.request,
+            free=free,
+        )
+        if hold is None:
+            return None
+        return f"held {for_job(hold.job)}", 0, 0

@@ -69,3 +69,19 @@ class LocalAllocation:
             self.allocation, self.result, self.unhealthy, self.frozen_for, self.freeze_totals, self.eviction_reason
         )
         self.rows.put(fx, record)
+
+
+def matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
+    """Return whether an allocation belongs to the job in a home node's request.
+
+    The job ID is not enough, because two ledgers may have issued the same ID. Limits are not compared, because they may
+    have been updated.
+    """
+    if allocation.home != home or allocation.owner != request.owner:
+        return False
+    spec = allocation.spec
+    requested = request.spec
+    if (spec.name, spec.argv, spec.image_digest) != (requested.name, requested.argv, requested.image_digest):
+        return False
+    timeline_unknown = not allocation.timeline or not request.timeline
+    return timeline_unknown or allocation.timeline == request.timeline

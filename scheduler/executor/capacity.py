@@ -75,7 +75,9 @@ class NodeCapacity:
             return Resources()
         lent = Resources(sum(self._reserved[key].amount.cpu_milli for key in frozen))
         committed = self._committed - self.overcommit.freed_by(sum(released, lent), self._committed)
-        return self.permitted - (committed + WHOLE if self.containers > len(released) else committed)
+        if self.containers > len(released):
+            committed += WHOLE
+        return self.permitted - committed
 
     def reserve(self, key: Hashable, claim: Claim, end_s: float, peak_bytes: int = 0) -> None:
         """Reserve capacity for a live allocation. `end_s` is its expected end time, or infinity if unknown."""

@@ -32,7 +32,9 @@ from scheduler.model.resources import format_amount
 from scheduler.model.task import AllocationId
 from scheduler.overcommit.relief import choose_victim
 
-FREEZE_AFTER, EVICT_AFTER, RECOVER_AFTER = 4, 20, 2
+FREEZE_AFTER = 4
+EVICT_AFTER = 20
+RECOVER_AFTER = 2
 """Consecutive overloaded samples before a task is frozen or evicted, and consecutive normal samples that end a
 shortage.
 """

@@ -17,7 +17,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, Rows
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.events import Drain, SetAccepting
-from scheduler.model.formatting import abbreviate_list
+from scheduler.model.formatting import abbreviate_list, pluralize
 from scheduler.model.job import JobKind
 from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
@@ -120,10 +120,10 @@ class DrainState(NodePart):
         """Describe the tasks that block the drain because their home nodes are unreachable, or return ""."""
         if not self._reporter.draining:
             return ""
-        live_ids = (id_ for id_, local in self._allocations.items() if local.live)
-        homes = Counter(
-            home for id_ in live_ids if self._evictions.is_pending(home := self._allocations[id_].allocation.home, id_)
-        )
+        homes = Counter[str]()
+        for id_, local in self._allocations.items():
+            if local.live and self._evictions.is_pending(local.allocation.home, id_):
+                homes[local.allocation.home] += 1
         unreachable = {home: count for home, count in homes.items() if not self._view.alive(home)}
         if not unreachable:
             return ""
@@ -132,7 +132,7 @@ class DrainState(NodePart):
         home_list = abbreviate_list(names, HOMES_LISTED_MAX)
         subject = "their home nodes are" if len(names) > 1 else "their home node is"
         cause = f"{'its home node is' if count == 1 else subject} unreachable"
-        return f"{count} task{'s' * (count != 1)} cannot be moved: {cause}: {home_list}"
+        return f"{count} {pluralize('task', count)} cannot be moved: {cause}: {home_list}"
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)

@@ -20,6 +20,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import Rows
 from scheduler.executor.admission import Admission, Refusal
 from scheduler.executor.allocation import LocalAllocation, allocation_for
+from scheduler.executor.allocation import matches_request as _matches_request
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
@@ -257,17 +258,9 @@ class Executor(Component):
         if admitted:
             fx.send(home, (Reserved if request.reserve_s else Admitted)(request.job, tuple(admitted)))
         for (cause, need, free), tasks in refused.items():
-            fx.send(
-                home,
-                Refused(
-                    job=request.job,
-                    tasks=tuple(tasks),
-                    cause=str(cause),
-                    need=need,
-                    free=free,
-                    code=warning_code(cause),
-                ),
-            )
+            code = warning_code(cause)
+            refusal_message = Refused(request.job, tuple(tasks), cause=str(cause), need=need, free=free, code=code)
+            fx.send(home, refusal_message)
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
@@ -726,21 +719,3 @@ class Executor(Component):
             local = self._allocations.get(id_)
             if local is not None and local.result is not None:
                 fx.send(home, Ended(id_, local.result))
-
-
-def _matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
-    """Return whether an allocation belongs to the job in a home node's request.
-
-    The job ID is not enough, because two ledgers may have issued the same ID. Limits are not compared, because they may
-    have been updated.
-    """
-    spec = allocation.spec
-    requested = request.spec
-    same = (allocation.owner, spec.name, spec.argv, spec.image_digest) == (
-        request.owner,
-        requested.name,
-        requested.argv,
-        requested.image_digest,
-    )
-    timeline_unknown = not allocation.timeline or not request.timeline
-    return allocation.home == home and same and (timeline_unknown or allocation.timeline == request.timeline)

@@ -185,17 +185,17 @@ class PreemptionFreezer(NodePart):
 
         The task that has spent the least time frozen is chosen. Ties go to the highest value in `demand`.
         """
-        candidates = [local for id_ in demand if (local := self._allocations[id_]).running and self.can_freeze(local)]
+        allocations = (self._allocations[id_] for id_ in demand)
+        candidates = [local for local in allocations if local.running and self.can_freeze(local)]
         tier = self._job_policy.tier
         lowest = min((tier(local.allocation.spec) for local in candidates), default=0)
-        victim = max(
-            (local for local in candidates if tier(local.allocation.spec) == lowest),
-            key=lambda local: (
-                -local.freeze_totals.sum_s if local.freeze_totals is not None else 0.0,
-                demand[local.allocation.id],
-            ),
-            default=None,
-        )
+
+        def suitability(local: LocalAllocation) -> tuple[float, float]:
+            frozen_s = local.freeze_totals.sum_s if local.freeze_totals is not None else 0.0
+            return -frozen_s, demand[local.allocation.id]
+
+        in_lowest_tier = (local for local in candidates if tier(local.allocation.spec) == lowest)
+        victim = max(in_lowest_tier, key=suitability, default=None)
         if victim is None:
             return False
         victim.frozen_for = FrozenFor(NODE_PRESSURE, self._job_policy.wall.unix_s(fx.now))

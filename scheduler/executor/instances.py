@@ -236,13 +236,13 @@ def _instance(local: LocalAllocation) -> Instance | None:
             protocol=port.protocol.value,
             port=port.host_port,
             address=address,
-            target_port=at,
+            target_port=target_port,
             container_port=port.port,
             local=port.local or (port.loopback and behind_nat),
             loopback=port.loopback,
         )
         for port in member.publish
-        for address, at in local.endpoint.routes_to(port.protocol, port.port)
+        for address, target_port in local.endpoint.routes_to(port.protocol, port.port)
     )
     condition = local.condition
     report_only = local.running and not (

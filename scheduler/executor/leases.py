@@ -46,7 +46,10 @@ class LeaseHolder(Component):
             allocation = self._allocations.get(id_)
             if allocation is None or allocation.home != home or until_s <= max(fx.now, self._until.get(id_, 0.0)):
                 continue
-            fx.act(RenewLease(id_, until_s) if id_ in self._until else StartContainer(allocation, until_s))
+            if id_ in self._until:
+                fx.act(RenewLease(id_, until_s))
+            else:
+                fx.act(StartContainer(allocation, until_s))
             self._until[id_] = until_s
 
     def on_timer(self, fx: Effects) -> list[AllocationId]:

@@ -47,14 +47,17 @@ from scheduler.model.site import is_site_job
 from scheduler.model.task import AllocationId, Result
 from scheduler.overcommit.relief import choose_victim
 
-LOW_FREE, CRITICAL_FREE = 0.1, 0.03
+LOW_FREE = 0.1
+CRITICAL_FREE = 0.03
 """Thresholds for free memory, as fractions of allocatable memory.
 
 Below the first, no task may grow beyond its request. Below the second, a task is stopped.
 """
-LOW_STALL, CRITICAL_STALL = 0.2, 0.5
+LOW_STALL = 0.2
+CRITICAL_STALL = 0.5
 """Fractions of time in which all tasks were stalled on memory. They count as low and critical memory, respectively."""
-CAP_TOLERANCE, HEADROOM_TOLERANCE = 16, 4
+CAP_TOLERANCE = 16
+HEADROOM_TOLERANCE = 4
 """Divisors for the smallest cap change that is applied.
 
 Under pressure the first divides the cap. Otherwise the second divides the task's headroom.
@@ -96,13 +99,11 @@ class MemoryGuard(NodePart):
 
         This is false when no remaining task could take others' memory, because memory is then no longer monitored.
         """
-        return self._is_low and (
-            self._is_overcommitted
-            or any(
-                allocation.running and _is_burstable(allocation.allocation.spec)
-                for allocation in self._allocations.values()
-            )
-        )
+        if not self._is_low:
+            return False
+        if self._is_overcommitted:
+            return True
+        return any(local.running and _is_burstable(local.allocation.spec) for local in self._allocations.values())
 
     def guarded(self) -> list[AllocationId]:
         """Return the tasks whose memory use must be monitored.
@@ -306,7 +307,9 @@ class MemoryGuard(NodePart):
             for local, size in live
         )
         all_within_request = victim is None or victim.excess_bytes <= 0
-        if (all_within_request and (not self._is_overcommitted or self._freeze(fx, used))) or victim is None:
+        if all_within_request and (not self._is_overcommitted or self._freeze(fx, used)):
+            return
+        if victim is None:
             return
         assert isinstance(victim.key, AllocationId)
         local = self._allocations[victim.key]

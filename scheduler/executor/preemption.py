@@ -81,7 +81,9 @@ class NodePreemption(NodePart):
     def exit_within_s(self, local: LocalAllocation) -> float:
         """Return the longest time from a task's preemption to SIGKILL."""
         spec = local.allocation.spec
-        return self.grace_s(local) + (notice_s(self._settings, spec) if spec.is_batch_script else 0.0)
+        if spec.is_batch_script:
+            return self.grace_s(local) + notice_s(self._settings, spec)
+        return self.grace_s(local)
 
     @property
     def _freezes(self) -> bool:

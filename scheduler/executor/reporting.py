@@ -127,13 +127,16 @@ class NodeReporter(Component):
         overcommit = self._capacity.overcommit
         cpu_permille, memory_permille = overcommit.permille(measured.allocatable, self._capacity.committed)
         headroom = self._capacity.headroom
+        allocatable = measured.allocatable
+        if self.measured is not None:
+            allocatable += WHOLE
         report = Report(
             node=self._me,
             number=self._number,
             boot_epoch=self.boot_epoch,
             sequence=self._sequence,
             capacity=Resources(measured.capacity.cpu_milli, measured.capacity.memory_bytes),
-            allocatable=measured.allocatable + WHOLE if self.measured is not None else measured.allocatable,
+            allocatable=allocatable,
             committed=_without_zeros(self._capacity.committed),
             used=measured.used,
             cpu_ratio_permille=cpu_permille,

@@ -28,9 +28,11 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
     """Return the (index, digest) of the artifacts from which each of these tasks resumes, if the job requests that."""
+    if not job.spec.files.resume:
+        return ()
     latest = {
         index: attempt.result.artifacts
-        for index in (indices if job.spec.files.resume else ())
+        for index in indices
         for attempt in job.task(index).previous
         if attempt.result is not None and attempt.result.artifacts
     }

@@ -62,6 +62,8 @@ class Attempts(Component):
         self._by_node: dict[str, dict[AllocationId, None]] = {}
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
+        self._gang_cores_inputs: tuple[object, ...] = ()
+        self._cached_gang_cores: tuple[int, ...] = ()
         self._admit_requests = self._retransmitter(
             "admit_requests", self._send_admit_requests, QUICK_RETRY_S, follows_load=True
         )
@@ -101,7 +103,10 @@ class Attempts(Component):
         """Send an attempt's admission request with the given options, for example to start a reserved gang member."""
         if options != DEFAULT_OPTIONS:
             self._options[id_] = options
-        (self._gang_admit_requests if options.reserve_s or options.gang_nodes else self._admit_requests).send(node, id_)
+        if options.reserve_s or options.gang_nodes:
+            self._gang_admit_requests.send(node, id_)
+        else:
+            self._admit_requests.send(node, id_)
         self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
 
     def rebind(self, fx: Effects, id_: AllocationId, node: str) -> None:
@@ -127,11 +132,11 @@ class Attempts(Component):
         epoch, directive_id, rank, reserve_s, gang_nodes, expects_headroom = options
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job)
-        retried = ((index, job.task(index).previous) for index, attempt in tasks if attempt > 1)
-        restarts = tuple(
-            (index, count_restarts([old.attempt for old in previous if not old.unconfirmed]))
-            for index, previous in retried
-        )
+        restarts = []
+        for index, attempt in tasks:
+            if attempt > 1:
+                confirmed = [old.attempt for old in job.task(index).previous if not old.unconfirmed]
+                restarts.append((index, count_restarts(confirmed)))
         spec = task_spec(job.spec, tasks[0][0]) if tasks else job.spec
         if tasks:
             spec = with_short_array(spec, (index for index, _ in tasks))
@@ -149,7 +154,7 @@ class Attempts(Component):
             reserve_s=reserve_s,
             gang_nodes=gang_nodes,
             timeline=self._job_ids.timeline_of(job.id),
-            restarts=restarts,
+            restarts=tuple(restarts),
             checkpoints=checkpoints_of(job, [index for index, _ in tasks]),
             awaits_gang=self.uses_barrier(job),
             memory_peaks=self._memory_peaks(job, tasks),
@@ -158,9 +163,18 @@ class Attempts(Component):
         )
 
     def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
+        """Return the cores on each node of a batch script's gang, or () if they are equal or unknown."""
         can_differ = spec.gang is not None and (spec.gang.components or spec.queueing.exclusive)
         if spec.script is None or not can_differ:
             return ()
+        # Every node's request has the same list. Counting it for each one would take quadratic time.
+        inputs = (spec, nodes, self._view.version, self._view.capacity_version)
+        if inputs != self._gang_cores_inputs:
+            self._cached_gang_cores = self._count_gang_cores(spec, nodes)
+            self._gang_cores_inputs = inputs
+        return self._cached_gang_cores
+
+    def _count_gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
         has_all_cores = spec.queueing.exclusive and whole_node(spec) != "memory"
         requests = [request for count, request in component_requests(spec) for _ in range(count)]
         cores = []

@@ -117,7 +117,8 @@ def combine(states: Iterable[DependencyState], alternatives: bool) -> Dependency
 def format_dependency(dependency: Dependency) -> str:
     """Format a dependency in command-line syntax, such as `afterok:1001`."""
     target = dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}"
-    return f"{dependency.kind.value}:{target}" + (f"+{dependency.delay_s:g}s" if dependency.delay_s else "")
+    delay = f"+{dependency.delay_s:g}s" if dependency.delay_s else ""
+    return f"{dependency.kind.value}:{target}{delay}"
 
 
 def rerun_hint(job_id: int) -> str:

@@ -74,9 +74,10 @@ class Eligibility(Component):
         for dependency in after:
             named = self._jobs.find(*dependency.target)
             if self._view.home_of(dependency.job) == self._me and (named is None or named[0].record.owner != owner):
+                target = dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}"
                 raise InvalidSpec(
                     "queueing.after.job",
-                    dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}",
+                    target,
                     "You have no job with this ID, or it is no longer in the job history.",
                 )
 

@@ -21,6 +21,7 @@ from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
 from scheduler.model.evictions import describe_evictions
+from scheduler.model.formatting import pluralize
 from scheduler.model.job import PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.reasons import for_job
@@ -148,10 +149,13 @@ def explain(
             components = _describe_components(job, view, reserved, when_idle=False)
             of_nodes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
             causes = _home_fault(view) or [*quota_reasons, *unfit, *of_nodes, *queue_text]
-        summary = f"{pending} task{'s' * (pending != 1)} waiting: {'; '.join(causes)}"
+        summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
     else:
         summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
     queued = pending > 0 and job.placeable > 0 and not job.pending_reasons
+    start_in_s = None
+    if queued and job.queue_status.start_s < inf:
+        start_in_s = max(0.0, job.queue_status.start_s - now)
     return Explanation(
         job=job.id,
         state=job.state,
@@ -170,7 +174,7 @@ def explain(
         waiting=waiting,
         placed=placed,
         making_room=job.queue_status.preempting_nodes if queued else 0,
-        start_in_s=max(0.0, job.queue_status.start_s - now) if queued and job.queue_status.start_s < inf else None,
+        start_in_s=start_in_s,
         disabled=diagnosis.disabled(),
         unfit=tuple(unfit),
         last_failure=last_failure(job),
@@ -184,10 +188,10 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
     """Describe the quotas that the job alone exceeds, or else the quota that other jobs have exhausted."""
     quota = job.queue_status.quota
     total = job.exclusive_demand.total
-    if settings is not None and (
-        exceeded := list(describe_exceeded_quotas(settings, job.record.owner, job.spec, total))
-    ):
-        return exceeded
+    if settings is not None:
+        exceeded = list(describe_exceeded_quotas(settings, job.record.owner, job.spec, total))
+        if exceeded:
+            return exceeded
     if not quota:
         return []
     if job.queue_status.quota_dimension == UNKNOWN_USAGE:
@@ -214,18 +218,12 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.finished or job.placeable or not job.waiting:
         return ()
     if job.held_waiting == job.waiting:
-        return (
-            PendingReason(
-                "hold", f"the tasks are held individually (run `fofoca job release {job.id}` to release them)"
-            ),
-        )
+        text = f"the tasks are held individually (run `fofoca job release {job.id}` to release them)"
+        return (PendingReason("hold", text),)
     throttle = job.spec.array.throttle if job.spec.array else 0
     if throttle and job.slots >= throttle:
-        return (
-            PendingReason(
-                "throttle", f"the array is limited to {throttle} running task{'s' * (throttle > 1)} at a time"
-            ),
-        )
+        noun = "tasks" if throttle > 1 else "task"
+        return (PendingReason("throttle", f"the array is limited to {throttle} running {noun} at a time"),)
     if job.ranges:
         nodes = ", ".join(sorted({bound.node for bound in job.ranges.values()}))
         return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
@@ -233,11 +231,8 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
         text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
         return (PendingReason("dependency", text + rerun_hint(_corresponding(job)), WarningCode.NEVER_MET),)
     if job.waits_per_task:
-        return (
-            PendingReason(
-                "dependency", f"each task is waiting for the task with the same index of job {_corresponding(job)}"
-            ),
-        )
+        text = f"each task is waiting for the task with the same index of job {_corresponding(job)}"
+        return (PendingReason("dependency", text),)
     return (PendingReason("pause", "backing off before the next attempt"),)
 
 
@@ -282,11 +277,14 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
         members_in(required), nodes, lambda size, node: fits(size, node.largest if when_idle else node.free)
     ):
         return ""
-    sizes = (
-        f"{_format_node_count(count)} with "
-        + ", ".join(format_amount(name, n) + f" {name}" * (name != "cpu") for name, n in request.items() if n)
-        for count, request in component_requests(job.spec)
-    )
+    sizes = []
+    for count, request in component_requests(job.spec):
+        amounts = []
+        for name, amount in request.items():
+            if amount:
+                suffix = "" if name == "cpu" else f" {name}"
+                amounts.append(format_amount(name, amount) + suffix)
+        sizes.append(f"{_format_node_count(count)} with {', '.join(amounts)}")
     lack = "the cluster has too few such nodes" if when_idle else "too few such nodes are free"
     return f"the components need {' and '.join(sizes)}, but {lack}"
 
@@ -361,7 +359,8 @@ def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Calla
     nodes = sorted({task.node for task in live})
     if not nodes:
         return "all tasks have finished"
-    unavailable = [f"{node} {reason}" for node in nodes if (reason := describe_unavailable(node))]
+    reasons = {node: describe_unavailable(node) for node in nodes}
+    unavailable = [f"{node} {reason}" for node, reason in reasons.items() if reason]
     requested = sorted({task.node for task in live if phase_of(task) is Phase.REQUESTED})
     silent = [
         f"{node} has not responded yet{_fault_suffix(view, node)}"
@@ -374,8 +373,8 @@ def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Calla
 def _home_fault(view: ClusterView) -> list[str]:
     """Return a reason if clock skew prevents this home from contacting other nodes."""
     me = view.get(view.me)
-    off = me is not None and me.report is not None and me.report.clock_off_s
-    if not off:
+    clock_is_skewed = me is not None and me.report is not None and me.report.clock_off_s
+    if not clock_is_skewed:
         return []
     return [f"its home node, {view.me}, cannot contact other nodes{_fault_suffix(view, view.me)}"]
 
@@ -417,9 +416,10 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
         causes.append(f"the job needs {_describe_needed_nodes(job)} at once, but a named node cannot run its tasks")
     elif job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
         needed = f"the job needs {_describe_needed_nodes(job)} at once"
-        able = diagnosis.able
-        now = f"but only {diagnosis.fitting} can fit its tasks now"
-        causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
+        if diagnosis.able < job.spec.gang.nodes:
+            causes.append(f"{needed}, but only {diagnosis.able} could run its tasks")
+        else:
+            causes.append(f"{needed}, but only {diagnosis.fitting} can fit its tasks now")
     if job.queue_status.preempting_nodes:
         causes.append(describe_preemption(job.queue_status.preempting_nodes))
     if internal := self_imposed_reasons(job):
@@ -464,7 +464,7 @@ def describe_preemption(count: int) -> str:
 
 
 def _format_node_count(count: int) -> str:
-    return f"{count} node{'s' * (count != 1)}"
+    return f"{count} {pluralize('node', count)}"
 
 
 def _describe_leader(view: ClusterView) -> str:
@@ -496,4 +496,4 @@ def describe_freezes(totals: FreezeTotals | None) -> str:
     """Describe the number and total duration of a task's freezes, or return "" if there were none."""
     if totals is None:
         return ""
-    return f"suspended {totals.times} time{'s' * (totals.times != 1)}, for {totals.sum_s:.0f} s in total"
+    return f"suspended {totals.times} {pluralize('time', totals.times)}, for {totals.sum_s:.0f} s in total"

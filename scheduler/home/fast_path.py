@@ -83,7 +83,9 @@ class FastPath(HomeComponent):
         for node, slots in placements.items():
             reason = f"placed on {node} by its home node{explanation}"
             options = self._attempts.direct_options((node,), job.spec.request * slots)
-            self._ranges.fill(fx, job, node, min(slots, job.placeable), all_slots, reason, options)
+            self._ranges.fill(
+                fx, job, node, slots=min(slots, job.placeable), all_slots=all_slots, reason=reason, options=options
+            )
             all_slots -= slots
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:

@@ -324,7 +324,7 @@ class Gangs(HomeComponent):
         """Return whether nodes in rank order satisfy a gang's topology rule and have capacity for its components."""
         if not (_gang(job).within or _gang(job).including or _gang(job).components):
             return True
-        nodes = [node for name in names if (node := self._view.get(name)) is not None]
+        nodes = [node for node in map(self._view.get, names) if node is not None]
         if _gang(job).components:
             fitting = (fits(task_request(job.spec, rank), node.free) for rank, node in enumerate(nodes))
             return len(nodes) == len(names) and all(fitting)

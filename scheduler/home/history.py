@@ -102,18 +102,14 @@ def _make_row(job: Job, index: int) -> EndedTask:
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN
-    results = [
-        attempt_result
-        for attempt_result in (task.result, *(old.result for old in task.previous))
-        if attempt_result and attempt_result.held_s
-    ]
-    held_s = sum(attempt_result.held_s for attempt_result in results)
-    cpu_milli, memory_bytes = (
-        round(sum(_size(job, index, attempt_result)[at] * attempt_result.held_s for attempt_result in results) / held_s)
-        if held_s
-        else amount
-        for at, amount in enumerate(_size(job, index, result))
-    )
+    all_results = (task.result, *(old.result for old in task.previous))
+    runs = [run for run in all_results if run and run.held_s]
+    held_s = sum(run.held_s for run in runs)
+    cpu_milli, memory_bytes = _size(job, index, result)
+    if held_s:  # Average the sizes of the attempts, weighted by their durations.
+        sizes = [(_size(job, index, run), run.held_s) for run in runs]
+        cpu_milli = round(sum(cpu * run_s for (cpu, _), run_s in sizes) / held_s)
+        memory_bytes = round(sum(memory * run_s for (_, memory), run_s in sizes) / held_s)
     terms = terms_at(record.former_terms, result.started_unix_s)
     payer = terms or spec.queueing
     return EndedTask(

@@ -46,7 +46,7 @@ from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.meters import Meters
 from scheduler.home.node_responses import NodeResponses
-from scheduler.home.notices import notify_job
+from scheduler.home.notices import cancellation_text, notify_job
 from scheduler.home.partition_choice import fit_time_limit, move
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
@@ -81,7 +81,7 @@ from scheduler.model.messages import (
     SingletonResponse,
     WatchedJobStatus,
 )
-from scheduler.model.notice import NoticeKind, format_notice_text
+from scheduler.model.notice import NoticeKind
 from scheduler.model.ranges import Ranges, union_ranges
 from scheduler.model.service import check_no_time_limit
 from scheduler.model.task import AllocationId
@@ -164,8 +164,11 @@ class Home(Component):
             queue_client=self.queue_client,
             ranges=self.ranges,
         )
+        self._register_timers()
+
+    def _register_timers(self) -> None:
         self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
-        self._timers.handle(recalled=lambda _fx: jobs.discard_recalled())
+        self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
         self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
@@ -194,7 +197,7 @@ class Home(Component):
             if job_id in self._jobs:
                 self._jobs[job_id].load_tasks(records)
                 self._task_actions.resume_stops(fx, self._jobs[job_id])
-            if job_id not in self._jobs:
+            else:
                 for index in records:
                     delete_task(fx, job_id, index)
         self.meters.restore(fx, rows)
@@ -299,14 +302,14 @@ class Home(Component):
 
     def _renew_default_times(self, fx: Effects) -> None:
         """Fit the default time limits of waiting jobs to their budgets. Other defaults stay as they were submitted."""
-        earlier = self._budget_timed
+        formerly_budget_timed = self._budget_timed
         self._budget_timed = set()
-        for job in self._jobs.values():
-            if not job.spec.queueing.has_default_time or job.finished or job.slots:
+        for job in self._jobs.with_default_time():
+            if job.slots:
                 continue
             if has_budgets(self._settings) and self._job_policy.budget_behind_default(job.record.owner, job.spec):
                 self._budget_timed.add(job.id)
-            elif job.id not in earlier and not is_too_short(job, job.spec):
+            elif job.id not in formerly_budget_timed and not is_too_short(job, job.spec):
                 continue
             spec = self._job_policy.with_current_default_time(job.record.owner, job.spec)
             if spec.time_limit_s != job.spec.time_limit_s:
@@ -386,12 +389,13 @@ class Home(Component):
         if job.finished:
             return
         canceller = "" if by == job.record.owner else by
-        job.cancel(f"cancelled by {by}" if canceller else reason, self._wall.unix_s(fx.now), chosen, canceller)
+        stored_reason = f"cancelled by {by}" if canceller else reason
+        job.cancel(stored_reason, self._wall.unix_s(fx.now), chosen, canceller)
         if not chosen:
             self.gangs.forget(job)
         put_job(fx, job.record)
         indices = tuple((job.indices[first], job.indices[last]) for first, last in chosen)
-        notify_job(fx, job, NoticeKind.JOB_CANCELLED, _cancellation_text(reason, by), by=by, tasks=indices)
+        notify_job(fx, job, NoticeKind.JOB_CANCELLED, cancellation_text(reason, by), by=by, tasks=indices)
         self._changed[job.id] = None
         fx.job_changed(job.id)
         for index in job.clear_waiting(chosen):
@@ -428,10 +432,9 @@ class Home(Component):
             event = msgspec.structs.replace(event, spec=spec)
         if not event.operator and (event.spec.request, event.spec.gang) != (job.spec.request, job.spec.gang):
             self._job_policy.check_resized(job.record.owner, event.spec)
-        if event.spec.queueing.partition != (former := job.spec.queueing.partition):
-            event = msgspec.structs.replace(
-                event, spec=self._job_policy.change_partition(job.record.owner, event.spec, former)
-            )
+        if event.spec.queueing.partition != job.spec.queueing.partition:
+            spec = self._job_policy.change_partition(job.record.owner, event.spec, job.spec.queueing.partition)
+            event = msgspec.structs.replace(event, spec=spec)
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             if not event.tasks:
                 event = msgspec.structs.replace(event, spec=fit_time_limit(self._job_policy, job, event.spec))
@@ -445,9 +448,8 @@ class Home(Component):
         try:
             revision = self.updates.on_update_job(fx, job, event)
         except JobBusy:
-            if job.spec.array is not None and (
-                job.ranges or not event.tasks
-            ):  # A stream of short tasks would always be starting.
+            # Without a pause, a stream of short tasks would always be starting.
+            if job.spec.array is not None and (job.ranges or not event.tasks):
                 job.paused_until_s = fx.now + UPDATE_PAUSE_S
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
             raise
@@ -461,6 +463,7 @@ class Home(Component):
         self.queue_client.remove(job.id)
         job.queue_status.wanted = -1
         self._on_reviewed(fx, self.eligibility.replace_spec(fx, job, spec))
+        self._jobs.on_spec_replaced(job)
 
     # --- Directives from the leader
 
@@ -472,7 +475,8 @@ class Home(Component):
         slots = self._allowed(fx, job, leader, directive, count)
         options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
         reason = f"placed on {directive.node} by queue leader {leader}{directive.reason}"
-        self.ranges.fill(fx, job, directive.node, slots, slots * self._view.alive_count, reason, options)
+        all_slots = slots * self._view.alive_count
+        self.ranges.fill(fx, job, directive.node, slots=slots, all_slots=all_slots, reason=reason, options=options)
         self.queue_client.directive_done(job)
 
     def on_place_gang(self, fx: Effects, leader: str, directive: PlaceGang) -> None:
@@ -583,13 +587,15 @@ class Home(Component):
             consequence = "will be marked as lost"
         else:
             consequence = "will be rescheduled"
-        return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
+        wait = f" in {max(0.0, due_s - now):.0f} s" if now < inf else ""
+        return f"{status}; its tasks {consequence}{wait}"
 
     def _lease_expiry_s(self, job: Job, node: str) -> float | None:
         """Return the time when the last revoked lease of a job's attempts on `node` expires, or None."""
         records = ((index, job.tasks[index]) for index in job.live)
         ids = (AllocationId(job.id, index, record.attempt) for index, record in records if record.node == node)
-        return max(filter(None, (self._timers.due_s(("lease_expiry", id_)) for id_ in ids)), default=None)
+        expiries_s = (self._timers.due_s(("lease_expiry", id_)) for id_ in ids)
+        return max(filter(None, expiries_s), default=None)
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
         """Retry a task from a failed node, or mark it as lost, now that its lease has expired.
@@ -728,10 +734,3 @@ class Home(Component):
         self.meters.drop(fx, job_id)
         self._retention.drop(fx, job)
         self.intake.forget(fx, job)
-
-
-def _cancellation_text(reason: str, by: str) -> str:
-    """Return the text of a cancellation event, which names the user or else the reason."""
-    if by:
-        return f"cancelled by {by}"
-    return format_notice_text("cancelled", reason.removeprefix("cancelled"))

@@ -145,19 +145,19 @@ class Intake(Component):
 
     def on_submit_job(self, fx: Effects, event: SubmitJob) -> int:
         """Accept a job, place the tasks that fit now, and return the job ID. If this raises, nothing has changed."""
-        validate_submission = self.check(event)
-        if isinstance(validate_submission, int):
-            return validate_submission
-        return self._accept(fx, event, validate_submission)
+        spec_or_id = self.check(event)
+        if isinstance(spec_or_id, int):
+            return spec_or_id
+        return self._accept(fx, event, spec_or_id)
 
     def check(self, event: SubmitJob) -> JobSpec | int:
         """Run all checks of `on_submit_job` without changing anything.
 
         Returns the spec as it would be queued, or the job's id if the submission is a repetition.
         """
-        known = self.idempotency_keys.find(event)
-        if known is not None:
-            return known
+        earlier_id = self.idempotency_keys.find(event)
+        if earlier_id is not None:
+            return earlier_id
         spec = self.validate_submission(event)
         if not event.is_replacement:
             self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
@@ -178,32 +178,32 @@ class Intake(Component):
 
     def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:
         """Run all checks of `on_submit_jobs` without changing anything, and return what `check` would for each job."""
-        known = [self.idempotency_keys.find(event) for event in events]
+        earlier_ids = [self.idempotency_keys.find(event) for event in events]
         owner = events[0].owner if events else ""
-        incoming = known.count(None)
+        incoming = earlier_ids.count(None)
         size = 0
         if incoming:
             self._job_policy.check_count(owner, self.backlog.count(owner), incoming)
             self.backlog.check(owner, incoming, 0)
-        taken: list[JobSpec | int] = []
-        for position, (event, id_) in enumerate(zip(events, known, strict=True)):
+        specs_or_ids: list[JobSpec | int] = []
+        for position, (event, id_) in enumerate(zip(events, earlier_ids, strict=True)):
             try:
                 if event.needs:  # The IDs are not assigned yet, so validate with placeholders.
-                    validate(
-                        with_needs(
-                            event.spec, [(dependency + 1, events[dependency].spec) for dependency in event.needs]
-                        )
-                    )
-                taken.append(self.validate_submission(event) if id_ is None else id_)
-                size += self._size if id_ is None else 0
+                    placeholders = [(dependency + 1, events[dependency].spec) for dependency in event.needs]
+                    validate(with_needs(event.spec, placeholders))
+                if id_ is None:
+                    specs_or_ids.append(self.validate_submission(event))
+                    size += self._size
+                else:
+                    specs_or_ids.append(id_)
             except InvalidSpec as error:
                 raise InvalidSpec(
                     f"[{position}].{error.field}", error.value, error.expected, code=error.error_code
                 ) from None
         if incoming:
             self.backlog.check(owner, incoming, size)
-            self._quotas.check_submissions(owner, (spec for spec in taken if isinstance(spec, JobSpec)))
-        return taken
+            self._quotas.check_submissions(owner, (spec for spec in specs_or_ids if isinstance(spec, JobSpec)))
+        return specs_or_ids
 
     def validate_submission(self, event: SubmitJob) -> JobSpec:
         """Validate a submission and return the spec as it will be queued. Raises InvalidSpec or Overloaded."""
@@ -235,12 +235,12 @@ class Intake(Component):
             job_id, event.owner, spec, event.unix_s, key=event.key, held=held, rerun_of=event.rerun_of or msgspec.UNSET
         )
         job = Job(record, fx.now)
-        fast = self._fast_path.is_open(fx.now)
+        may_place_directly = self._fast_path.is_open(fx.now)
         self._register(job, put_job(fx, record))
         notify_submitted(fx, job)
         self._eligibility.enter(fx, job)
         self._changed[job.id] = None
-        if fast:
+        if may_place_directly:
             self._fast_path.place(fx, job)
             # Queue an unplaced job immediately, so that the next job of the same bulk submission cannot overtake it.
             self._queue_client.update(job)

@@ -127,11 +127,12 @@ class JobIds:
     def begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
         """Start and store a new timeline (span of job IDs), above all IDs that this home may have issued before."""
         last = self._sequence
-        earlier = [
-            timeline if timeline.last else msgspec.structs.replace(timeline, last=last)
-            for timeline in self.timelines or (Timeline("", number=self._last_number),)
-            if timeline.last or timeline.first <= last  # Drop timelines that issued no ID.
-        ]
+        earlier = []
+        for timeline in self.timelines or (Timeline("", number=self._last_number),):
+            if timeline.last:
+                earlier.append(timeline)
+            elif timeline.first <= last:  # A timeline that issued no ID is dropped.
+                earlier.append(msgspec.structs.replace(timeline, last=last))
         if event.first > 1:
             self._sequence = max(event.first - 1, last if self._last_number == self._number else 0)
             self.timelines = (Timeline(event.id, self._sequence + 1, number=self._number), *earlier)[:TIMELINES_MAX]

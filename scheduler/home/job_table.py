@@ -35,6 +35,8 @@ class JobTable(dict[int, Job]):
         """The archived jobs that dependencies or inputs refer to. Only `find` and `reruns_of` return them."""
         self._searched: set[int] = set()
         self._ordered: list[Job] | None = None
+        self._default_timed: dict[int, Job] | None = None
+        """A superset of `with_default_time` in the table's order, or None if it must be rebuilt."""
         self.on_removed: Callable[[int], None] = lambda _job_id: None
 
     def add(self, job: Job) -> None:
@@ -48,13 +50,18 @@ class JobTable(dict[int, Job]):
             insort(self._reruns.setdefault(job.record.first_run, []), job.id)
         if _has_elements(job):
             insort(self._arrays[home_number(job.id)], job.id)
+        if self._default_timed is not None and _may_have_default_time(job):
+            self._default_timed[job.id] = job
         self[job.id] = self.by_owner.setdefault(job.record.owner, {})[job.id] = job
 
     def remove(self, job_id: int) -> Job:
         job = self.pop(job_id)
         self._ordered = None
         self.on_removed(job_id)
-        del (owned := self.by_owner[job.record.owner])[job_id]
+        if self._default_timed is not None:
+            self._default_timed.pop(job_id, None)
+        owned = self.by_owner[job.record.owner]
+        del owned[job_id]
         if not owned:
             del self.by_owner[job.record.owner]
         if _has_elements(job):
@@ -75,6 +82,19 @@ class JobTable(dict[int, Job]):
         if self._ordered is None:
             self._ordered = sorted(self.values(), key=list_position)
         return self._ordered.copy()
+
+    def with_default_time(self) -> list[Job]:
+        """Return the unfinished jobs whose time limit is a default that can still change, in the table's order."""
+        candidates = self if self._default_timed is None else self._default_timed
+        self._default_timed = {
+            job.id: job for job in candidates.values() if _may_have_default_time(job) and not job.finished
+        }
+        return [job for job in self._default_timed.values() if job.spec.queueing.has_default_time]
+
+    def on_spec_replaced(self, job: Job) -> None:
+        """Keep `with_default_time` complete after an update of a job."""
+        if self._default_timed is not None and job.id not in self._default_timed and _may_have_default_time(job):
+            self._default_timed = None  # Appending the job would break the order.
 
     def continuations_of(self, job_id: int) -> Iterable[Job]:
         """Return the reruns in the table that have a job's ID in Slurm's variables."""
@@ -153,6 +173,11 @@ class JobTable(dict[int, Job]):
         for job in jobs:
             if job.id not in self:
                 self.add(job)
+
+
+def _may_have_default_time(job: Job) -> bool:
+    # A move to another of the job's partitions can give it a default without an update.
+    return job.spec.queueing.has_default_time or bool(job.spec.queueing.partitions)
 
 
 def _has_elements(job: Job) -> bool:

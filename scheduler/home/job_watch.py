@@ -303,7 +303,7 @@ class JobWatches(Component):
     def _on_watchers_expired(self, _fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
         if job is None:
-            runs = ()
+            runs: tuple[Job, ...] = ()
         else:
             runs = (job, *self._jobs.reruns_of(job), *self._jobs.continuations_of(job_id))
         if all(map(has_exited, runs)):

@@ -445,9 +445,8 @@ class Job:
         if tasks and not chosen:
             first = self.indices[0]
             last = self.indices[-1]
-            raise UnknownJob(
-                f"Job {self.id} has no such task. Valid task indices: {first}{f' to {last}' * (last > first)}."
-            )
+            valid = f"{first} to {last}" if last > first else str(first)
+            raise UnknownJob(f"Job {self.id} has no such task. Valid task indices: {valid}.")
         return chosen
 
     def is_among(self, index: int, chosen: Ranges) -> bool:
@@ -600,9 +599,10 @@ class Job:
         """Return the number of tasks in each state, including unattempted tasks."""
         counts = dict.fromkeys(State, 0)
         for phase, count in self._counts.items():
-            counts[
-                State.PENDING if phase in (Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED) else State(phase.value)
-            ] += count
+            if phase in (Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED):
+                counts[State.PENDING] += count
+            else:
+                counts[State(phase.value)] += count
         counts[State.CANCELLED if self.record.cancelled else State.PENDING] += self.untouched
         counts[State.CANCELLED] += self._cancelled_untried
         return counts

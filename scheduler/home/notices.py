@@ -131,3 +131,10 @@ def _task_notice(
 
 def _service_of(job: Job) -> str:
     return job.spec.service.name if job.spec.service is not None else ""
+
+
+def cancellation_text(reason: str, by: str) -> str:
+    """Return the text of a cancellation event, which names the user or else the reason."""
+    if by:
+        return f"cancelled by {by}"
+    return format_notice_text("cancelled", reason.removeprefix("cancelled"))

@@ -237,14 +237,14 @@ class QuotaReporter(Component):
             is_inherited = bool(heir) and name.startswith("account/")
             if value is None or not value.minutes_max or (is_lost and is_of_account(name) and not is_inherited):
                 continue
-            if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
+            counted_since_s = value.usage_reset_unix_s if name.startswith("qos/") else reset_s
+            if key.start_unix_s >= counted_since_s:
                 weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
                 spent = {
                     dimension + MINUTES: round(weight * amount) for dimension, amount in used.budget_amounts().items()
                 }
-                draws.append(
-                    (name, as_resources({dimension: spent[dimension] for dimension in spent if dimension in limits}))
-                )
+                limited = {dimension: spent[dimension] for dimension in spent if dimension in limits}
+                draws.append((name, as_resources(limited)))
         return tuple(draws)
 
     # --- Reports to the leader

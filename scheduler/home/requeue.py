@@ -43,8 +43,10 @@ class Requeues(HomeComponent):
         if not indices:
             if job.finished:
                 state = "finished"
+            elif event.tasks:
+                state = "no running tasks among those selected"
             else:
-                state = "no running tasks" + " among those selected" * bool(event.tasks)
+                state = "no running tasks"
             hint = " To run it again, submit a new job." if job.finished else ""
             if job.finished and job.spec.array is not None:
                 hint = " To run tasks again, submit a new job with their indexes in --array."
@@ -94,10 +96,10 @@ class Requeues(HomeComponent):
             job = self._jobs.get(id_.job)
             if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
-            elif not self._replace_job(fx, job.id) and not self._handovers.begin(
-                fx, job, id_.index, evict.within_s, reason := f"node {node} is draining"
-            ):
-                self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
+            elif not self._replace_job(fx, job.id):
+                reason = f"node {node} is draining"
+                if not self._handovers.begin(fx, job, id_.index, evict.within_s, reason):
+                    self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
 
     def move_service(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
         """Move a service's task to another node, without downtime if possible. Return False if no node has capacity."""

@@ -71,7 +71,11 @@ def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float
     runs = [run for run in jobs.continuations_of(job.id) if index is None or index in run.indices]
     if not runs or not progress.ended:
         return progress
-    if not all(has_exited(run) if index is None else progress_of_task(run, index, now).ended for run in runs):
+    if index is None:
+        have_finished = all(has_exited(run) for run in runs)
+    else:
+        have_finished = all(progress_of_task(run, index, now).ended for run in runs)
+    if not have_finished:
         return JobProgress(begun_s=progress.begun_s, is_rerunning=True)
     unsuccessful = unsuccessful_continuations(jobs, job)
     if index in unsuccessful or (index is None and unsuccessful):

@@ -137,7 +137,8 @@ class RestartPolicy(HomeComponent):
         else:
             self._apply_rules(fx, job, index, result)
 
-    def _apply_rules(self, fx: Effects, job: Job, index: int, result: Result) -> None:
+    def _record_outcome(self, fx: Effects, job: Job, index: int, result: Result) -> AttemptOutcome:
+        """Count a result as evidence about its node, and return the attempt's outcome in view of that evidence."""
         record = job.tasks[index]
         outcome = classify_exit(record, job.spec.on_lost, result)
         if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.NEVER_RAN):
@@ -147,11 +148,16 @@ class RestartPolicy(HomeComponent):
             elif result.not_started and job.streaks is not None:
                 # No healthy node is better than another, so the job's other tasks need not wait.
                 job.unfit = {name: node for name, node in job.unfit.items() if node.has_fault}
-        if outcome not in (AttemptOutcome.LEFT, AttemptOutcome.UNFIT) and (
-            not result.success or job.spec.kind is JobKind.SERVICE
-        ):
+        return outcome
+
+    def _apply_rules(self, fx: Effects, job: Job, index: int, result: Result) -> None:
+        record = job.tasks[index]
+        outcome = self._record_outcome(fx, job, index, result)
+        is_rescheduled = outcome in (AttemptOutcome.LEFT, AttemptOutcome.UNFIT)
+        if not is_rescheduled and (not result.success or job.spec.kind is JobKind.SERVICE):
             job.note_failure(index, result.describe(), result.ended_unix_s or self._wall.unix_s(fx.now), result)
-            result = result if job.quotes_failures else msgspec.structs.replace(result, last_lines="")
+            if not job.quotes_failures:
+                result = msgspec.structs.replace(result, last_lines="")
         match RESTART_RULES[outcome, workload_kind(job.spec, result)]:
             case NextStep.ON_LOST:
                 self.attempt_lost(fx, job, index, record.leaving or result.describe(), result)

@@ -307,7 +307,7 @@ class TaskActions(Component):
         """Return the backoff after a refusal. Repeated refusals indicate a wrong cluster view, so the backoff grows."""
         excess = job.refusals - REFUSALS_BEFORE_BACKOFF
         if excess > 0:
-            return min(self._config.retry_s * 2 ** min(excess, 30) / 10, self._config.retry_max_s)
+            return min(self._config.retry_s * 2.0 ** min(excess, 30) / 10, self._config.retry_max_s)
         return 0.0
 
 

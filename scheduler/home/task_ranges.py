@@ -165,7 +165,8 @@ class HomeRanges(HomeComponent):
         """
         if not job.range_sizer.known:
             return False
-        has_reservation = self._job_policy.reservations(now)[1] < inf
+        _, next_boundary_s = self._job_policy.reservations(now)
+        has_reservation = next_boundary_s < inf
         return not (self._queue_status.has_rival_for(job.id) or self._quotas.demands(job) or has_reservation)
 
     def _track(self, fx: Effects, job: Job, bound: BoundRange) -> None:
@@ -194,7 +195,9 @@ class HomeRanges(HomeComponent):
         self._view.release(("range", bound.id))
         if bound.request is not None:
             self._bind_times.add(fx.now, fx.now - bound.bound_s)
-        bound.request, bound.last_contact_s, bound.slots = None, fx.now, min(bound.slots, progress.slots)
+        bound.request = None
+        bound.last_contact_s = fx.now
+        bound.slots = min(bound.slots, progress.slots)
         if status.keep <= bound.keep:
             self._requests.acknowledge(node, bound.id)
         if progress.cause:
@@ -364,9 +367,10 @@ class HomeRanges(HomeComponent):
     def _send_requests(self, fx: Effects, node: str, ids: list[RangeId]) -> None:
         for bound in map(self._bound.__getitem__, ids):
             is_new = bound.request is not None and bound.keep == size(bound.request.positions)
-            fx.send(
-                node, bound.request if bound.request and is_new else CheckRange(bound.id, bound.boot_epoch, bound.keep)
-            )
+            if bound.request and is_new:
+                fx.send(node, bound.request)
+            else:
+                fx.send(node, CheckRange(bound.id, bound.boot_epoch, bound.keep))
 
 
 def _awaits_image(job: Job, node: Node) -> bool:
@@ -385,7 +389,9 @@ def _range_length(job: Job, slots: int, all_slots: int) -> int:
     The node gets at most about `slots / all_slots` of the tasks that are ready. The result is 0 if they can all start
     at once and may be long-running.
     """
-    share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.range_sizer.known else 0)
+    proportional_share = -(-job.open_count * slots // all_slots)  # Rounded up.
+    share_min = PER_SLOT_MIN * slots if job.range_sizer.known else 0
+    share = max(proportional_share, share_min)
     length = min(share, slots * job.range_sizer.per_slot, job.open_count, RANGE_TASKS_MAX)
     if length > slots or (length == slots and job.range_sizer.known):
         return length

@@ -13,7 +13,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.home.jobs import Job, UnfitNode
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.formatting import abbreviate_list
+from scheduler.model.formatting import abbreviate_list, pluralize
 from scheduler.model.job import Constraint, Operator
 
 EXCLUDED_MAX = 64
@@ -103,4 +103,4 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         more -= len(names)
     if not more:
         return descriptions
-    return [*descriptions, f"{more} more node{'s' * (more != 1)} could not run it either"]
+    return [*descriptions, f"{more} more {pluralize('node', more)} could not run it either"]

@@ -69,7 +69,8 @@ class UntriedTasks:
 
         Call this for tasks that were cancelled or have already been attempted.
         """
-        self.locked, self.held = subtract_ranges(self.locked, positions), subtract_ranges(self.held, positions)
+        self.locked = subtract_ranges(self.locked, positions)
+        self.held = subtract_ranges(self.held, positions)
         self._set_open(subtract_ranges(tuple(reversed(self._open)), positions))
 
     def _split_by_holds(self, waiting: Ranges, holds: Ranges) -> None:
@@ -77,4 +78,5 @@ class UntriedTasks:
         self._set_open(subtract_ranges(waiting, holds))
 
     def _set_open(self, ranges: Ranges) -> None:
-        self._open, self.open_count = list(reversed(ranges)), size(ranges)
+        self._open = list(reversed(ranges))
+        self.open_count = size(ranges)

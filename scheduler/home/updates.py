@@ -171,7 +171,9 @@ class JobUpdates(Component):
             or msgspec.structs.replace(event.spec, time_limit_s=job.spec.time_limit_s) != job.spec
         ):
             return []
-        selected = (job.indices[at] for low, high in job.find_positions(event.tasks) for at in range(low, high + 1))
+        selected = (
+            job.indices[position] for low, high in job.find_positions(event.tasks) for position in range(low, high + 1)
+        )
         waiting = (index for index in selected if index not in job.live and job.is_unfinished(index))
         pending = list(islice(waiting, PENDING_TASKS_MAX + 1))
         if len({*pending, *job.task_time_limits}) > PENDING_TASKS_MAX:
@@ -321,7 +323,7 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
     limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
     job_limit_s = update.spec.time_limit_s if update.whole_job else job.spec.time_limit_s
     if update.whole_job:
-        later = {}
+        later: dict[int, float | None] = {}
     else:
         later = job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
     for (index, attempt), limit_s in list(limits.items()):

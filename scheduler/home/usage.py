@@ -225,7 +225,8 @@ class UsageCounters:
             self._drop_days_before(fx, key.day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used
         fx.put(USAGE, key.encode(), _encode(self._days[key]))
-        self._add_to_job(fx, job.id, None if payer.account == job.spec.queueing.account else payer.account, used)
+        former_account = None if payer.account == job.spec.queueing.account else payer.account
+        self._add_to_job(fx, job.id, former_account, used)
         self.changes += 1
         self.changed_days.add(key.day)
         self.on_counted(key, used)
@@ -256,7 +257,8 @@ def charges_s(
     """Return the decayed fair-share usage in billing seconds, by the charged account and the user."""
     charges: dict[tuple[str, str], float] = {}
     for key, used in totals:
-        account = key.heir(settings) if (is_lost := key.has_lost_account(settings)) else key.account
+        is_lost = key.has_lost_account(settings)
+        account = key.heir(settings) if is_lost else key.account
         if is_lost and not account:
             continue
         owner = charged_account(settings, key.user, account), key.user

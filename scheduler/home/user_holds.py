@@ -45,8 +45,10 @@ def fields_after_release(job: Job, chosen: Ranges, *, operator: bool) -> dict[st
     rest = subtract_ranges(everything, part) if record.held else ()
     owner_holds = subtract_ranges(record.owner_holds, part)
     operator_holds = subtract_ranges(record.operator_holds, part)
+    rest_of_owner = rest if record.held != OPERATOR else ()
+    rest_of_operator = rest if record.held == OPERATOR else ()
     return {
         "held": "",
-        "owner_holds": check_range_count(union_ranges(owner_holds, rest if record.held != OPERATOR else ())),
-        "operator_holds": check_range_count(union_ranges(operator_holds, rest if record.held == OPERATOR else ())),
+        "owner_holds": check_range_count(union_ranges(owner_holds, rest_of_owner)),
+        "operator_holds": check_range_count(union_ranges(operator_holds, rest_of_operator)),
     }

@@ -87,9 +87,11 @@ def _volume_keys(job: Job) -> list[str]:
 
 
 def _has_run(job: Job) -> bool:
-    return job.has_finished_task or any(
-        task.tries
-        or task.state is State.RUNNING
-        or any(attempt.result is not None and attempt.result.started_unix_s for attempt in task.previous)
-        for task in job.unpacked.values()
-    )
+    if job.has_finished_task:
+        return True
+    for task in job.unpacked.values():
+        if task.tries or task.state is State.RUNNING:
+            return True
+        if any(attempt.result is not None and attempt.result.started_unix_s for attempt in task.previous):
+            return True
+    return False

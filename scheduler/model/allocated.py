@@ -60,10 +60,9 @@ def occupied(spec: JobSpec, amount: Resources, node: tuple[int, int] | None) -> 
 def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
     """Return (node count, request per node) for each component of a heterogeneous gang, or [] for any other job."""
     components = spec.gang.components if spec.gang is not None else ()
-    return [
-        (component.nodes, component.request + WHOLE if spec.queueing.exclusive else component.request)
-        for component in components
-    ]
+    if spec.queueing.exclusive:
+        return [(component.nodes, component.request + WHOLE) for component in components]
+    return [(component.nodes, component.request) for component in components]
 
 
 def task_request(spec: JobSpec, index: int) -> Resources:

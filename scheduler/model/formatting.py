@@ -20,6 +20,11 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f" Did you mean {close[0]}?" if close else ""
 
 
+def pluralize(noun: str, count: float) -> str:
+    """Return a regular noun in the form that follows `count`."""
+    return noun if count == 1 else f"{noun}s"
+
+
 def abbreviate_list(names: Sequence[str], count: int) -> str:
     """Join the first `count` names and add the number of omitted names, as in `n1, n2 and 7 more`."""
     more = f" and {len(names) - count} more" if len(names) > count else ""

@@ -389,11 +389,14 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
     def before_update(self, spec: JobSpec, attempts: int, unix_s: float) -> JobRecord:
         """Return the record with its current terms preserved, if `spec` changes them and an attempt has used them."""
-        old, new = (
-            FormerTerms(unix_s, attempts, request, queueing.account, queueing.partition, queueing.qos)
-            for request, queueing in ((self.spec.request, self.spec.queueing), (spec.request, spec.queueing))
-        )
-        if old == new or attempts == (self.former_terms[-1].attempts if self.former_terms else 0):
+
+        def terms_of(version: JobSpec) -> FormerTerms:
+            queueing = version.queueing
+            return FormerTerms(unix_s, attempts, version.request, queueing.account, queueing.partition, queueing.qos)
+
+        old = terms_of(self.spec)
+        attempts_at_last_update = self.former_terms[-1].attempts if self.former_terms else 0
+        if old == terms_of(spec) or attempts == attempts_at_last_update:
             return self
         return msgspec.structs.replace(self, former_terms=(*self.former_terms, old)[-FORMER_TERMS_MAX:])
 

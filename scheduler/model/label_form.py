@@ -72,8 +72,8 @@ def _packed(prefix: str, separator: str, values: Iterable[str]) -> list[str]:
     """Return labels that list the values, with as many in each label as fit."""
     labels: list[str] = []
     for value in values:
-        if labels and len(longer := labels[-1] + separator + value) <= LABEL_LENGTH_MAX:
-            labels[-1] = longer
+        if labels and len(labels[-1] + separator + value) <= LABEL_LENGTH_MAX:
+            labels[-1] += separator + value
         else:
             labels.append(prefix + value)
     return labels
@@ -91,11 +91,13 @@ def _secret_labels(secrets: tuple[Secret, ...]) -> Iterator[str]:
 
 
 def _variables(spec: JobSpec) -> tuple[tuple[str, str], ...]:
-    anonymous, of_image = (
-        [(name, ":".join(paths))] if (paths := getattr(spec.deploy, field)) else []
-        for name, field in old.VOLUME_VARIABLES.items()
-    )
-    return (*(sorted((*spec.env, *anonymous)) if anonymous else spec.env), *of_image)
+    def as_variables(name: str, field: str) -> list[tuple[str, str]]:
+        paths = getattr(spec.deploy, field)
+        return [(name, ":".join(paths))] if paths else []
+
+    anonymous, of_image = (as_variables(name, field) for name, field in old.VOLUME_VARIABLES.items())
+    env = sorted((*spec.env, *anonymous)) if anonymous else spec.env
+    return (*env, *of_image)
 
 
 def _constraints(spec: JobSpec) -> tuple[Constraint, ...]:

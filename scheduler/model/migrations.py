@@ -28,7 +28,8 @@ COMPLETION_LABEL = "restart=on-failure"
 GLOBAL_LABEL = "fofoca.mode=global"
 EXTERNAL_LABEL = "fofoca.external="
 """The prefix of a label that lists the `volume_hash` of external volumes, separated by "."."""
-READABLE_LABEL, GROUP_LABEL = "fofoca.readable=", "fofoca.group="
+READABLE_LABEL = "fofoca.readable="
+GROUP_LABEL = "fofoca.group="
 """The prefixes of `HASH.MASK` and `HASH.GID.MASK`. HASH is the `secrets_hash`, and bit N of MASK selects secret N."""
 RESERVED_PREFIXES = (ALIAS_LABEL, COMPLETION_LABEL, GLOBAL_LABEL, EXTERNAL_LABEL, READABLE_LABEL, GROUP_LABEL)
 VOLUME_VARIABLES = {"FOFOCA_ANONYMOUS_VOLUMES": "volumes", "FOFOCA_IMAGE_VOLUMES": "image_volumes"}
@@ -60,7 +61,7 @@ def secrets_hash(secrets: Sequence[Secret]) -> str:
 def _take_labels(spec: JobSpec, pattern: re.Pattern[str]) -> tuple[JobSpec, list[re.Match[str]]]:
     """Return the spec without the labels that match a pattern, and the matches."""
     labels = () if spec.literal_labels else spec.placement.labels
-    matches = [match for label in labels if (match := pattern.fullmatch(label))]
+    matches = [match for match in map(pattern.fullmatch, labels) if match]
     if not matches:
         return spec, []
     others = tuple(label for label in labels if not pattern.fullmatch(label))
@@ -171,7 +172,8 @@ SERVICE_MIGRATIONS = (*JOB_MIGRATIONS, _6_service_labels, _7_instance_volumes)
 def upgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
     """Return a spec of any release in the current form. `is_service` is true for services and their instances."""
     if is_service or spec.placement.labels or spec.constraints or spec.files.volumes:
-        for migrate in SERVICE_MIGRATIONS if is_service else JOB_MIGRATIONS:
+        migrations = SERVICE_MIGRATIONS if is_service else JOB_MIGRATIONS
+        for migrate in migrations:
             spec = migrate(spec)
     return spec
 

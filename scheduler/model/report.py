@@ -148,11 +148,9 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
             return self.permitted
         permitted = self.permitted
         allocatable = self.allocatable
-        return Resources(
-            allocatable.cpu_milli if self.outlook.learns_cpu else permitted.cpu_milli,
-            allocatable.memory_bytes if self.outlook.learns_memory else permitted.memory_bytes,
-            allocatable.extra,
-        )
+        cpu_milli = allocatable.cpu_milli if self.outlook.learns_cpu else permitted.cpu_milli
+        memory_bytes = allocatable.memory_bytes if self.outlook.learns_memory else permitted.memory_bytes
+        return Resources(cpu_milli, memory_bytes, allocatable.extra)
 
     @property
     def free(self) -> Resources:

@@ -104,8 +104,10 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         The failure of an earlier version is then no longer reported.
         """
         versions = tuple(replace(version, well=version.well or version.number == number) for version in self.versions)
-        failed, why = (0, "") if number > self.failed else (self.failed, self.why)
-        return replace(self, versions=versions, proven=number, failed=failed, why=why, fallback_replicas=None)
+        service = replace(self, versions=versions, proven=number, fallback_replicas=None)
+        if number > self.failed:
+            return replace(service, failed=0, why="")
+        return service
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -75,9 +75,9 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
 def _check_command(spec: JobSpec) -> None:
     has_script = spec.script is not None and bool(spec.script.text)
     if spec.argv:
-        has_command = spec.argv[0]
+        has_command = bool(spec.argv[0])
     else:
-        has_command = has_script or (spec.image if spec.image != user.HOST_IMAGE else "")
+        has_command = has_script or spec.image not in ("", user.HOST_IMAGE)
     _require(has_command, "argv", spec.argv, "Give a command to run, or an image that has a default command.")
     _require(
         not (has_script and spec.argv),

@@ -46,7 +46,8 @@ Without it, growth of all tasks would appear as ever lower levels and an ever hi
 """
 EXCESS_PERSISTENCE = 0.4
 """Fraction of the current excess over the predicted demand that is assumed to persist."""
-FIRST_RATIO, LATER_RATIO = 2.0, 10.0
+FIRST_RATIO = 2.0
+LATER_RATIO = 10.0
 """Maximum overcommit ratio at the start and near the end of the first day. After that only observations count."""
 UNSEEN_HOUR = 1.6
 """Assumed busy factor of an unobserved hour, relative to the busiest observed hour."""

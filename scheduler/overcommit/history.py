@@ -167,15 +167,12 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
     hours = tuple(round(busy * 1000) for busy in day.hours)
     if not any(hours):
         return None
-    relatives = [
-        Relative(
-            name,
-            round(level.mean * node.cpu.usual_busy * 1000),
-            round(memory[name].peak / _MIB) if name in memory else 0,
-        )
-        for name, level in reversed(levels.items())
-        if level.busy >= DIGEST_STEPS_MIN
-    ]
+    relatives = []
+    for name, level in reversed(levels.items()):
+        if level.busy >= DIGEST_STEPS_MIN:
+            busy_permille = round(level.mean * node.cpu.usual_busy * 1000)
+            peak_mib = round(memory[name].peak / _MIB) if name in memory else 0
+            relatives.append(Relative(name, busy_permille, peak_mib))
     digest = Digest(
         round(day.share * 1000),
         hours,

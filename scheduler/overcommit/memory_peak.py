@@ -97,7 +97,8 @@ class MemoryEstimator:
         self.peer_peaks: OrderedDict[int, float] = OrderedDict()
         """The peaks of groups of relatives, as reported by other nodes."""
         self.ended: deque[Peak] = deque(maxlen=ENDED_MAX)
-        self.share, self.variance = 1.0, 0.0
+        self.share = 1.0
+        self.variance = 0.0
         """The mean peak of all tasks as a fraction of their requests, and its variance."""
         self.margin = 1.0
 

@@ -149,14 +149,13 @@ class NodeOvercommit:
         `overload_fraction`.
         """
         seen = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
-        samples = [
-            Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores))
-            for key, claim, use in seen
-            if not claim.guaranteed and (requested_cores := claim.request.cpu_milli / 1000)
-        ]
-        self.cpu.learn(
-            step_number, samples, (allocatable.cpu_milli - self._total.guaranteed_milli) / 1000, overload_fraction
-        )
+        samples = []
+        for key, claim, use in seen:
+            requested_cores = claim.request.cpu_milli / 1000
+            if requested_cores and not claim.guaranteed:
+                samples.append(Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores)))
+        shared_cores = (allocatable.cpu_milli - self._total.guaranteed_milli) / 1000
+        self.cpu.learn(step_number, samples, shared_cores, overload_fraction)
         self.peak_cores = {key: max(use.cores, self.peak_cores.get(key, 0.0) * PEAK_DECAY) for key, _, use in seen}
         taken = sum(use.memory_bytes for _, _, use in seen)
         self.memory.learn(

@@ -52,7 +52,8 @@ class Level:
         self.busy = busy
 
     def add(self, used: float, busy: float) -> None:
-        self.used, self.busy = self.used * DECAY + used, self.busy * DECAY + busy
+        self.used = self.used * DECAY + used
+        self.busy = self.busy * DECAY + busy
 
     @property
     def mean(self) -> float:

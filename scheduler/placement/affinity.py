@@ -87,9 +87,10 @@ def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bo
 
     `counts_self` is true if the job's own tasks match the selector.
     """
-    return Constraint(
-        RUNNING_TAGS, Operator.AT_MOST, (tag(selector), selector, str(count), *(("own",) if counts_self else ())), soft
-    )
+    values = [tag(selector), selector, str(count)]
+    if counts_self:
+        values.append("own")
+    return Constraint(RUNNING_TAGS, Operator.AT_MOST, tuple(values), soft)
 
 
 def address_constraints(spec: JobSpec) -> tuple[Constraint, ...]:
@@ -194,10 +195,10 @@ def is_satisfied(rule: Constraint, runs: str, more: int = 0) -> bool:
 
 
 def tag_count(runs: str, wanted_tag: str) -> int:
-    at = runs.find(f",{wanted_tag}:")
-    if at < 0:
+    start = runs.find(f",{wanted_tag}:")
+    if start < 0:
         return 0
-    count = runs[at + len(wanted_tag) + 2 : runs.find(",", at + 1)]
+    count = runs[start + len(wanted_tag) + 2 : runs.find(",", start + 1)]
     return int(count) if count.isdecimal() else 0
 
 

@@ -79,7 +79,8 @@ class NodeChoice:
     def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
         """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
         if count == 1 and (names := self._few_candidates()):
-            return {min(map(self.nodes.__getitem__, names), key=self._sort_key).name: 1}
+            best_node = min(map(self.nodes.__getitem__, names), key=self._sort_key)
+            return {best_node.name: 1}
         try:
             self._place_in_batches(count, per_node, values_of)
         finally:
@@ -94,13 +95,15 @@ class NodeChoice:
         while count > 0:
             current = tuple(self._after_placed(rule, values_of) for rule in dynamic)
             rules = self._satisfiable(static, current, per_node)
+            batch_size = 1 if is_spread else count
+            batch_per_node = 1 if any(map(counts_itself, rules)) else per_node
             batch = self.engine.place(
                 self.request,
                 static,
-                1 if is_spread else count,
+                batch_size,
                 self.seed,
                 self.images,
-                per_node=1 if any(map(counts_itself, rules)) else per_node,
+                per_node=batch_per_node,
                 avoid=self._excluded(rules, per_node),
             )
             if not batch:
@@ -209,7 +212,8 @@ class NodeChoice:
         if self.usable is not None:
             return self.usable.get(name, NOTHING)
         if name in self._original:
-            return self._original[name][0]
+            free, _ = self._original[name]
+            return free
         return self.nodes[name].free
 
     def _slots(self, name: str, per_node: int) -> int:

@@ -350,7 +350,7 @@ class ClusterView:
         known = self._values.get(key)
         if known is None:
             feasible = self._feasible_nodes(request, static_constraints(constraints))
-            label_values = {value for node in feasible if (value := node.labels.get(label)) is not None}
+            label_values = {node.labels[label] for node in feasible if label in node.labels}
             known = self._values[key] = tuple(sorted(label_values))
         return known
 

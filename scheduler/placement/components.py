@@ -27,10 +27,10 @@ def component_constraints(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return the constraint that carries the sizes of a job's components, or () if the job has none."""
     if spec.gang is None or not spec.gang.components:
         return ()
-    values = (
-        " ".join((str(nodes), *(f"{name}={amount}" for name, amount in request.items())))
-        for nodes, request in component_requests(spec)
-    )
+    values = []
+    for nodes, request in component_requests(spec):
+        amounts = [f"{name}={amount}" for name, amount in request.items()]
+        values.append(" ".join([str(nodes), *amounts]))
     return (Constraint("node", Operator.SIZES, tuple(values)),)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from scheduler.model.formatting import pluralize
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources, format_amount
 from scheduler.placement.cluster_view import ClusterView
@@ -61,11 +62,16 @@ class DisabledNodes(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         names = ", ".join(self.names) if len(self.names) == self.nodes else ""
         details = ", ".join(filter(None, (names, self.trouble)))
-        why = "unreachable" if self.why == UNREACHABLE else self.why
-        return f"{self.nodes} node{'s' * (self.nodes != 1)} {why}{f': {details}' if details else ''}"
+        reason = "unreachable" if self.why == UNREACHABLE else self.why
+        summary = f"{self.nodes} {pluralize('node', self.nodes)} {reason}"
+        return f"{summary}: {details}" if details else summary
 
 
-CORDONED, UNFIT, UNREACHABLE, STARTING, RESERVED = "cordoned", "unfit", "not in reach", "starting", "reserved"
+CORDONED = "cordoned"
+UNFIT = "unfit"
+UNREACHABLE = "not in reach"
+STARTING = "starting"
+RESERVED = "reserved"
 """The values of `DisabledNodes.why`. Nodes of all releases exchange them, so they must not change."""
 ReservedNodeMap = Mapping[str, str]
 """Maps each node that is reserved for other users to a description of its reservation."""
@@ -109,7 +115,8 @@ class Diagnosis:
                 able[rule.domain_of(node.labels)] += self.able - able_before
                 fitting[rule.domain_of(node.labels)] += self.fitting - fitting_before
         if rule.is_mandatory:
-            self.able, self.fitting = rule.capacity(able), rule.capacity(fitting)
+            self.able = rule.capacity(able)
+            self.fitting = rule.capacity(fitting)
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
@@ -154,16 +161,12 @@ class Diagnosis:
 
     def exhausted(self) -> tuple[ExhaustedDimension, ...]:
         """Return the insufficient resources, starting with those for which waiting will not help."""
-        dimensions = (
-            ExhaustedDimension(
-                dimension,
-                shortfalls[0][0].need,
-                max(short.free for short, _ in shortfalls),
-                len(shortfalls),
-                sum(never for _, never in shortfalls),
-            )
-            for dimension, shortfalls in self._short.items()
-        )
+        dimensions = []
+        for name, shortfalls in self._short.items():
+            first, _ = shortfalls[0]
+            most_free = max(short.free for short, _ in shortfalls)
+            too_small = sum(never for _, never in shortfalls)
+            dimensions.append(ExhaustedDimension(name, first.need, most_free, len(shortfalls), too_small))
         return tuple(sorted(dimensions, key=lambda dimension: -dimension.never))
 
 

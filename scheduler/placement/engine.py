@@ -228,7 +228,8 @@ class PlacementEngine:
         assert isinstance(index, GridIndex), "this path requires a grid index"
         rest = memory * self._scale.memory
         ring = mix_bits(seed) if self._drawn else 0
-        slot = index.first_plain(request.cpu_milli, memory, rest, self._bonus_max if images else 0, ring)
+        bonus = self._bonus_max if images else 0
+        slot = index.first_plain(request.cpu_milli, memory, rest, bonus, ring)
         if slot < 0:
             self._mark_unplaceable((request, constraints), NO_NODES)
             return {}
@@ -334,17 +335,21 @@ class PlacementEngine:
             del self._changes[: CHANGES_MAX // 2]
         candidates = self._candidates.get(key)
         if candidates is None:
-            candidates = self._candidates[key] = _CandidateIndex(key, self._new_index(key[1][0] if key[1] else "cpu"))
+            _, extras, _ = key
+            main = extras[0] if extras else "cpu"
+            candidates = _CandidateIndex(key, self._new_index(main))
+            self._candidates[key] = candidates
             if len(self._candidates) > CANDIDATE_INDEXES_MAX:
                 # Exclude the new index, which has not been queried yet.
-                del self._candidates[
-                    min(list(self._candidates)[:-1], key=lambda index_key: self._candidates[index_key].last_used)
-                ]
+                older_keys = list(self._candidates)[:-1]
+                least_recent = min(older_keys, key=lambda index_key: self._candidates[index_key].last_used)
+                del self._candidates[least_recent]
         self._query_count += 1
         candidates.last_used = self._query_count
-        if candidates.seen != (now := self._log_offset + len(self._changes)):
+        log_end = self._log_offset + len(self._changes)
+        if candidates.seen != log_end:
             self._catch_up(candidates)
-            candidates.seen = now
+            candidates.seen = log_end
         return candidates
 
     def _new_index(self, main: str) -> BucketIndex | GridIndex:
@@ -364,7 +369,7 @@ class PlacementEngine:
         index = candidates.index
         changes = {*self._changes[begin:]} if begin >= 0 else set()
         if begin >= 0:
-            reevaluate = [~change for change in changes if change < 0]
+            reevaluate: Sequence[int] = [~change for change in changes if change < 0]
         else:
             reevaluate = range(len(self._nodes))
         self._put(candidates, [slot for slot in reevaluate if self._update_membership(candidates, slot)])
@@ -384,7 +389,7 @@ class PlacementEngine:
         index = candidates.index
         free = self._free
         if candidates.extras:
-            amounts = {slot: free[slot].get(candidates.main) for slot in slots}
+            amounts: dict[int, int] | list[int] = {slot: free[slot].get(candidates.main) for slot in slots}
         else:
             amounts = self._cpu
         if isinstance(index, GridIndex):
@@ -443,25 +448,25 @@ class PlacementEngine:
                 return node is not None and node.name not in avoid
 
             def scan_general(entries: Sequence[int], begin: int, last: int) -> int:
-                for at in range(begin, len(entries)):
-                    entry = entries[at]
+                for position in range(begin, len(entries)):
+                    entry = entries[position]
                     if entry > last:
                         break
                     if is_eligible(entry & SLOT_MASK):
-                        return at
+                        return position
                 return -1
 
             return scan_general
 
         def scan(entries: Sequence[int], begin: int, last: int) -> int:
             # This loop dominates the time of a placement.
-            for at in range(begin, len(entries)):
-                entry = entries[at]
+            for position in range(begin, len(entries)):
+                entry = entries[position]
                 if entry > last:
                     break
                 slot = entry & SLOT_MASK
                 if memories[slot] >= memory and cpus[slot] >= cpu and slot not in full:
-                    return at
+                    return position
             return -1
 
         return scan
@@ -477,7 +482,7 @@ class PlacementEngine:
             return None
         main, rest, need = self._amounts(candidates, request)
         bonus = self._bonus_max if candidates.images else 0
-        return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NO_NODES)
+        return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, every=avoid is NO_NODES)
 
     def _amounts(self, candidates: _CandidateIndex, request: Resources) -> tuple[int, int, Need | None]:
         """Return the (amount, rest, need) arguments with which to search a node index for `request`.
@@ -487,7 +492,8 @@ class PlacementEngine:
         """
         main = request.get(candidates.main) if candidates.extras else request.cpu_milli
         rest = self._scale.level(request) - main * self._scale.growth(candidates.main)
-        return main, rest, (request.cpu_milli, request.memory_bytes) if _is_plain(request) else None
+        need = (request.cpu_milli, request.memory_bytes) if _is_plain(request) else None
+        return main, rest, need
 
     def _find(self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan) -> int:
         """Return the slot number of the best node on which a request fits, or -1 if there is none."""
@@ -502,13 +508,12 @@ class PlacementEngine:
         if len(slots) < 2:
             return slots[0] if slots else -1
         request_shares = self._scale.shares(request)
-        return max(
-            slots,
-            key=lambda slot: int(
-                self._score(request, request_shares, self._free[slot], self._scale.shares(self._free[slot]))
-                * self._steps
-            ),
-        )
+
+        def quantized_score(slot: int) -> int:
+            free = self._free[slot]
+            return int(self._score(request, request_shares, free, self._scale.shares(free)) * self._steps)
+
+        return max(slots, key=quantized_score)
 
     def _score(
         self, request: Resources, request_shares: tuple[float, ...], free: Resources, shares: tuple[float, ...]

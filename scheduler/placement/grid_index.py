@@ -144,15 +144,15 @@ class GridIndex:
         amount_level = cpu * self._growth
         lowered = self._bonus - bonus
         level = (amount_level + rest >> FRACTION_BITS) + lowered
-        now = self._recent_offset + len(self._recent)
+        update_count = self._recent_offset + len(self._recent)
         need = (cpu, memory)
-        known, seen = self._searched.get(need, (0, -RECENT_MAX))
-        if known > level and now - seen <= RECENT_SCAN_MAX:
+        searched_level, seen = self._searched.get(need, (0, -RECENT_MAX))
+        if searched_level > level and update_count - seen <= RECENT_SCAN_MAX:
             # The same request was searched recently. Below that level, only slots that were updated since can fit.
-            level = known
-            slot = self._best_of_recent(seen, known, origin, need)
+            level = searched_level
+            slot = self._best_of_recent(seen, searched_level, origin, need)
             if slot >= 0:
-                self._searched[need] = self.entries[slot] // NEXT_LEVEL, now
+                self._searched[need] = self.entries[slot] // NEXT_LEVEL, update_count
                 return slot
         begin, end = _span(level, amount_level, rest, lowered)
         filled = self._filled >> level
@@ -167,12 +167,12 @@ class GridIndex:
                 begin += empty * NEXT_LEVEL
                 end += empty * NEXT_END
             entries = levels[level]
-            at = bisect_left(entries, begin)
-            until = bisect_left(entries, end, at)
-            if until - at > LINEAR_SCAN_MAX:
-                best = self._best_in_crowded_span(entries, at, until, origin, need)
+            start = bisect_left(entries, begin)
+            until = bisect_left(entries, end, start)
+            if until - start > LINEAR_SCAN_MAX:
+                best = self._best_in_crowded_span(entries, start, until, origin, need)
             else:
-                for entry in entries[at:until]:
+                for entry in entries[start:until]:
                     if cpus[entry & SLOT_MASK] >= cpu and memories[entry & SLOT_MASK] >= memory:
                         distance = (entry - origin) & POSITION_MASK
                         if distance < nearest:
@@ -186,7 +186,7 @@ class GridIndex:
             end += NEXT_END
         if len(self._searched) > SEARCHED_MAX:
             self._searched.clear()
-        self._searched[need] = level, now
+        self._searched[need] = level, update_count
         return best
 
     def _best_of_recent(self, seen: int, known: int, origin: int, need: Need) -> int:
@@ -229,11 +229,11 @@ class GridIndex:
         (cpu, memory) = need
         some_cpu = some_memory = False
         for part in parts:
-            for at in part:
-                slot = entries[at] & SLOT_MASK
+            for position in part:
+                slot = entries[position] & SLOT_MASK
                 if cpus[slot] >= cpu:
                     if memories[slot] >= memory:
-                        return entries[at]
+                        return entries[position]
                     some_cpu = True
                 elif memories[slot] >= memory:
                     some_memory = True
@@ -242,10 +242,11 @@ class GridIndex:
             if len(self._missing) > MISSING_CACHE_MAX:
                 self._missing.clear()
             most_cpu, most_memory = self._missing.get(row, (NO_RANK, NO_RANK))
-            self._missing[row] = (
-                most_cpu if some_cpu else min(most_cpu, cpu),
-                most_memory if some_memory else min(most_memory, memory),
-            )
+            if not some_cpu:
+                most_cpu = min(most_cpu, cpu)
+            if not some_memory:
+                most_memory = min(most_memory, memory)
+            self._missing[row] = (most_cpu, most_memory)
         return -1
 
     def _update_missing(self, row: int, slot: int) -> None:
@@ -264,9 +265,9 @@ class GridIndex:
         `scan` finds the nodes that fit. See `first_plain` for `bonus` and `seed`.
         """
         origin = seed << SLOT_BITS
-        for entries, at, until in self._candidate_spans(amount, rest, bonus):
+        for entries, start, until in self._candidate_spans(amount, rest, bonus):
             nearest = NO_RANK
-            for row in self._rows(entries, at, until, origin, need):
+            for row in self._rows(entries, start, until, origin, need):
                 nearest = min(nearest, next(_ring_distances(entries, row, origin, scan), NO_RANK))
             if nearest != NO_RANK:
                 return nearest & SLOT_MASK
@@ -287,18 +288,18 @@ class GridIndex:
         # The search for runners-up directly follows a placement, which has found the first level with a fitting node.
         known, seen = self._searched.get((cpu, memory), (0, 0))
         lowest = known if seen == self._recent_offset + len(self._recent) else 0
-        for entries, at, until in self._candidate_spans(amount, rest, bonus, lowest):
+        for entries, start, until in self._candidate_spans(amount, rest, bonus, lowest):
             distances: Iterable[int]
-            if need is not None and every and until - at <= LINEAR_SCAN_MAX:
+            if need is not None and every and until - start <= LINEAR_SCAN_MAX:
                 distances = sorted(
                     [
                         (entry - origin) & POSITION_MASK
-                        for entry in entries[at:until]
+                        for entry in entries[start:until]
                         if cpus[entry & SLOT_MASK] >= cpu and memories[entry & SLOT_MASK] >= memory
                     ]
                 )
             else:
-                rows = self._rows(entries, at, until, origin, need)
+                rows = self._rows(entries, start, until, origin, need)
                 distances = merge(*[_ring_distances(entries, row, origin, scan) for row in rows])
             for distance in distances:
                 yield distance & SLOT_MASK
@@ -319,25 +320,25 @@ class GridIndex:
             filled ^= 1 << level
             entries = self._levels[level]
             (begin, end) = _span(level, amount_level, rest, lowered)
-            at = bisect_left(entries, begin)
-            until = bisect_left(entries, end, at)
-            if at < until:
-                yield entries, at, until
+            start = bisect_left(entries, begin)
+            until = bisect_left(entries, end, start)
+            if start < until:
+                yield entries, start, until
 
     def _rows(
-        self, entries: list[int], at: int, until: int, origin: int, need: Need | None
+        self, entries: list[int], cursor: int, until: int, origin: int, need: Need | None
     ) -> Iterator[tuple[int, int, int]]:
-        """Split `entries[at:until]` into rows of nodes with about the same free amount, skipping rows that cannot fit.
+        """Split `entries[cursor:until]` into rows of nodes with a similar free amount, skipping rows that cannot fit.
 
         Yield (start, middle, end) for each row, where `middle` is the position of `origin` on the tie-breaking ring.
         """
-        while at < until:
-            row = entries[at] >> POSITION_BITS
-            begin = at
-            at = bisect_left(entries, (row + 1) << POSITION_BITS, at, until)
+        while cursor < until:
+            row = entries[cursor] >> POSITION_BITS
+            begin = cursor
+            cursor = bisect_left(entries, (row + 1) << POSITION_BITS, cursor, until)
             missing = self._missing.get(row) if need is not None else None
             if missing is None or need is None or (need[0] < missing[0] and need[1] < missing[1]):
-                yield begin, bisect_left(entries, row << POSITION_BITS | origin, begin, at), at
+                yield begin, bisect_left(entries, row << POSITION_BITS | origin, begin, cursor), cursor
 
 
 def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, scan: Scan) -> Iterator[int]:
@@ -347,10 +348,10 @@ def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, 
     """
     begin, middle, end = row
     for first, until in ((middle, end), (begin, middle)):
-        at = scan(entries, first, entries[until - 1]) if first < until else -1
-        while at >= 0:
-            yield (entries[at] - origin) & POSITION_MASK
-            at = scan(entries, at + 1, entries[until - 1])
+        position = scan(entries, first, entries[until - 1]) if first < until else -1
+        while position >= 0:
+            yield (entries[position] - origin) & POSITION_MASK
+            position = scan(entries, position + 1, entries[until - 1])
 
 
 def _span(level: int, amount_level: int, rest: int, lowered: int) -> tuple[int, int]:
@@ -360,6 +361,6 @@ def _span(level: int, amount_level: int, rest: int, lowered: int) -> tuple[int, 
     `lowered` is the least by which a node's stored score exceeds the score of its free capacity.
     """
     limit = (level + 1 - lowered << FRACTION_BITS) - rest
-    return (level << ROW_BITS | amount_level >> FRACTION_BITS) << POSITION_BITS, (
-        level << ROW_BITS | (limit >> FRACTION_BITS) + 1
-    ) << POSITION_BITS
+    lower = (level << ROW_BITS | amount_level >> FRACTION_BITS) << POSITION_BITS
+    upper = (level << ROW_BITS | (limit >> FRACTION_BITS) + 1) << POSITION_BITS
+    return lower, upper

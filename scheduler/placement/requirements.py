@@ -41,13 +41,16 @@ PROCESSES = "processes"
 """The label in which a node advertises the process options that it supports."""
 PREFETCH = "prefetch"
 """A value of the IMAGES label. The node fetches a service's new image while it still runs an old instance."""
-CPU_BINDING, DEDICATED, SHARED = "cpu-binding", "dedicated", "shared"
+CPU_BINDING = "cpu-binding"
+DEDICATED = "dedicated"
+SHARED = "shared"
 """The label of nodes that bind batch scripts to cores, and its values. A node that offers more cores than its host has
 reports SHARED.
 """
 VERSION = "fofoca"
 """The label with a node's Fofoca version."""
-RUNTIME, PLAIN_PROCESSES = "runtime", "process"
+RUNTIME = "runtime"
+PLAIN_PROCESSES = "process"
 """The label with a node's runtime, and its value on nodes that do not use containers."""
 MEASURED_LABELS = frozenset({"arch", "cgroup", "kernel", "node", RUNTIME, VERSION})
 """Labels that every node has."""
@@ -56,7 +59,8 @@ FAILOVER_LABEL = "stand-in"
 
 Its value is the node that the agent runs on.
 """
-CORE, MEMORY_NODE = "core", "memory-node"
+CORE = "core"
+MEMORY_NODE = "memory-node"
 """The names of the maximums for a node's highest core number and highest NUMA node number."""
 DISK = "disk"
 """The name of the maximum for the size of the disk that a node's tasks write to."""

@@ -44,7 +44,8 @@ class Residue:
         """
         self._cpu = max(cpu, 1)
         self._memory = max(memory, 1)
-        self._cpu_unit, self._memory_unit = -(-self._cpu // CELLS), -(-self._memory // CELLS)
+        self._cpu_unit = -(-self._cpu // CELLS)
+        self._memory_unit = -(-self._memory // CELLS)
         self._table: list[list[float]] = []
         if self._counts:
             self._build_table()

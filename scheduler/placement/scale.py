@@ -48,7 +48,8 @@ class Scale:
         growth = {
             dimension: (self._steps << FRACTION_BITS) // (amount * len(whole)) for dimension, amount in whole.items()
         }
-        self.cpu, self.memory = growth.pop("cpu", 0), growth.pop("memory", 0)
+        self.cpu = growth.pop("cpu", 0)
+        self.memory = growth.pop("memory", 0)
         self.extra = growth
 
     def level(self, amount: Resources) -> int:
@@ -60,7 +61,9 @@ class Scale:
         """
         cpu = amount.cpu_milli
         memory = amount.memory_bytes
-        total = (cpu * self.cpu if cpu > 0 else 0) + (memory * self.memory if memory > 0 else 0)
+        total = cpu * self.cpu if cpu > 0 else 0
+        if memory > 0:
+            total += memory * self.memory
         for name, count in amount.extra:
             if count > 0:
                 total += count * self.extra.get(name, 0)

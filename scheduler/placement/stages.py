@@ -146,7 +146,8 @@ class StagedSearch:
         avoid: Container[str],
     ) -> dict[str, int]:
         """Choose nodes in the first stage in which a task fits. Later stages may have capacity for further tasks."""
-        for stage in self._stages(request) if request.extra else self._cpu_job_stages:
+        stages = self._stages(request) if request.extra else self._cpu_job_stages
+        for stage in stages:
             placed = self._engine(stage).place(
                 request, constraints, count, seed, images, per_node=per_node, avoid=avoid
             )
@@ -231,7 +232,8 @@ class StagedSearch:
                 engine.update_node(node)
         outdated = stage.outdated
         while outdated:
-            engine.update_free(outdated.popitem()[1])
+            _, node = outdated.popitem()
+            engine.update_free(node)
         return engine
 
 

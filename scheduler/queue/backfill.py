@@ -139,7 +139,9 @@ class BackfillPlan:
 
     def _invalidate_caches(self) -> None:
         if self._capacity_version != self._view.capacity_version:
-            self._feasible_counts, self._eligible_cache, self._capacity_version = {}, {}, self._view.capacity_version
+            self._feasible_counts = {}
+            self._eligible_cache = {}
+            self._capacity_version = self._view.capacity_version
 
     def free_on(self, nodes: NodeSet) -> list[Resources]:
         """Return the free capacity of each of these nodes that has any."""

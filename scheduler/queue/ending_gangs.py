@@ -39,7 +39,8 @@ class EndingGangs:
         if ended.job in self._timed_out:
             return
         if not self._gangs:
-            self._since_s, self.until_s = now, now + self._gather_s
+            self._since_s = now
+            self.until_s = now + self._gather_s
         gang = self._gangs.setdefault(ended.job, _Gang(ended.members, set()))
         gang.ended.add(ended.index)
         if len(gang.ended) == gang.members:

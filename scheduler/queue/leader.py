@@ -294,7 +294,8 @@ class QueueLeader(Component):
         position = self.position(pending.job)
         start_s = self._start_s(pending.job)
         if entry := self.waitlist.entries.get(job):
-            entry.position_sent, entry.limit_sent = position, self.waitlist.limit_of(job)
+            entry.position_sent = position
+            entry.limit_sent = self.waitlist.limit_of(job)
             entry.start_sent_s = start_s
             entry.uncontested_sent = self._is_uncontested(entry)
         quota, dimension = self.waitlist.limit_of(job)
@@ -462,7 +463,8 @@ class QueueLeader(Component):
     def status(self) -> LeaderStatus:
         entries = self.waitlist.entries
         waiting = self.waitlist.waiting
-        return LeaderStatus(self.epoch, waiting, next(iter(entries)) if waiting == len(entries) == 1 else 0)
+        only_job = next(iter(entries)) if waiting == len(entries) == 1 else 0
+        return LeaderStatus(self.epoch, waiting, only_job)
 
     @staticmethod
     def _send_sync_requests(fx: Effects, home: str, epochs: list[int]) -> None:

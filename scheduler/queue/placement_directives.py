@@ -114,7 +114,8 @@ class PlacementDirectives(Component):
             return
         directive.units -= units
         for node in list(directive.placements):
-            self.on_processed(number, node, directive.placements[node] if directive.units <= 0 else units)
+            released = directive.placements[node] if directive.units <= 0 else units
+            self.on_processed(number, node, released)
 
     def expire(self, number: int) -> Directive | None:
         """Remove and return a placement directive that timed out, or None. Its capacity is released."""

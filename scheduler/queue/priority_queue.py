@@ -112,8 +112,12 @@ class Lane:
 
 
 class PriorityQueue:
-    """The waiting jobs. Adding and removing take O(log n), and activation takes time proportional to the affected
-    classes.
+    """The waiting jobs, in rank order.
+
+    A job has one queue key for each of its partitions. A `key` parameter and `Rank.job` are queue keys, whereas a
+    `job_id` stands for the job in all its partitions. `job_of` converts a key to its job ID.
+
+    Adding and removing take O(log n), and activation takes time proportional to the affected classes.
     """
 
     def __init__(self, scope_of: Callable[[EquivalenceClass], Scope]) -> None:
@@ -124,12 +128,13 @@ class PriorityQueue:
         self._ranks: dict[int, tuple[Rank, ...]] = {}
         """The sorted ranks of each job, by job ID."""
         self._entries: dict[int, tuple[Rank, _JobGroup]] = {}
+        """The rank and the class of each queue key."""
         self._groups: dict[EquivalenceClass, _JobGroup] = {}
         self._serial = 0
         self._active_count = self._budget = 0
         self._heap: list[tuple[Rank, int, _JobGroup]] = []
         self._ages: list[tuple[float, int]] = []
-        """A heap of (waiting since, job) with lazy deletion. The top entry is always valid."""
+        """A heap of (waiting since, queue key) with lazy deletion. The top entry is always valid."""
 
     def __len__(self) -> int:
         return len(self._order)
@@ -137,18 +142,20 @@ class PriorityQueue:
     def __contains__(self, key: object) -> bool:
         return key in self._entries
 
-    def has_job(self, job: int) -> bool:
-        return job in self._ranks
+    def has_job(self, job_id: int) -> bool:
+        return job_id in self._ranks
 
     def jobs(self) -> Iterator[int]:
+        """Yield the best-ranked queue key of each job, in rank order."""
         yield from (rank.job for rank in self._order)
 
     def first(self, count: int) -> list[int]:
+        """Return the best-ranked queue key of each of the first `count` jobs."""
         return [rank.job for rank in islice(self._order, count)]
 
-    def position(self, job: int) -> int:
+    def position(self, job_id: int) -> int:
         """Return a job's position, where 0 is the first, or -1 if the job is not queued."""
-        ranks = self._ranks.get(job)
+        ranks = self._ranks.get(job_id)
         return int(self._order.index(ranks[0])) if ranks else -1
 
     def constraints_ahead_of(self, rank: Rank) -> Iterator[tuple[Constraint, ...]]:
@@ -166,43 +173,45 @@ class PriorityQueue:
         """Return the time since which the oldest job has been waiting, or None if the queue is empty."""
         return self._ages[0][0] if self._ages else None
 
-    def add(self, job: int, rank: Rank, eq_class: EquivalenceClass) -> None:
-        """Add a job to the queue or change its rank.
+    def add(self, key: int, rank: Rank, eq_class: EquivalenceClass) -> None:
+        """Add a queue key or change its rank.
 
         `eq_class` groups the jobs with an identical request. The next scheduling pass tries that class.
         """
-        entry = self._entries.get(job)
+        entry = self._entries.get(key)
         if entry is not None:
-            if entry[0] == rank and entry[1].eq_class == eq_class:
+            former_rank, former_group = entry
+            if former_rank == rank and former_group.eq_class == eq_class:
                 return
-            self._unlink(*entry)
+            self._unlink(former_rank, former_group)
         group = self._groups.get(eq_class)
         if group is None:
             self._serial += 1
             lane = self._lane(self._scope_of(eq_class))
             group = self._groups[eq_class] = _JobGroup(eq_class, self._serial, lane)
             lane.add(group)
-        self._set_ranks(job_of(job), (*self._ranks.get(job_of(job), ()), rank))
-        self._entries[job] = (rank, group)
+        job_id = job_of(key)
+        self._set_ranks(job_id, (*self._ranks.get(job_id, ()), rank))
+        self._entries[key] = (rank, group)
         former_first = group.first
         group.add(rank)
         group.lane.replace_front(former_first, group.first)
         self._activate(group)
         if entry is None or entry[0].since_s != rank.since_s:
-            self._note_age(job, rank.since_s)
+            self._note_age(key, rank.since_s)
 
-    def remove(self, job: int) -> None:
-        entry = self._entries.pop(job, None)
+    def remove(self, key: int) -> None:
+        entry = self._entries.pop(key, None)
         if entry is not None:
             self._unlink(*entry)
             self._drop_stale_ages()
 
-    def _note_age(self, job: int, since_s: float) -> None:
+    def _note_age(self, key: int, since_s: float) -> None:
         if len(self._ages) > HEAP_SLACK + 2 * len(self._entries):
-            self._ages = [(rank.since_s, job_id) for job_id, (rank, _) in self._entries.items()]
+            self._ages = [(rank.since_s, queued_key) for queued_key, (rank, _) in self._entries.items()]
             heapq.heapify(self._ages)
         else:
-            heapq.heappush(self._ages, (since_s, job))
+            heapq.heappush(self._ages, (since_s, key))
         self._drop_stale_ages()
 
     def _drop_stale_ages(self) -> None:
@@ -210,8 +219,8 @@ class PriorityQueue:
             heapq.heappop(self._ages)
 
     def _unlink(self, rank: Rank, group: _JobGroup) -> None:
-        job = job_of(rank.job)
-        self._set_ranks(job, [other for other in self._ranks[job] if other is not rank])
+        job_id = job_of(rank.job)
+        self._set_ranks(job_id, [other for other in self._ranks[job_id] if other is not rank])
         former_first = group.first
         group.remove(rank)
         group.lane.replace_front(former_first, group.first)
@@ -220,15 +229,15 @@ class PriorityQueue:
             self._leave_lane(group)
             self._deactivate(group)
 
-    def _set_ranks(self, job: int, ranks: Iterable[Rank]) -> None:
-        if old := self._ranks.pop(job, ()):
+    def _set_ranks(self, job_id: int, ranks: Iterable[Rank]) -> None:
+        if old := self._ranks.pop(job_id, ()):
             self._order.remove(old[0])
         if new := tuple(sorted(ranks)):
-            self._ranks[job] = new
+            self._ranks[job_id] = new
             self._order.add(new[0])
 
-    def _waits_since(self, since_s: float, job: int) -> bool:
-        entry = self._entries.get(job)
+    def _waits_since(self, since_s: float, key: int) -> bool:
+        entry = self._entries.get(key)
         return entry is not None and entry[0].since_s == since_s
 
     # --- Lanes

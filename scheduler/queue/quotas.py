@@ -29,12 +29,19 @@ class LicenceHold(NamedTuple):
     units: int
 
 
+class _HomeUsage(NamedTuple):
+    """One home's usage of one quota. `version` is the (boot epoch, version) of its report."""
+
+    version: tuple[int, int]
+    amount: Resources
+
+
 class QuotaTracker:
     """Tracks the usage of every quota, and computes how many more units of a job may start."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
-        self._usage: dict[str, dict[str, tuple[tuple[int, int], Resources]]] = {}
+        self._usage: dict[str, dict[str, _HomeUsage]] = {}
         self._releases: dict[str, dict[str, list[tuple[float, int]]]] = {}
         """The expected releases as (time, count), by licence and home."""
         self.holds: dict[str, LicenceHold] = {}
@@ -85,18 +92,19 @@ class QuotaTracker:
         known = homes.get(home)
         if home in self._unconfirmed:
             self._unconfirmed[home].discard(usage.quota)
-        if known is None or known[0] < version:
-            homes[home] = (version, usage.amount)
+        if known is None or known.version < version:
+            homes[home] = _HomeUsage(version, usage.amount)
             if usage.releases or usage.quota in self._releases:
                 releases = [(now + in_s, count) for in_s, count in usage.releases]
                 self._releases.setdefault(usage.quota, {})[home] = releases
-            self._add(usage.quota, usage.amount - known[1] if known is not None else usage.amount)
+            change = usage.amount if known is None else usage.amount - known.amount
+            self._add(usage.quota, change)
 
     def replace_usage(self, home: str, draws: Draws) -> None:
         """Replace all usage of a source that sends no reports."""
         self.on_forgotten(home)
         for name, amount in draws:
-            self._usage.setdefault(name, {})[home] = ((0, 0), amount)
+            self._usage.setdefault(name, {})[home] = _HomeUsage((0, 0), amount)
             self._add(name, amount)
 
     def set_in_flight(self, job: int, draws: Draws, units: int) -> None:
@@ -128,12 +136,15 @@ class QuotaTracker:
         used = self.totals
         if self.holds and rank is not None:
             used = {name: self.totals.get(name, NOTHING) + self._held(name, rank, run_s) for name, _ in draws}
-        limit = units_within(self._settings, used, draws)
-        if not limit[0] and used is not self.totals and units_within(self._settings, self.totals, draws)[0]:
-            return 0, limit[1], HELD
-        if self.is_complete or not (draws and limit[0]):
-            return limit
-        return (0, draws[0][0], UNKNOWN_USAGE)
+        units, quota, dimension = units_within(self._settings, used, draws)
+        if not units and used is not self.totals:
+            units_without_holds, _, _ = units_within(self._settings, self.totals, draws)
+            if units_without_holds:
+                return 0, quota, HELD
+        if units and draws and not self.is_complete:
+            first_quota, _ = draws[0]
+            return 0, first_quota, UNKNOWN_USAGE
+        return units, quota, dimension
 
     # --- Licences
 
@@ -180,7 +191,7 @@ class QuotaTracker:
         self._releases.get(name, {}).pop(home, None)
         known = self._usage[name].pop(home, None)
         if known is not None:
-            self._add(name, known[1] * -1)
+            self._add(name, known.amount * -1)
 
     def _add(self, name: str, change: Resources) -> None:
         self.totals[name] = self.totals.get(name, NOTHING) + change

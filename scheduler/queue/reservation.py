@@ -174,7 +174,8 @@ class BackfillReservation:
     def due_s(self) -> float:
         """The time at which enough nodes are expected to have capacity for the job, or infinity if never."""
         if len(self._slots) >= self.needed:
-            return self._slots[self.needed - 1][0]
+            last_node_free_s: float = self._slots[self.needed - 1][0]
+            return last_node_free_s
         return inf
 
     def shadow_window(self) -> Window:
@@ -205,7 +206,8 @@ class TopologyReservation(BackfillReservation):
         return self.shadow_window()[0]
 
     def _find_window(self) -> Window:
-        nodes = (node for _, name in self._slots if (node := self._view.get(name)) is not None)
+        candidates = (self._view.get(name) for _, name in self._slots)
+        nodes = (node for node in candidates if node is not None)
         rule = rule_in(self.queued.eq_class.constraints)
         prefix = shortest_prefix(nodes, self.needed, rule)
         chosen = [node.name for node in choose_nodes(prefix[::-1], self.needed, rule)]

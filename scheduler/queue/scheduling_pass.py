@@ -135,7 +135,7 @@ class SchedulingPass(Component):
 
     def _place_heads(self, fx: Effects) -> None:
         """Place the heads that fit, and collect the others in `_heads`."""
-        former, self._heads = self._heads, {}
+        former_heads, self._heads = self._heads, {}
         lanes = self._waitlist.queue.lanes.values()
         search = HeadSearch(lanes, self._plan.scopes.usable, preempts=self._preemption.is_on)
         held_count = 0
@@ -145,7 +145,7 @@ class SchedulingPass(Component):
             entry = self._waitlist.entry(key)
             if self._mark_over_quota(fx, entry):
                 continue
-            if key not in former or self._plan.may_start(fx.now, entry.queued):
+            if key not in former_heads or self._plan.may_start(fx.now, entry.queued):
                 # A job that services still block is no head, but a rebalance can hold nodes for it.
                 is_contested = bool(scope.nodes & search.contested or self._rooms.pinned)
                 if is_contested:
@@ -261,14 +261,18 @@ class SchedulingPass(Component):
             return False
         queue.begin_pass(SKIPS_PER_TRY * TRIES_PER_PASS)
         for _ in range(TRIES_PER_PASS):
-            if self._must_repeat or (key := queue.next_active(self._plan.largest_free)) is None:
+            if self._must_repeat:
+                break
+            key = queue.next_active(self._plan.largest_free)
+            if key is None:
                 break
             entry = self._waitlist.entry(key)
             if self._mark_over_quota(fx, entry):
                 queue.activate(entry.queued.eq_class)
                 continue
             count = min(self._config.order_batch, self._waitlist.units_left(entry))
-            if self._issue(fx, entry, self._plan.place(entry.queued, count, fx.now), is_backfill=True):
+            placements = self._plan.place(entry.queued, count, fx.now)
+            if self._issue(fx, entry, placements, is_backfill=True):
                 queue.activate(entry.queued.eq_class)
         return queue.has_active
 
@@ -314,13 +318,19 @@ class SchedulingPass(Component):
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
-        number = self._directives.issue(
-            fx, job, count, {node: eq_class.amount}, {node: count}, eq_class.estimate_s, entry.pending.tags
+        directive_id = self._directives.issue(
+            fx,
+            job,
+            units=count,
+            requests={node: eq_class.amount},
+            placements={node: count},
+            estimate_s=eq_class.estimate_s,
+            tags=entry.pending.tags,
         )
-        self._record_directive(entry, number, count, (node,))
+        self._record_directive(entry, directive_id, count, (node,))
         message = PlaceTasks(
             epoch=self._directives.epoch,
-            directive_id=number,
+            directive_id=directive_id,
             job=job,
             node=node,
             count=count,
@@ -328,7 +338,7 @@ class SchedulingPass(Component):
             reason=reason,
             partition=entry.pending.partition,
         )
-        self._directives.send(number, entry.home, message)
+        self._directives.send(directive_id, entry.home, message)
 
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
@@ -337,18 +347,26 @@ class SchedulingPass(Component):
             requests = eq_class.amounts_on(tasks)
         else:
             requests = dict.fromkeys(tasks, entry.pending.request)
-        number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s, entry.pending.tags)
-        self._record_directive(entry, number, 1, tuple(placements))
+        directive_id = self._directives.issue(
+            fx,
+            job,
+            units=1,
+            requests=requests,
+            placements=tasks,
+            estimate_s=eq_class.estimate_s,
+            tags=entry.pending.tags,
+        )
+        self._record_directive(entry, directive_id, 1, tuple(placements))
         message = PlaceGang(
             epoch=self._directives.epoch,
-            directive_id=number,
+            directive_id=directive_id,
             job=job,
             nodes=tuple(placements),
             rank=rank.wire_form,
             reason=reason,
             partition=entry.pending.partition,
         )
-        self._directives.send(number, entry.home, message)
+        self._directives.send(directive_id, entry.home, message)
 
     def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
         """Record that the placement directive `number` places `units` of a job's tasks, where a gang counts as 1.

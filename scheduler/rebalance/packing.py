@@ -103,7 +103,8 @@ def _take_shortcuts(layout: Layout) -> None:
         steps = layout.undo_to(0)
         own = [step for step in steps if step.task is task]
         for kept in (own[-1], own[0]):
-            shorter = [own[-1] if step is kept else step for step in steps if step is kept or step.task is not task]
+            remaining = [step for step in steps if step is kept or step.task is not task]
+            shorter = [own[-1] if step is kept else step for step in remaining]
             if _replay(layout, shorter):
                 break
         else:

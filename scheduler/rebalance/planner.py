@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from scheduler.model.formatting import abbreviate_list
+from scheduler.model.formatting import abbreviate_list, pluralize
 from scheduler.model.rebalance import Demand, Inventory, Move, MoveCause, RebalancePlan, Room, Unmoved
 from scheduler.model.resources import Resources, format_amount
 from scheduler.placement.fit import fits
@@ -137,10 +137,10 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
     layout = Layout(inventories)
     pack(layout, MOVES_MAX)
     empty = tuple(host.name for host in layout.hosts if not occupants(host))
-    moves = tuple(
-        _move(step, MoveCause.PACK, f"empties {step.source.name}" if step.source.name in empty else DETOUR)
-        for step in layout.steps
-    )
+    moves = []
+    for step in layout.steps:
+        reason = f"empties {step.source.name}" if step.source.name in empty else DETOUR
+        moves.append(_move(step, MoveCause.PACK, reason))
     remaining = [task for host in layout.hosts for task in occupants(host) if task.resident.service]
     stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
     unmoved = _unmoved(layout, stuck) + _one_reason_per_host(layout, remaining, {task.host for task in stuck})
@@ -151,7 +151,7 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
     summary += f": {', '.join(empty) or 'none'}."
     if busy := [host.name for host in layout.hosts if len(host.tasks) > host.service_count]:
         summary += f" Batch tasks keep {abbreviate_list(busy, NAMES_MAX)} in use."
-    return RebalancePlan(summary, moves, unmoved, empty, warnings=_warnings(layout))
+    return RebalancePlan(summary, tuple(moves), unmoved, empty, warnings=_warnings(layout))
 
 
 def _one_reason_per_host(layout: Layout, tasks: Iterable[Task], explained: set[Host]) -> tuple[Unmoved, ...]:
@@ -184,9 +184,12 @@ def plan_room(inventories: Iterable[Inventory], demands: Sequence[Demand], moves
         host.held.pop(job, None)
     for may_wait in (False, True):
         searches = [RoomSearch(layout, demand, may_wait=may_wait) for demand in demands]
-        if solutions := [solution for search in searches if (solution := search.solve(moves_max))]:
+        results = [search.solve(moves_max) for search in searches]
+        solutions = [solution for solution in results if solution]
+        if solutions:
             return _room_plan(layout, min(solutions, key=lambda solution: len(solution.steps)), may_wait=may_wait)
-    stuck = [task for search in searches for goal in search.goals() for task in helpful_tasks(goal)]
+    goals = (goal for search in searches for goal in search.goals())
+    stuck = [task for goal in goals for task in helpful_tasks(goal)]
     summary = f"Cannot make room for job {job}: too few instances can leave the nodes that could run it."
     return RebalancePlan(summary, unmoved=_unmoved(layout, stuck), is_blocked=True)
 
@@ -194,17 +197,19 @@ def plan_room(inventories: Iterable[Inventory], demands: Sequence[Demand], moves
 def _room_plan(layout: Layout, solution: Solution, *, may_wait: bool) -> RebalancePlan:
     job = solution.demand.job
     names = [host.name for host in solution.hosts]
-    where = abbreviate_list(names, NAMES_MAX) + " once batch tasks have finished there" * may_wait
+    where = abbreviate_list(names, NAMES_MAX)
+    if may_wait:
+        where += " once batch tasks have finished there"
     if not solution.steps:
         return RebalancePlan(f"Nothing to move. Job {job} fits on {where}.")
     layout.redo(solution.steps)
-    moves = tuple(
-        _move(step, MoveCause.JOB, f"blocks job {job}" if step.source in solution.hosts else DETOUR)
-        for step in solution.steps
-    )
+    moves = []
+    for step in solution.steps:
+        reason = f"blocks job {job}" if step.source in solution.hosts else DETOUR
+        moves.append(_move(step, MoveCause.JOB, reason))
     summary = f"After {_count(len(moves), 'move')}, job {job} fits on {where}."
     room = Room(job, tuple(names), solution.demand.partition)
-    return RebalancePlan(summary, moves, room=room, warnings=_warnings(layout))
+    return RebalancePlan(summary, tuple(moves), room=room, warnings=_warnings(layout))
 
 
 def _move(step: Step, cause: MoveCause, reason: str, effect: str = "") -> Move:
@@ -260,4 +265,4 @@ def _amounts(amount: Resources) -> str:
 
 
 def _count(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {pluralize(noun, count)}"

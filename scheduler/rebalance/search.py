@@ -57,7 +57,8 @@ def helpful_tasks(goal: Goal) -> list[Task]:
 
     def order(task: Task) -> tuple[bool, float, float]:
         size = share(task.resident.request, goal.host)
-        return dependent_of(task) is not None, remaining[task], size if remaining[task] == 0 else -size
+        size_order = size if remaining[task] == 0 else -size
+        return dependent_of(task) is not None, remaining[task], size_order
 
     return sorted((task for task in remaining if remaining[task] < lack), key=order)
 

@@ -238,13 +238,12 @@ class ScheduleController(Component):
         spec = schedule.spec
         running = list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
-            known = [job for job_id in running if (job := self._jobs.get(job_id)) is not None]
+            known = [job for job in map(self._jobs.get, running) if job is not None]
             pending_job = next((job.id for job in known if job.waiting), 0)
-            if pending_job or schedule.overlap is Overlap.SKIP:
-                return Run(
-                    unix_s,
-                    why=f"job {pending_job} is still pending" if pending_job else f"job {running[-1]} is still running",
-                )
+            if pending_job:
+                return Run(unix_s, why=f"job {pending_job} is still pending")
+            if schedule.overlap is Overlap.SKIP:
+                return Run(unix_s, why=f"job {running[-1]} is still running")
             after = (*spec.queueing.after, *(Dependency(After.ANY, job_id) for job_id in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
         try:

@@ -124,7 +124,8 @@ class ScheduleRequests(Component):
         if schedule.owner in self._job_policy.suspended:
             return ScheduleView(replace(schedule, paused=True), 0, OWNER_SUSPENDED)
         if schedule.paused:
-            return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
+            activity = "only an operator can resume it" if schedule.paused_by_operator else ""
+            return ScheduleView(schedule, 0, activity)
         times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         if is_ahead(schedule.done, unix_s):
             activity = (

@@ -74,7 +74,8 @@ class ScheduleTimes:
         if self._period_s:
             return self._created + max(1, int(unix_s - self._created) // self._period_s + 1) * self._period_s
         run_times = self._cron_iterator(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
-        return next((at for run_time in run_times if (at := int(run_time.timestamp())) > unix_s), 0)
+        timestamps = (int(run_time.timestamp()) for run_time in run_times)
+        return next((timestamp for timestamp in timestamps if timestamp > unix_s), 0)
 
     def last(self, unix_s: float, after: int) -> int:
         """Return the last run time up to `unix_s`, or 0 if there is none later than `after`."""
@@ -84,7 +85,8 @@ class ScheduleTimes:
             run_times = self._cron_iterator(
                 self._cron, datetime.fromtimestamp(int(unix_s) + 1, self._zone), reverse=True
             )
-            run_time = next((at for candidate in run_times if (at := int(candidate.timestamp())) <= unix_s), 0)
+            timestamps = (int(candidate.timestamp()) for candidate in run_times)
+            run_time = next((timestamp for timestamp in timestamps if timestamp <= unix_s), 0)
             # Iterating backwards from a repeated hour misses run times in its first occurrence.
             while run_time and 0 < (later := self.next(run_time)) <= unix_s:
                 run_time = later

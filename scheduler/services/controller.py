@@ -301,7 +301,8 @@ class ServiceController(Component):
     def _reconcile(self, fx: Effects, key: str) -> None:
         definitions = self.definitions
         service = self.definitions.get(key)
-        self.quotas.update_service(key, service if service is not None and service.keeper == self._me else None)
+        is_controller = service is not None and service.keeper == self._me
+        self.quotas.update_service(key, service if is_controller else None)
 
         def is_gone(allocation: Allocation) -> bool:
             return allocation.spec.service is not None and definitions.is_removed(key, allocation.spec.service.born)
@@ -473,11 +474,11 @@ class ServiceController(Component):
         if not step.stop or spec is None or waited_s >= PREFETCH_S_MAX:
             return step
         wanted = image_prefixes(spec.image_digest)
-        outdated = {
-            instance.version
-            for instance in instances
-            if (old := service.spec_of(instance.version)) and old.image_digest != spec.image_digest
-        }
+        outdated = set()
+        for instance in instances:
+            old_spec = service.spec_of(instance.version)
+            if old_spec and old_spec.image_digest != spec.image_digest:
+                outdated.add(instance.version)
         fetching = {
             instance.job: instance.node
             for instance in instances
@@ -520,14 +521,14 @@ class ServiceController(Component):
         spec = self._as_placed(service.owner, spec)
         required = self._job_policy.constraints(spec, fx.now)
         anywhere = in_place and self._view.is_feasible(spec.request, required)
-        return [
-            instance
-            if instance.version == service.version
-            or anywhere
-            or self._view.is_feasible_on(instance.node, spec.request, required)
-            else dataclasses.replace(instance, frees_capacity=False)
-            for instance in instances
-        ]
+        marked = []
+        for instance in instances:
+            is_current = instance.version == service.version
+            if is_current or anywhere or self._view.is_feasible_on(instance.node, spec.request, required):
+                marked.append(instance)
+            else:
+                marked.append(dataclasses.replace(instance, frees_capacity=False))
+        return marked
 
     def _start(
         self, fx: Effects, service: Service, progress: ServiceProgress, count: int, existing: list[RolloutInstance]
@@ -560,9 +561,8 @@ class ServiceController(Component):
             if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)
             try:
-                job_id = self._jobs.submit(
-                    fx, SubmitJob(service.owner, job_spec, unix_s, is_replacement=is_replacement)
-                )
+                submission = SubmitJob(service.owner, job_spec, unix_s, is_replacement=is_replacement)
+                job_id = self._jobs.submit(fx, submission)
             except SchedulerError as error:
                 progress.activity = f"cannot start an instance: {error}"
                 progress.pause_until_s = fx.now + START_BACKOFF_S
@@ -600,9 +600,9 @@ class ServiceController(Component):
         reason = reason or f"its service now runs version {service.version}"
         # A job has two containers while it migrates, and keeps both if its home node fails meanwhile.
         if remote:
-            for node, instance in self.table.of_service(service.key):
-                if instance.id.job in remote:
-                    fx.send(node, StopInstance(service.key, instance.id, reason))
+            for node, announced in self.table.of_service(service.key):
+                if announced.id.job in remote:
+                    fx.send(node, StopInstance(service.key, announced.id, reason))
 
     def _on_job_finished(self, service: Service | None, progress: ServiceProgress, job: Job) -> None:
         """Record that an instance's job has finished.

@@ -57,16 +57,17 @@ def instance_spec(
     service_label = f"service={service.born}"
     # Each instance is a separate job, so a limit of one per node needs a rule between jobs.
     is_alone = placement.per_node == 1 or spec.deploy.is_global
-    apart = {*apart, *([version] if is_alone else ())}
+    apart = set(apart)
+    if is_alone:
+        apart.add(version)
     is_counted = spec.files.has_writable_volume or is_alone or placement.per_node > 1 or is_concurrent
     siblings = (f"label:{service_label}/{version}",) if is_concurrent else ()
+    labels = [*placement.labels, service_label]
+    if is_counted:
+        labels.append(f"{service_label}/{version}")
     placement = replace(
         placement,
-        labels=(
-            *placement.labels,
-            service_label,
-            *([f"{service_label}/{version}"] if is_counted else []),
-        ),
+        labels=tuple(labels),
         apart=(
             *placement.apart,
             *(f"label:{service_label}/{other_version}" for other_version in sorted(apart)[-IMPLICIT_RULES:]),
@@ -123,8 +124,7 @@ def share_files(first: JobSpec, second: JobSpec | None) -> bool:
     if second is None:
         return first.files.has_writable_volume
     return any(
-        (mine.name, True) == (theirs.name, overlap(mine.folder, theirs.folder))
-        and not (mine.read_only and theirs.read_only)
+        mine.name == theirs.name and overlap(mine.folder, theirs.folder) and not (mine.read_only and theirs.read_only)
         for mine in first.files.volumes
         for theirs in second.files.volumes
     )
@@ -167,7 +167,7 @@ def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[
     `nodes` run the other instances of the same version. The spec can name a label to use instead of the rack. The
     constraints are only preferences, unless the spec requires the spread over that label.
     """
-    occupied = [node for name in nodes if (node := view.get(name)) is not None]
+    occupied = [node for node in map(view.get, nodes) if node is not None]
     label = spec.placement.spread or spec.placement.prefer_spread or RACK
     evenly = _spread_evenly(spec, view, occupied, label, soft=not spec.placement.spread)
     return evenly + _spread_evenly(spec, view, occupied, NODE, soft=True)

@@ -19,7 +19,8 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
-SETTLE_MIN_S, SETTLE_MAX_S = 2.0, 10.0
+SETTLE_MIN_S = 2.0
+SETTLE_MAX_S = 10.0
 """Bounds on the time after startup in which the table may be incomplete.
 
 Routes are not changed until it has settled.
@@ -108,10 +109,9 @@ class InstanceTable(Component):
             self.changed[announcement.service] = None
             if old is not None:
                 self._record_exits(fx, old, announcement)
-            if old is not None:
                 known = {instance.id for instance in old.instances if instance.state is InstanceState.READY}
             else:
-                known = ()
+                known = set()
             if self.settled:
                 for instance in announcement.instances:
                     if instance.state is InstanceState.READY and not instance.checked and instance.id not in known:

@@ -18,6 +18,7 @@ from scheduler.home.explain import describe_excluded
 from scheduler.home.jobs import Job
 from scheduler.home.unfit_nodes import describe_unfit
 from scheduler.model.condition import NO_CONDITION, HealthState
+from scheduler.model.formatting import pluralize
 from scheduler.model.job import State
 from scheduler.model.service import Instance, InstanceState, InstanceView, Service
 from scheduler.model.task import AllocationId
@@ -57,22 +58,17 @@ class ServiceObserver(Component):
             )
             for node, instance in self._remote_instances(announced, jobs, service)
         )
-        if service.proven and (
-            unhealthy_jobs := _unhealthy(announced)
-        ):  # without a rollback target they continue, as in Docker
+        # Without a rollback target, unhealthy instances continue, as in Docker.
+        if service.proven and (unhealthy_jobs := _unhealthy(announced)):
             instances = [
                 replace(instance, failures=FAILURES_MAX) if instance.job in unhealthy_jobs else instance
                 for instance in instances
             ]
         staying = {instance.job for instance in instances}
         leaving = {instance.id.job: (node, instance) for node, instance in announced if instance.id.job not in staying}
-        return [
-            *instances,
-            *(
-                RolloutInstance(job, instance.version, False, node, leaving=True)
-                for job, (node, instance) in leaving.items()
-            ),
-        ]
+        for job_id, (node, instance) in leaving.items():
+            instances.append(RolloutInstance(job_id, instance.version, ready=False, node=node, leaving=True))
+        return instances
 
     def views(self, service: Service, local: Iterable[Job], now: float) -> list[InstanceView]:
         announced = list(self._table.of_service(service.key))
@@ -196,7 +192,7 @@ class ServiceObserver(Component):
         task = job.task(0)
         endpoint = job.endpoints.get(0)
         addresses = endpoint.addresses if endpoint is not None else ()
-        times = f"{task.tries} time{'s' * (task.tries != 1)}"
+        times = f"{task.tries} {pluralize('time', task.tries)}"
         if task.tries:
             restart_text = f"restarted {times}, most recently after: {self._describe_status(job)}"
         else:

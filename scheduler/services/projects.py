@@ -31,9 +31,9 @@ _VERSION = re.compile(r"(:[^:/]*)?(@[^/]*)?$")
 def qualified_name(project: str, name: str) -> str:
     """Return the cluster-wide name of a project's service. Every node computes the same name."""
     qualified = f"{project}-{name}".replace("_", "-")
-    return truncate_with_hash(
-        qualified if is_service_name(qualified[:NAME_LENGTH_MAX].rstrip("-")) else f"p{qualified}", NAME_LENGTH_MAX
-    )
+    if not is_service_name(qualified[:NAME_LENGTH_MAX].rstrip("-")):
+        qualified = f"p{qualified}"
+    return truncate_with_hash(qualified, NAME_LENGTH_MAX)
 
 
 def truncate_with_hash(text: str, length_max: int) -> str:
@@ -51,8 +51,11 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
     under the plain name.
     """
     project = spec.project
-    if not project or get(qualified := qualified_name(project, name)) is not None:
-        return qualified if project else name
+    if not project:
+        return name
+    qualified = qualified_name(project, name)
+    if get(qualified) is not None:
+        return qualified
     plain = get(name)
     if plain is None or belongs_to_other_project(plain, spec):
         return qualified
@@ -86,14 +89,15 @@ def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, p
     """
     for candidate in (qualified_name(project, name), name):
         service = get(candidate)
-        if service is not None and (
-            (service_project := project_of(service)) in (project, "")
-            or candidate.startswith(qualified_name(service_project, ""))
-        ):
+        if service is None:
+            continue
+        service_project = project_of(service)
+        if service_project in (project, "") or candidate.startswith(qualified_name(service_project, "")):
             return candidate
-    return next(
-        (other.name for other in services() if _has_legacy_name(other, name) or _has_alias(other, name, project)), ""
-    )
+    for other in services():
+        if _has_legacy_name(other, name) or _has_alias(other, name, project):
+            return other.name
+    return ""
 
 
 def _has_alias(service: Service, name: str, project: str) -> bool:
@@ -196,9 +200,10 @@ def _is_similar(old: JobSpec, new: JobSpec) -> bool:
 
 
 def _traits(spec: JobSpec) -> set[object]:
+    commands = [spec.words] if spec.words else []
     return {
         untagged(spec.image),
-        *([spec.words] if spec.words else []),
+        *commands,
         *spec.env,
         *((port.protocol, port.host_port or port.port) for port in spec.networking.publish),
         *((volume.name, volume.folder, volume.target) for volume in spec.files.volumes),

@@ -24,6 +24,7 @@ from scheduler.model.events import (
     ScaleService,
     SubmitJob,
 )
+from scheduler.model.formatting import pluralize
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.notice import NoticeKind
@@ -205,9 +206,8 @@ class ServiceRequests(Component):
     def growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
         """Return what a request would add to the limits on unfinished jobs."""
         old = self._definitions.get(key)
-        return self._quotas.service_growth(
-            old, key.rpartition("/")[0], spec, replicas_after_deployment(old, spec, replicas)
-        )
+        owner, _, _ = key.rpartition("/")
+        return self._quotas.service_growth(old, owner, spec, replicas_after_deployment(old, spec, replicas))
 
     def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
         """Return the user's services that `name` can refer to, optionally narrowed to those that run `image`."""
@@ -324,15 +324,18 @@ class ServiceRequests(Component):
     def _check_ports(self, key: str, event: DeployService) -> None:
         wanted = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
         for other in self._definitions.all():
-            if other.key != key:
-                for version in other.versions:
-                    for port in version.spec.networking.publish if version.number == other.version else ():
-                        if (port.protocol, port.host_port) in wanted:
-                            raise OperationNotAllowed(
-                                f"Port {port.host_port}/{port.protocol.value} is already published by "
-                                f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
-                                "or under `ports` in a Compose file."
-                            )
+            if other.key == key:
+                continue
+            for version in other.versions:
+                if version.number != other.version:
+                    continue
+                for port in version.spec.networking.publish:
+                    if (port.protocol, port.host_port) in wanted:
+                        raise OperationNotAllowed(
+                            f"Port {port.host_port}/{port.protocol.value} is already published by "
+                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
+                            "or under `ports` in a Compose file."
+                        )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:
         """Return warnings about a changed image, ineffective aliases, and files shared with another project.
@@ -355,14 +358,15 @@ class ServiceRequests(Component):
         spec = service.versions[-1].spec
         project = spec.project
         others = self._definitions.all(service.owner) if project else []
-        return tuple(
-            f"{other.name} in project {other_project} uses the same files in a volume; give this project its own "
-            "directory, such "
-            f"as {spec.files.volumes[0].name}/{project}"
-            for other in others
-            if (other_project := other.versions[-1].spec.project) not in ("", project)
-            and share_files(spec, other.versions[-1].spec)
-        )[:WARNINGS_MAX]
+        warnings = []
+        for other in others:
+            other_spec = other.versions[-1].spec
+            if other_spec.project not in ("", project) and share_files(spec, other_spec):
+                warnings.append(
+                    f"{other.name} in project {other_spec.project} uses the same files in a volume; "
+                    f"give this project its own directory, such as {spec.files.volumes[0].name}/{project}"
+                )
+        return tuple(warnings[:WARNINGS_MAX])
 
     def _plan(self, old: Service | None, new: Service, now: float) -> ServiceView:
         """Return a status that shows what the deployment would do to each instance."""
@@ -374,8 +378,11 @@ class ServiceRequests(Component):
         surplus = {instance.job for instance in pick_surplus(unchanged, len(unchanged) - new.replicas)}
         others = [instance.job for instance in seen if instance.version != new.version and not instance.leaving]
         replaced = max(0, new.replicas - len(unchanged))
-        actions = {instance.job: "stop" if instance.job in surplus else "keep" for instance in unchanged}
-        actions |= {job: "replace" if position < replaced else "stop" for position, job in enumerate(others)}
+        actions = {}
+        for instance in unchanged:
+            actions[instance.job] = "stop" if instance.job in surplus else "keep"
+        for position, job_id in enumerate(others):
+            actions[job_id] = "replace" if position < replaced else "stop"
         existing = self.view(old.key, now).instances
         planned = tuple(replace(instance, action=actions.get(instance.job, "stop")) for instance in existing)
         starts = max(0, replaced - len(others))
@@ -419,7 +426,7 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 
 def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Emit an event for a change of the desired version or number of instances."""
-    wanted = f"set to version {new.version} with {new.replicas} instance{'s' * (new.replicas != 1)}"
+    wanted = f"set to version {new.version} with {new.replicas} {pluralize('instance', new.replicas)}"
     if old is not None:
         before = f" (previously version {old.version} with {old.replicas})"
     else:

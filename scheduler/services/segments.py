@@ -14,11 +14,11 @@ def is_restricted(spec: JobSpec) -> bool:
 
 
 def are_separated(first: JobSpec, second: JobSpec) -> bool:
-    one = first.networking
-    other = second.networking
-    if not set(one.segments).isdisjoint(other.segments):
+    first_network = first.networking
+    second_network = second.networking
+    if not set(first_network.segments).isdisjoint(second_network.segments):
         return False
     if first.project and first.project == second.project:
         # A service without segments may have been deployed before its project had networks.
-        return bool(one.segments and other.segments)
-    return bool(one.isolated or other.isolated)
+        return bool(first_network.segments and second_network.segments)
+    return bool(first_network.isolated or second_network.isolated)

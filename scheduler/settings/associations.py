@@ -120,11 +120,14 @@ def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: 
     listed = next((association.qos for association in path if association.qos), (DEFAULT_QOS,))
     allowed = sorted(defined.intersection(listed)) or [DEFAULT_QOS]
     inherited = next((association.default_qos for association in path if association.default_qos in allowed), "")
-    name = (
-        (requested if requested in defined else requested.lower())
-        or inherited
-        or (allowed[0] if len(allowed) == 1 else DEFAULT_QOS)
-    )
+    if requested:
+        name = requested if requested in defined else requested.lower()
+    elif inherited:
+        name = inherited
+    elif len(allowed) == 1:
+        name = allowed[0]
+    else:
+        name = DEFAULT_QOS
     require(
         name in allowed, "queueing.qos", name, f"Use one of the QOS that are allowed for you: {', '.join(allowed)}."
     )
@@ -198,6 +201,8 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
         require(len(path) + below < ACCOUNT_DEPTH_MAX, "parent", value.parent, expected)
     if isinstance(value, Account | Association):
         old = settings.get(type(value), short_name)
-        known = {"", DEFAULT_QOS, *((*old.qos, old.default_qos) if old is not None else ())}
+        known = {"", DEFAULT_QOS}
+        if old is not None:
+            known |= {*old.qos, old.default_qos}
         for qos in (*value.qos, value.default_qos):
             require(qos in known or settings.get(Qos, qos), "qos", qos, f"Create qos/{qos} first.")

@@ -58,7 +58,9 @@ class ExclusiveJobs:
                 oversized += names
             else:
                 largest = both
-        if sum(map(len, sizes.values())) - len(oversized) < (spec.gang.nodes if spec.gang is not None else 1):
+        allowed_nodes = sum(map(len, sizes.values())) - len(oversized)
+        needed_nodes = spec.gang.nodes if spec.gang is not None else 1
+        if allowed_nodes < needed_nodes:
             # The job must wait for a higher limit. The smallest size that exceeds a limit explains why.
             size = next((size for size, names in sizes.items() if names[0] in oversized), NOTHING)
             return ExclusiveDemand(_total(spec, _maximum(largest, size)))
@@ -95,6 +97,6 @@ def _total(spec: JobSpec, size: Resources) -> Resources:
     return sum((exclusive_amount(spec, task_request(spec, index), size) for index in indices), NOTHING)
 
 
-def _maximum(one: Resources, other: Resources) -> Resources:
-    extra = sorted((name, max(one.get(name), other.get(name))) for name in dict((*one.extra, *other.extra)))
-    return Resources(max(one.cpu_milli, other.cpu_milli), max(one.memory_bytes, other.memory_bytes), tuple(extra))
+def _maximum(first: Resources, second: Resources) -> Resources:
+    extra = sorted((name, max(first.get(name), second.get(name))) for name in dict((*first.extra, *second.extra)))
+    return Resources(max(first.cpu_milli, second.cpu_milli), max(first.memory_bytes, second.memory_bytes), tuple(extra))

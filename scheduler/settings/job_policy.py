@@ -14,7 +14,6 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.allocated import whole_node
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
@@ -68,10 +67,7 @@ RESERVED_AS = "reserved as"
 class JobPolicy:
     """Evaluates the cluster's settings for jobs."""
 
-    def __init__(
-        self, config: SchedulerConfig, settings: ClusterSettings, wall: WallClock, version: ActiveVersion | None = None
-    ) -> None:
-        self._version = version or ActiveVersion()
+    def __init__(self, config: SchedulerConfig, settings: ClusterSettings, wall: WallClock) -> None:
         self._config = config
         self.settings = settings
         self.wall = wall
@@ -160,7 +156,8 @@ class JobPolicy:
     def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
         """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""
         names = (spec.queueing.qos or DEFAULT_QOS, partition_qos(self.settings, spec.queueing.partition))
-        if not any((qos := self.settings.get(Qos, name)) is not None and qos.deny_on_limit for name in names):
+        qos_settings = (self.settings.get(Qos, name) for name in names)
+        if not any(qos is not None and qos.deny_on_limit for qos in qos_settings):
             return []
         violations = exceeded_quotas(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
         return [violation for violation in violations if not violation.quota.startswith("licence/")]
@@ -222,10 +219,11 @@ class JobPolicy:
         names = spec.files.personal_volumes
         if not names:
             return spec
-        nodes = {name: node for name in names if (node := self.volumes.get(f"{owner}/{name}"))}
-        pins = (
-            volume_pin(node, (name for name in nodes if nodes[name] == node)) for node in dict.fromkeys(nodes.values())
-        )
+        volumes_by_node: dict[str, list[str]] = {}
+        for name in dict.fromkeys(names):
+            if node := self.volumes.get(f"{owner}/{name}"):
+                volumes_by_node.setdefault(node, []).append(name)
+        pins = (volume_pin(node, volumes) for node, volumes in volumes_by_node.items())
         others = (constraint for constraint in spec.constraints if not pinned_volumes(constraint))
         return msgspec.structs.replace(spec, constraints=(*others, *pins))
 
@@ -238,8 +236,7 @@ class JobPolicy:
         if maximum and unfinished + incoming > maximum:
             raise OwnerOverloaded(
                 f"Cannot submit more jobs: the jobs_max setting limits {owner} to {maximum} unfinished jobs on this "
-                "home "
-                "node. Wait for jobs to finish, or cancel some."
+                "home node. Wait for jobs to finish, or cancel some."
             )
 
     def _account(self, owner: str, requested: str, *, allow_label: bool) -> str:
@@ -261,14 +258,12 @@ class JobPolicy:
         if not accounts and (allow_label or not requested):
             return name
         known = ", ".join(account_name for account_name in accounts if is_member(self.settings, owner, account_name))
-        raise InvalidSpec(
-            "queueing.account",
-            name,
-            f"Use one of your accounts: {known}."
-            if known
-            else "You belong to no account. Ask an operator to add you to one.",
-            code=NOT_A_MEMBER if name in accounts else "",
-        )
+        if known:
+            advice = f"Use one of your accounts: {known}."
+        else:
+            advice = "You belong to no account. Ask an operator to add you to one."
+        code = NOT_A_MEMBER if name in accounts else ""
+        raise InvalidSpec("queueing.account", name, advice, code=code)
 
     def _partition(self, spec: JobSpec) -> tuple[str, Partition | None]:
         partitions = dict(self.settings.of_kind(Partition))
@@ -289,7 +284,11 @@ class JobPolicy:
     def partition_constraints(self, spec: JobSpec) -> tuple[Constraint, ...]:
         """Return the constraints of the partition that a stored spec would get, or none if it no longer exists."""
         name = spec.queueing.partition
-        return ((self.settings.get(Partition, name) if name else self._partition(spec)[1]) or _NO_PARTITION).constraints
+        if name:
+            partition = self.settings.get(Partition, name)
+        else:
+            _, partition = self._partition(spec)
+        return (partition or _NO_PARTITION).constraints
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
@@ -455,7 +454,8 @@ class JobPolicy:
             partition = self.settings.get(Partition, spec.queueing.partition)
         else:
             partition = None
-        return (partition.tier if partition is not None else 0) + qos_tier(self.settings, spec.queueing.qos)
+        partition_tier = partition.tier if partition is not None else 0
+        return partition_tier + qos_tier(self.settings, spec.queueing.qos)
 
     def victims(self, spec: JobSpec) -> tuple[str, ...] | None:
         """Return the QOS whose tasks the job may preempt, or None if the tiers alone decide."""
@@ -492,13 +492,8 @@ class JobPolicy:
             if value is None or value.end_unix_s <= unix_s:
                 yield PendingReason("reservation", f"reservation {queueing.reservation} has expired"), inf
             elif value.start_unix_s > unix_s:
-                when = self.wall.to_monotonic(value.start_unix_s)
-                yield (
-                    PendingReason(
-                        "reservation", f"reservation {queueing.reservation} starts at {format_time(value.start_unix_s)}"
-                    ),
-                    when,
-                )
+                text = f"reservation {queueing.reservation} starts at {format_time(value.start_unix_s)}"
+                yield PendingReason("reservation", text), self.wall.to_monotonic(value.start_unix_s)
 
     def constraints(self, spec: JobSpec, now: float) -> tuple[Constraint, ...]:
         """Return the node constraints of a job that starts now: those of its spec, and the exclusion of reserved
@@ -606,7 +601,7 @@ def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> Job
     else:
         cores = 0
     if spec.queueing.exclusive and whole_node(spec) in ("memory", "all"):
-        per_cpu = partition.memory_per_cpu_bytes_max * (whole_node(spec) == "memory")
+        per_cpu = partition.memory_per_cpu_bytes_max if whole_node(spec) == "memory" else 0
         allowed = filter(None, (maximum // per_node, per_cpu * max(cores, -(-request.cpu_milli // 1000))))
         limit = msgspec.structs.replace(spec.limit, memory_bytes=min([spec.limit.memory_bytes, *allowed]))
         spec = msgspec.structs.replace(spec, limit=limit)

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from scheduler.model.allocated import component_requests
 from scheduler.model.errors import LimitExceeded
-from scheduler.model.formatting import format_duration
+from scheduler.model.formatting import format_duration, pluralize
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.reasons import Limit
@@ -89,6 +89,11 @@ class JobShape(NamedTuple):
     total: Resources | None
     """The sum over the counted tasks of an exclusive or heterogeneous job. It replaces the multiple of `request`."""
 
+    @property
+    def quota_scope(self) -> tuple[str, str, str, str]:
+        """The names that determine which quotas apply to the job."""
+        return self.owner, self.account, self.qos, self.partition
+
 
 class Violation(NamedTuple):
     """A limit that a job exceeds on its own, so that waiting for other jobs would not help."""
@@ -129,7 +134,7 @@ def quota_setting(settings: ClusterSettings, name: str) -> Limited | None:
     kind, _, short_name = name.partition("/")
     entry = settings.entry(name)
     if kind == "user":
-        value = user_setting(settings, short_name)
+        value: object = user_setting(settings, short_name)
     else:
         value = entry.value if entry is not None else None
     return value if isinstance(value, Limited) else None
@@ -145,34 +150,30 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     if kind == "qos" and "@" in group:
         of_accounts = settings.get(Qos, group.partition("@")[0]) or Qos()
         counts = {JOBS: of_accounts.account_running_jobs_max, SUBMITTED: of_accounts.account_submitted_jobs_max}
-        return {dimension: n for dimension, n in counts.items() if n is not None} | _scaled(
-            of_accounts.account_resources_max
-        )
+        job_limits = {dimension: count for dimension, count in counts.items() if count is not None}
+        return job_limits | _scaled(of_accounts.account_resources_max)
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
         if kind == "association":
-            path = [*association_path(settings, owner, group).values()]
+            path: list[Group] = [*association_path(settings, owner, group).values()]
         else:
             path = [qos] if qos else []
         limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
     value = quota_setting(settings, name)
     if value is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
-        limits |= {
-            dimension + MINUTES: _budget_amount(dimension, minutes) for dimension, minutes in value.minutes_max.items()
-        }
-        limits |= {
-            dimension + RUN + MINUTES: _budget_amount(dimension, n) for dimension, n in value.run_minutes_max.items()
-        }
+        for dimension, minutes in value.minutes_max.items():
+            limits[dimension + MINUTES] = _budget_amount(dimension, minutes)
+        for dimension, minutes in value.run_minutes_max.items():
+            limits[dimension + RUN + MINUTES] = _budget_amount(dimension, minutes)
         limits |= _scaled(value.resources_max)
     if isinstance(value, User | Account):
         totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
-        limits |= {
-            dimension: total if (other := limits.get(dimension)) is None else min(total, other)
-            for dimension, total in totals.items()
-            if total
-        }
+        for dimension, total in totals.items():
+            if total:
+                other = limits.get(dimension)
+                limits[dimension] = total if other is None else min(total, other)
     return {dimension: maximum for dimension, maximum in limits.items() if maximum is not None}
 
 
@@ -211,10 +212,9 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
     if of_partition:
         for name in _qos_quotas(of_partition, owner, account):
             # Usage is not recorded by partition, so a budget cannot apply.
-            quotas.setdefault(
-                name,
-                {dimension: n for dimension, n in quota_limits(settings, name).items() if not _is_budget(dimension)},
-            )
+            limits = quota_limits(settings, name)
+            without_budgets = {dimension: limits[dimension] for dimension in limits if not _is_budget(dimension)}
+            quotas.setdefault(name, without_budgets)
     return {name: limits for name, limits in quotas.items() if limits}
 
 
@@ -248,34 +248,32 @@ def _enforced_quotas(
     """Return `quotas_of` without the limits that the QOS replaces."""
     quotas = quotas_of(settings, owner, account, qos, partition)
     name = f"qos/{qos or DEFAULT_QOS}"
-    replaced = {*quotas.get(name, ()), *({USER_JOBS, USER_SUBMITTED} & set(quotas.get(f"{name}:{owner}", ())))}
-    return {
-        quota: {
-            dimension: limits[dimension]
-            for dimension in limits
-            if dimension not in replaced or quota.startswith(("user/", "qos/"))
-        }
-        for quota, limits in quotas.items()
-    }
+    per_user_dimensions = set(quotas.get(f"{name}:{owner}", ()))
+    replaced = set(quotas.get(name, ()))
+    replaced |= per_user_dimensions & {USER_JOBS, USER_SUBMITTED}
+    enforced: dict[str, Limits] = {}
+    for quota, limits in quotas.items():
+        if quota.startswith(("user/", "qos/")):
+            enforced[quota] = dict(limits)
+        else:
+            enforced[quota] = {dimension: limits[dimension] for dimension in limits if dimension not in replaced}
+    return enforced
 
 
 @derived
 def limits_submissions(settings: ClusterSettings) -> bool:
     """Return whether any setting limits the number of unfinished jobs."""
     values = [entry.value for entry in settings.entries() if isinstance(entry.value, Limited)]
-    per_user = (account.user_submitted_jobs_max for account in values if isinstance(account, Group))
+    per_user = (group.user_submitted_jobs_max for group in values if isinstance(group, Group))
     per_account = (setting.account_submitted_jobs_max for setting in values if isinstance(setting, Qos))
-    return any(
-        limit is not None for limit in (*per_user, *per_account, *(account.submitted_jobs_max for account in values))
-    )
+    in_total = (setting.submitted_jobs_max for setting in values)
+    return any(limit is not None for limit in (*per_user, *per_account, *in_total))
 
 
 @derived
 def has_budgets(settings: ClusterSettings) -> bool:
     values = (entry.value for entry in settings.entries())
-    return any(
-        isinstance(partition, Limited) and (partition.minutes_max or partition.run_minutes_max) for partition in values
-    )
+    return any(isinstance(setting, Limited) and (setting.minutes_max or setting.run_minutes_max) for setting in values)
 
 
 # --- Amounts
@@ -290,7 +288,7 @@ def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, total: R
 
 @derived
 def _demands(settings: ClusterSettings, shape: JobShape) -> Draws:
-    quotas = _enforced_quotas(settings, *shape[:4]) | _licence_quotas(settings, shape)
+    quotas = _enforced_quotas(settings, *shape.quota_scope) | _licence_quotas(settings, shape)
     return _draws(quotas, shape, _running_amounts(settings, shape, shape.gang_size or 1), shape.gang_size or 1)
 
 
@@ -308,7 +306,7 @@ def quota_usage(
 @derived
 def _usage(settings: ClusterSettings, shape: JobShape, running: int, unfinished: int) -> Draws:
     amounts = _running_amounts(settings, shape, running) | _submitted_amounts(shape, unfinished)
-    return _draws(quotas_of(settings, *shape[:4]) | _licence_quotas(settings, shape), shape, amounts, running)
+    return _draws(quotas_of(settings, *shape.quota_scope) | _licence_quotas(settings, shape), shape, amounts, running)
 
 
 def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, copies: int = 1) -> Draws:
@@ -317,7 +315,7 @@ def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, cop
         return ()
     shape = job_shape(owner, spec)
     tasks = copies * len(spec.indices())
-    return _draws(_enforced_quotas(settings, *shape[:4]), shape, _submitted_amounts(shape, tasks), 0)
+    return _draws(_enforced_quotas(settings, *shape.quota_scope), shape, _submitted_amounts(shape, tasks), 0)
 
 
 def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Limits]:
@@ -325,7 +323,8 @@ def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Lim
 
 
 def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
-    return dict.fromkeys((SUBMITTED, USER_SUBMITTED), min(1, tasks) if shape.gang_size else tasks)
+    job_count = min(1, tasks) if shape.gang_size else tasks
+    return {SUBMITTED: job_count, USER_SUBMITTED: job_count}
 
 
 def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
@@ -351,11 +350,13 @@ def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, 
     # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
     holders = min(1, tasks) if shape.is_script else tasks
     licences = {f"licence/{name}": {TASKS: count * holders} for name, count in shape.licences}
-    chosen = (
-        (name, {dimension: licences.get(name, amounts).get(dimension, 0) for dimension in quotas[name]})
-        for name in quotas
-    )
-    return tuple((name, as_resources(amount)) for name, amount in chosen if any(amount.values()))
+    draws = []
+    for name, limits in quotas.items():
+        needs = licences.get(name, amounts)
+        limited = {dimension: needs.get(dimension, 0) for dimension in limits}
+        if any(limited.values()):
+            draws.append((name, as_resources(limited)))
+    return tuple(draws)
 
 
 def as_resources(amounts: Mapping[str, int]) -> Resources:
@@ -394,7 +395,7 @@ def job_limit_violations(
 def _limits_jobs(settings: ClusterSettings) -> bool:
     values = (entry.value for entry in settings.entries())
     fields = ("job_time_max_s", "job_resources_max", "job_resources_min")
-    return any(getattr(account, field, None) for account in values if isinstance(account, Limited) for field in fields)
+    return any(getattr(setting, field, None) for setting in values if isinstance(setting, Limited) for field in fields)
 
 
 def _qos_scopes(settings: ClusterSettings, shape: JobShape) -> dict[str, Qos | None]:
@@ -420,13 +421,16 @@ def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[st
 @derived
 def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[Violation, ...]:
     needs = _job_amounts(settings, shape)
-    excesses = (
-        Violation(name, dimension, _describe_excess(name, dimension, need, maximum) + " per job")
-        for name, dimension, maximum in _job_limits(settings, shape)
-        if (need := needs.get(dimension.removeprefix("job-"), 0)) > maximum
-    )
-    scopes = ((name, qos.job_resources_min) for name, qos in _qos_scopes(settings, shape).items() if qos is not None)
-    return *excesses, *(violation for name, minima in scopes for violation in _shortfalls(name, minima, needs))
+    violations = []
+    for name, dimension, maximum in _job_limits(settings, shape):
+        need = needs.get(dimension.removeprefix("job-"), 0)
+        if need > maximum:
+            text = _describe_excess(name, dimension, need, maximum) + " per job"
+            violations.append(Violation(name, dimension, text))
+    for name, qos in _qos_scopes(settings, shape).items():
+        if qos is not None:
+            violations.extend(_shortfalls(name, qos.job_resources_min, needs))
+    return tuple(violations)
 
 
 def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]:
@@ -472,12 +476,13 @@ def _affordable_s(
     settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]
 ) -> list[tuple[int, Limit]]:
     """Return the run time that each of a job's budgets covers beside the `spent` part, with that budget."""
-    return [
-        ((quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)) // need, (name, dimension))
-        for name, amount in _demands(settings, shape._replace(time_limit_s=1.0))
-        for dimension, need in amount.extra
-        if dimension.endswith(MINUTES)
-    ]
+    run_times = []
+    for name, amount in _demands(settings, shape._replace(time_limit_s=1.0)):
+        for dimension, need_per_s in amount.extra:
+            if dimension.endswith(MINUTES):
+                remaining = quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)
+                run_times.append((remaining // need_per_s, (name, dimension)))
+    return run_times
 
 
 def whole_budget(settings: ClusterSettings, shape: JobShape) -> Limit | None:
@@ -526,8 +531,9 @@ def describe_exceeded_quotas(
 
 def _describe_excess(name: str, dimension: str, need: float, maximum: float) -> str:
     if name.startswith("licence/"):
-        requested = f"{need} {name.partition('/')[2]} licence{'s' * (need != 1)}"
-        return f"the job requests {requested}, but the cluster has {f'only {maximum}' if maximum else 'none'}"
+        requested = f"{need} {name.partition('/')[2]} {pluralize('licence', need)}"
+        available = f"only {maximum}" if maximum else "none"
+        return f"the job requests {requested}, but the cluster has {available}"
     requested = _format_quota_amount(dimension, need)
     allowed = _format_number(dimension, maximum)
     return f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
@@ -566,7 +572,7 @@ def _format_quota_amount(dimension: str, amount: float) -> str:
     number = _format_number(dimension, amount)
     dimension = dimension.removeprefix("job-").removeprefix("user-")
     if noun := {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}.get(dimension):
-        return f"{number} {noun}{'s' * (amount != 1)}"
+        return f"{number} {pluralize(noun, amount)}"
     if dimension.endswith(MINUTES):
         return f"{number} {dimension}"
     if dimension in ("cpu", "time"):

@@ -82,16 +82,10 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         """Return a new entry that supersedes the current one. Raises InvalidSpec if the change is not valid."""
         check_setting(name, value)
         old = self._entries.get(name)
-        if old is None and (value is None or self.full):
-            raise InvalidSpec(
-                "name",
-                name,
-                (
-                    "No setting has this name."
-                    if value is None
-                    else f"The cluster already has the maximum of {ENTRIES_MAX} settings."
-                ),
-            )
+        if old is None and value is None:
+            raise InvalidSpec("name", name, "No setting has this name.")
+        if old is None and self.full:
+            raise InvalidSpec("name", name, f"The cluster already has the maximum of {ENTRIES_MAX} settings.")
         forget = unix_s + TOMBSTONE_TTL_S if value is None else _forget_unix_s(value)
         return SettingEntry(name, next_version(old, unix_s), author, value, forget)
 

@@ -59,7 +59,9 @@ class SiteClaims:
             return min(controllers)
         contenders = [node for node, claim in responses.items() if claim is SiteClaim.WANTED]
         yielded = self._yielded.get(key, "")
-        return controller_of(key, [self._me, *contenders, *([yielded] if yielded else [])])
+        if yielded:
+            contenders.append(yielded)
+        return controller_of(key, [self._me, *contenders])
 
     def finish(self, key: str) -> None:
         self._yielded.pop(key, None)

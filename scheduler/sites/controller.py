@@ -101,20 +101,16 @@ class SiteController(Component):
         """Restore the sites from the ledger. The jobs must have been restored first."""
         for record in read_table(rows, SITES, SiteRecord).values():
             state = SiteState(record.site, job=record.job, next_job=record.next_job, retired=record.retired)
-            state.used_s, state.woken_unix_s, state.revision = (
-                fx.now,
-                record.woken_unix_s,
-                self._steps.initial_revision(fx),
-            )
+            state.used_s = fx.now
+            state.woken_unix_s = record.woken_unix_s
+            state.revision = self._steps.initial_revision(fx)
             state.needs = record.needs
             state.cron_job = record.cron_job
             self._needs.add_sample(state)
             self._sites.put(state)
-            state.running_version, state.next_version, state.desired_since_s = (
-                record.runs or state.desired_version,
-                record.next_runs or state.desired_version,
-                fx.now,
-            )
+            state.running_version = record.runs or state.desired_version
+            state.next_version = record.next_runs or state.desired_version
+            state.desired_since_s = fx.now
             job = self._jobs.get(record.job)
             if job is not None and runs_definition(job, record.site):
                 state.running_version = state.desired_version
@@ -138,7 +134,8 @@ class SiteController(Component):
             state.job = 0
             return
         self._sites.by_job[job.id] = state.site.key
-        state.attempt, state.ignored_failures = job.task(0).attempt, job.task(0).tries
+        state.attempt = job.task(0).attempt
+        state.ignored_failures = job.task(0).tries
         state.phase = SitePhase.LEAVING if job.record.cancelled else SitePhase.STARTING
         if phase_of(job.task(0)) is not Phase.WAITING and record.frozen and state.phase is SitePhase.STARTING:
             # The ledger may not show that the task ran, and the freeze command may not have arrived. Assume that it is
@@ -218,7 +215,8 @@ class SiteController(Component):
             state.open.pop(event.gateway, None)
         state.used_s = max(state.used_s, fx.now - event.age_s)
         state.busy_until_s = max(state.busy_until_s, fx.now + event.busy_s)
-        state.failures, state.has_direct_clients = 0, state.has_direct_clients or event.unseen
+        state.failures = 0
+        state.has_direct_clients = state.has_direct_clients or event.unseen
         self._steps.arm(state)
 
     def on_gateway_unreachable(self, gateway: str) -> None:
@@ -366,7 +364,8 @@ class SiteController(Component):
         if use is not None:
             self._needs.learn(state, use, state.last_awake_s)
             self._steps.write_later(fx, state)
-        self._steps.step(fx, state, SiteStep.FROZE if succeeded else SiteStep.FAILED_TO_FREEZE)
+        step = SiteStep.FROZE if succeeded else SiteStep.FAILED_TO_FREEZE
+        self._steps.step(fx, state, step)
         if state.wake_pending and succeeded:
             self._steps.thaw(fx, state)
         self._steps.arm(state)
@@ -375,7 +374,8 @@ class SiteController(Component):
         """Handle a thawed container. After an agent restart its address may not be known yet."""
         state = self._sites.get(key)
         if state is not None and state.job == job and state.phase is SitePhase.THAWING:
-            self._steps.step(fx, state, SiteStep.THAWED if self._jobs.running_job(job) else SiteStep.LOSE)
+            step = SiteStep.THAWED if self._jobs.running_job(job) else SiteStep.LOSE
+            self._steps.step(fx, state, step)
             self._steps.write_later(fx, state)
             self._steps.arm(state)
 
@@ -466,8 +466,9 @@ class SiteController(Component):
 
     def on_drained_timer(self, fx: Effects, key_and_job: tuple[str, int]) -> None:
         """Stop a replaced container early if it has no requests left."""
-        state = self._sites.get(key_and_job[0])
-        if state is not None and self._replacement.is_drained(fx, state, key_and_job[1]):
+        key, job = key_and_job
+        state = self._sites.get(key)
+        if state is not None and self._replacement.is_drained(fx, state, job):
             self.on_retire_timer(fx, key_and_job)
 
     def on_members(self, fx: Effects) -> None:
@@ -488,9 +489,8 @@ class SiteController(Component):
         was started for a drain, the node's next eviction request starts another.
         """
         if job is None or job.finished or job.task(0).tries >= START_FAILURES_MAX:
-            self._replacement.reject_successor(
-                fx, state, job.task(0).reason if job is not None else "the container exited"
-            )
+            reason = job.task(0).reason if job is not None else "the container exited"
+            self._replacement.reject_successor(fx, state, reason)
         else:
             self._replacement.reconcile(fx, state)
         if not state.next_job:

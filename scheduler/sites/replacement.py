@@ -94,22 +94,22 @@ class SiteReplacement(Component):
             self._start_successor(fx, state)
 
     def _next_step(self, state: SiteState) -> RolloutStep:
-        instances = [RolloutInstance(state.job, EVICTED if state.moving else state.running_version, ready=True)]
+        version = EVICTED if state.moving else state.running_version
+        instances = [RolloutInstance(state.job, version, ready=True)]
         if state.next_job:
             job = self._jobs.get(state.next_job)
-            ended = job is None or job.finished
-            failures, reason = (
-                (FAILURES_MAX, "the container exited")
-                if job is None or ended
-                else (job.task(0).tries, job.task(0).reason)
-            )
+            if job is None or job.finished:
+                failures = FAILURES_MAX
+                reason = "the container exited"
+            else:
+                failures = job.task(0).tries
+                reason = job.task(0).reason
             instances.append(
                 RolloutInstance(state.next_job, state.next_version, ready=False, failures=failures, why=reason)
             )
-        return next_step(
-            RolloutGoal(state.desired_version, 1, 1, proven=state.desired_version == state.running_version, served=1),
-            instances,
-        )
+        is_proven = state.desired_version == state.running_version
+        goal = RolloutGoal(state.desired_version, 1, 1, proven=is_proven, served=1)
+        return next_step(goal, instances)
 
     def _start_successor(self, fx: Effects, state: SiteState) -> None:
         try:
@@ -140,7 +140,8 @@ class SiteReplacement(Component):
         state.reason = ""
         if old:
             state.retired += (old,)
-            self.drain(fx, state, old, self._config.site_drain_s if state.has_direct_clients else SITE_LINGER_S)
+            drain_s = self._config.site_drain_s if state.has_direct_clients else SITE_LINGER_S
+            self.drain(fx, state, old, drain_s)
         state.has_direct_clients = False
         state.notify_changed(fx)
 

@@ -159,8 +159,9 @@ def running_application(job: Job | None, site: Site) -> tuple[str, int]:
     The definition may have changed since.
     """
     env = {} if job is None or job.finished else dict(job.spec.env)
-    port = env.get(PORT_VARIABLE, "")
-    return env.get(APPLICATION_VARIABLE, site.application), int(port) if port.isdecimal() else site.port
+    port_text = env.get(PORT_VARIABLE, "")
+    port = int(port_text) if port_text.isdecimal() else site.port
+    return env.get(APPLICATION_VARIABLE, site.application), port
 
 
 def location_of(job: Job | None, port: int) -> tuple[str, str, int]:

@@ -43,7 +43,8 @@ class SiteTable(dict[str, SiteState]):
 
     def put(self, state: SiteState) -> None:
         self[state.site.key] = self._by_owner.setdefault(state.site.owner, {})[state.site.key] = state
-        state.fingerprint, state.desired_version = zlib.crc32(_encode(state.site)), definition_hash(state.site)
+        state.fingerprint = zlib.crc32(_encode(state.site))
+        state.desired_version = definition_hash(state.site)
         for host in state.site.hosts:
             keys = self._by_host.get(host, ())
             self._by_host[host] = keys if state.site.key in keys else (*keys, state.site.key)

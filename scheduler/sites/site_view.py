@@ -18,6 +18,7 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
     application, port = running_application(job, site)
     node, address, port = location_of(job if awake else None, port)
     reason, unschedulable, failing = _not_ready_reason(state, jobs)
+    is_rejected = state.rejected_version != 0 and state.rejected_version == state.desired_version
     return SiteView(
         key=site.key,
         owner=site.owner,
@@ -40,7 +41,7 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
         failing=failing,
         next_application=site.application if site.application != application else "",
         since=site.since,
-        update_failed=bool(state.update_error) or 0 != state.rejected_version == state.desired_version,
+        update_failed=bool(state.update_error) or is_rejected,
         awake_for_s=max(0.0, now - state.awake_s) if awake else 0.0,
     )
 

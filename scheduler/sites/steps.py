@@ -24,7 +24,8 @@ from scheduler.sites.site_table import SiteTable
 RETRY_S = 30.0
 """Interval between attempts to hand a sleeping site to another node."""
 
-BACKOFF_S, BACKOFF_S_MAX = 10.0, 600.0
+BACKOFF_S = 10.0
+BACKOFF_S_MAX = 600.0
 """Initial and maximum time for which the circuit breaker stays open. The time doubles with each failure."""
 
 BACKOFF_BYPASSES_MAX = 3
@@ -56,12 +57,10 @@ class SiteSteps(Component):
         state.unfreezable = False
         state.wake_pending = False
         state.reason = ""
-        state.woken_unix_s, state.running_version, state.rejected_version, state.moving = (
-            self._wall.unix_s(fx.now),
-            definition_hash(site),
-            0,
-            False,
-        )
+        state.woken_unix_s = self._wall.unix_s(fx.now)
+        state.running_version = definition_hash(site)
+        state.rejected_version = 0
+        state.moving = False
         if state.phase is SitePhase.BROKEN:
             self.step(fx, state, SiteStep.RECOVER)
         self.step(fx, state, SiteStep.START)
@@ -83,7 +82,9 @@ class SiteSteps(Component):
         if job is None or not job.waiting or state.next_job:
             return
         old, state.job = state.job, self._replacement.submit(fx, state, site)
-        state.attempt, state.ignored_failures, state.running_version = 0, 0, definition_hash(site)
+        state.attempt = 0
+        state.ignored_failures = 0
+        state.running_version = definition_hash(site)
         self._sites.by_job.pop(old, None)
         self._jobs.cancel_unfinished(fx, old)
 
@@ -93,7 +94,8 @@ class SiteSteps(Component):
         try:
             self.wake(fx, state, state.site)
         except SchedulerError as error:
-            state.reason, state.wake_pending = str(error), state.site.always_on
+            state.reason = str(error)
+            state.wake_pending = state.site.always_on
             state.notify_changed(fx)
             if state.wake_pending:
                 self._timers.set(("site", state.site.key), fx.now + RETRY_S)
@@ -119,7 +121,8 @@ class SiteSteps(Component):
             return
         state.probed = (*(allocation_id for allocation_id in state.probed if allocation_id.job != job_id), id_)
         site = state.site
-        address, port = address_of(job.endpoints[0], running_application(job, site)[1])
+        _, container_port = running_application(job, site)
+        address, port = address_of(job.endpoints[0], container_port)
         fx.act(ProbeSite(site.key, id_, address, port, site.ready_path, site.ready_s))
 
     def freeze(self, fx: Effects, state: SiteState) -> None:

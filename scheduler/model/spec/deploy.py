@@ -39,7 +39,7 @@ class Deploy(Part, frozen=True):
 
     @property
     def ingress_rules(self) -> list[IngressRule]:
-        return [rule for text in self.ingress if (rule := parse_rule(text)) is not None]
+        return [rule for rule in map(parse_rule, self.ingress) if rule is not None]
 
     @property
     def private_paths(self) -> list[str]:

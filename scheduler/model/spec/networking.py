@@ -27,7 +27,8 @@ HOSTS_MAX = 64
 SYSCTLS_MAX = 32
 HOST_GATEWAY = "host-gateway"
 """Docker's name for the address at which a container reaches its host."""
-MTU_MIN, MTU_MAX = 1280, 65_535
+MTU_MIN = 1280
+MTU_MAX = 65_535
 """The minimum MTU that IPv6 requires, and the maximum packet size."""
 RATE_BYTES_MIN = 1_000
 RATE_BYTES_MAX = 1 << 37

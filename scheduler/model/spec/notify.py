@@ -41,7 +41,10 @@ def check(notify: Notify) -> None:
     mail = notify.mail
     valid = not url or (len(url) <= URL_LENGTH_MAX and URL.fullmatch(url) is not None)
     require(valid, "notify.url", url[:80], "Use an http:// or https:// URL without a user name or a fragment.")
-    valid = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses or [mail] * bool(mail)))
+    if notify.addresses:
+        valid = len(notify.addresses) <= ADDRESSES_MAX and all(map(MAIL.fullmatch, notify.addresses))
+    else:
+        valid = not mail or MAIL.fullmatch(mail) is not None
     require(
         valid,
         "notify.mail",

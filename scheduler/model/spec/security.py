@@ -98,7 +98,7 @@ def needs(security: Security) -> Iterator[Need]:
 def capabilities(security: Security) -> tuple[str, ...]:
     """Return the sorted capabilities that the container's processes can have."""
     if ALL in security.capabilities_drop:
-        retained = set()
+        retained: frozenset[str] = frozenset()
     else:
         retained = CAPABILITIES_DEFAULT - set(security.capabilities_drop)
     return tuple(sorted(retained | set(security.capabilities_add)))

@@ -17,7 +17,8 @@ HOST_IMAGE = "host"
 """The image name that selects the node's own file system."""
 HOST = "host"
 """The label in which a node advertises the host features that jobs may use."""
-SCRIPTS, PLAIN_SCRIPTS = "scripts", "plain-scripts"
+SCRIPTS = "scripts"
+PLAIN_SCRIPTS = "plain-scripts"
 """The entries in that label of nodes that run batch scripts in containers, and as plain processes."""
 PIDS_PER_CORE = 4_096
 """The process and thread limit per core for a host user's job.
