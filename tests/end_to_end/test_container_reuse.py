@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from node.containers.runtime.index import WARM_PREFIX
 from node.containers.runtime.lxc import layer_usage, warm_containers
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
@@ -63,7 +64,7 @@ async def run(runtime: LxcRuntime, wanted: ContainerSpec) -> tuple[Exit, str]:
 
 
 def containers(runtime: LxcRuntime) -> list[str]:
-    return [path.name for path in runtime._root.iterdir() if path.name.startswith(warm_containers.PREFIX)]
+    return [path.name for path in runtime._root.iterdir() if path.name.startswith(WARM_PREFIX)]
 
 
 async def test_task_sees_no_processes_or_temporary_files_of_previous_task(

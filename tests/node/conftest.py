@@ -38,7 +38,8 @@ from node.files.store import FileStore
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.store import ImageStore
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.pools import AddressRange
 from node.store.store import Store
 from scheduler.model.condition import Condition

@@ -53,7 +53,8 @@ def test_udp_flow_is_redirected_after_its_conntrack_entry_is_deleted() -> None:
 LATE_BACKEND = """
 import socket, subprocess, sys
 from pathlib import Path
-from node.network.container_network import ContainerNetwork, NetworkSettings
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import NetworkSettings
 from node.network.nftables import Nftables
 from node.network.pools import AddressRange
 from node.network.services.service_ports import ServiceRoute

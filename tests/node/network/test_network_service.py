@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from node.network.bridges import NetworkError
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.pools import AddressRange
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources

@@ -163,6 +163,8 @@ class SimulatedRestic(Restic):
 
     async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> tuple[int, bytes, str]:
         await trio.sleep(RUN_S)
+        if arguments[0] == "version":
+            return 0, b"restic 0.16.0", ""
         if isinstance(self.location, str):
             return 1, b"", "Fatal: the S3 server is unreachable"
         try:

@@ -25,7 +25,8 @@ from node.containers.allocations.runner import AllocationRunner
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.images.store import ImageStore
 from node.network.bridges import ensure_bridge, remove_interface
-from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.pools import AddressRange
 from scheduler.model import task_range
 from scheduler.model.events import ContainerEnded, RangeProgressed
