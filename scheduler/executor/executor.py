@@ -19,8 +19,7 @@ from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import Rows
 from scheduler.executor.admission import Admission, Refusal
-from scheduler.executor.allocation import LocalAllocation, allocation_for
-from scheduler.executor.allocation import matches_request as _matches_request
+from scheduler.executor.allocation import LocalAllocation, allocation_for, matches_request
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
@@ -554,7 +553,7 @@ class Executor(Component):
         """Start an attempt or reserve capacity for it. Return the reason if the attempt is refused."""
         local = self._allocations.get(id_)
         if local is not None:
-            if _matches_request(local.allocation, home, request):
+            if matches_request(local.allocation, home, request):
                 return None
             return ("held for another job", 0, 0)
         refusal = self.admission.decide(fx, home, request, id_)
@@ -562,7 +561,7 @@ class Executor(Component):
         if (
             older is not None
             and older.attempt < id_.attempt
-            and _matches_request(self._allocations[older].allocation, home, request)
+            and matches_request(self._allocations[older].allocation, home, request)
         ):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
         if refusal is None:

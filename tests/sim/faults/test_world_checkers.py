@@ -255,7 +255,7 @@ def test_detects_home_that_reuses_job_ids(monkeypatch: pytest.MonkeyPatch) -> No
 def test_detects_node_that_mistakes_new_job_for_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first release had this bug, because it compared only the home node's name."""
     monkeypatch.setattr(StartEvidence, "new_timeline_reason", lambda _: "")
-    monkeypatch.setattr(executor, "_matches_request", lambda allocation, home, _: allocation.home == home)
+    monkeypatch.setattr(executor, "matches_request", lambda allocation, home, _: allocation.home == home)
     monkeypatch.setattr(Orphans, "is_claimed", lambda *_: True)
     monkeypatch.setattr(JobIds, "has_issued", lambda *_: True)
     assert is_violated_with_lost_ledgers("results go only to their own job")
