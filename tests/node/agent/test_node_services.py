@@ -19,7 +19,7 @@ def test_service_does_not_take_port_used_by_host_program(monkeypatch: pytest.Mon
     listening = {SSH}
     monkeypatch.setattr(services, "listening_ports", lambda _gateways: frozenset(listening))
     driver: Any = type("Driver", (), {"machine": None, "post": None})
-    node = NodeServices("n1", driver, control=driver)
+    node = NodeServices("n1", driver, control=driver, network=None)
     assert set(node._without_busy_ports(ROUTES)) == {WEB}
     listening.add(WEB)  # the agent itself listens on loopback
     assert set(node._without_busy_ports(ROUTES)) == {WEB}

@@ -57,8 +57,8 @@ def test_affinity_tag_counts_follow_started_and_finished_tasks():
     running_tags = RunningTags()
     others = spec("db", labels=("tier=db",))
     for index in range(3):
-        running_tags.add(AllocationId(1001, index, 1), SPEC)
-    running_tags.add(AllocationId(2001, 0, 1), others)
+        running_tags.add(AllocationId(1001, index, 1), 1001, SPEC)
+    running_tags.add(AllocationId(2001, 0, 1), 2001, others)
     assert tag_count(running_tags.as_label(), tag("name:web")) == 3
     assert tag_count(running_tags.as_label(), tag("label:tier=db")) == 1
     running_tags.drop(AllocationId(1001, 0, 1))
@@ -71,9 +71,9 @@ def test_affinity_tag_counts_follow_started_and_finished_tasks():
 
 def test_node_report_limits_affinity_tags_and_prefers_those_used_by_rules():
     running_tags = RunningTags()
-    running_tags.add(AllocationId(1, 0, 1), spec("first", per_node=1))
+    running_tags.add(AllocationId(1, 0, 1), 1, spec("first", per_node=1))
     for job in range(2, 500):
-        running_tags.add(AllocationId(job, 0, 1), JobSpec(f"job{job}", ("true",), SPEC.request))
+        running_tags.add(AllocationId(job, 0, 1), job, JobSpec(f"job{job}", ("true",), SPEC.request))
     assert running_tags.for_report().count(":") == TAGS_MAX
     assert len(running_tags.for_report()) < 512
     assert tag_count(running_tags.for_report(), tag("id:1")) == 1
@@ -123,7 +123,7 @@ def view_of(
         running_tags = RunningTags()
         size = (sizes or {}).get(name, SIZE)
         for index, (job, job_spec) in enumerate(jobs):
-            running_tags.add(AllocationId(job, index, 1), job_spec)
+            running_tags.add(AllocationId(job, index, 1), job, job_spec)
         view.update_report(
             Report(name, number, 1, 1, size, size, labels=(("rack", "ab"[number % 2]),), runs=running_tags.for_report())
         )
