@@ -120,7 +120,10 @@ class Queries(LedgerQueries, WorkloadQueries):
     def cordon(self) -> tuple[str, str] | None:
         """Return the reason and the operator of this node's cordon, or None if it accepts tasks."""
         reporter = self._parts.executor.reporter
-        return None if reporter.accepting else reporter.cordon_reason[:2]
+        if reporter.accepting:
+            return None
+        reason, operator, _ = reporter.cordon_reason
+        return reason, operator
 
     def is_draining(self) -> bool:
         return self._parts.executor.reporter.draining
@@ -160,10 +163,11 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
-        named = self._parts.home.jobs.resolve(id_)
-        if named is None or named[1] is None:
+        resolved = self._parts.home.jobs.resolve(id_)
+        if resolved is None:
             return None
-        return (named[0].id, named[1])
+        job, index = resolved
+        return None if index is None else (job.id, index)
 
     def is_archived(self, id_: int) -> bool:
         """Return whether a job or an array element of this home can only be in the archive."""
@@ -345,24 +349,25 @@ class Queries(LedgerQueries, WorkloadQueries):
         client = self._parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
-        never = any(describe_exceeded_quotas(self._parts.settings.settings, owner, spec, job.exclusive_demand.total))
-        blocked = (
-            never or not headroom.units or any(reason.kind in ("hold", "dependency") for reason in job.pending_reasons)
+        exceeds_quota = any(
+            describe_exceeded_quotas(self._parts.settings.settings, owner, spec, job.exclusive_demand.total)
         )
+        is_held_back = any(reason.kind in ("hold", "dependency") for reason in job.pending_reasons)
+        blocked = exceeds_quota or not headroom.units or is_held_back
         if not blocked and not job.pending_reasons and not waiting:
             placements = places_now(job, constraints, self._parts.view, headroom.units, self._seed)
         policy = self._parts.job_policy
         view = self._parts.view
         releases = self._parts.releases
-        in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
-        unaided_s = in_s
+        start_in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
+        without_preemption_s = start_in_s
         if self._parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
-            in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
-            if in_s != unaided_s:
+            start_in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
+            if start_in_s != without_preemption_s:
                 nodes = preempted_nodes
         return Forecast(
             places=placements,
-            start_in_s=None if blocked else in_s,
+            start_in_s=None if blocked else start_in_s,
             waiting=waiting,
             why=explain(
                 job,
@@ -372,9 +377,9 @@ class Queries(LedgerQueries, WorkloadQueries):
                 settings=self._parts.settings.settings,
                 reserved=self._parts.job_policy.reserved_nodes(spec, now),
             ),
-            never=never,
+            never=exceeds_quota,
             partition=spec.queueing.partition,
-            needs_preemption=not blocked and in_s != unaided_s,
+            needs_preemption=not blocked and start_in_s != without_preemption_s,
             expected_nodes=() if blocked else nodes,
         )
 
@@ -412,17 +417,20 @@ class Queries(LedgerQueries, WorkloadQueries):
         """
         if spec.queueing.inherited is not None:  # An update can move the job out of the partition that added these.
             spec = without_inherited(spec, spec.queueing.inherited)
-        absent = (
+        dependency_reasons = (
             (dependency, self._parts.home.eligibility.unavailable_reason(dependency))
             for dependency in spec.queueing.after
         )
-        warnings = [self._missing_dependency_warning(dependency, reason) for dependency, reason in absent if reason]
+        warnings = [
+            self._missing_dependency_warning(dependency, reason) for dependency, reason in dependency_reasons if reason
+        ]
         queued = self._as_queued(owner, spec, now)
         total = self._parts.job_policy.exclusive_demand(owner, queued).total
         limits = exceeded_quotas(self._parts.settings.settings, owner, queued, total)
         warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         has_default_time = spec.time_limit_s is None and queued.time_limit_s is not None
-        if has_default_time and (budget := self._parts.job_policy.budget_behind_default(owner, queued)):
+        budget = self._parts.job_policy.budget_behind_default(owner, queued) if has_default_time else None
+        if budget:
             quota, _ = budget
             if can_requeue(queued):
                 effect = "If part of it is spent, the job gets a shorter limit and is requeued at that limit."
@@ -464,8 +472,8 @@ class Queries(LedgerQueries, WorkloadQueries):
             return spec
 
     def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> JobWarning:
-        known = self.home_of(home_number(dependency.job))
-        code = WarningCode.HOME_AWAY if known else WarningCode.NEVER_MET
+        home = self.home_of(home_number(dependency.job))
+        code = WarningCode.HOME_AWAY if home else WarningCode.NEVER_MET
         subject = format_dependency(dependency)
         return JobWarning(f"{subject}: {reason}", code, subject)
 

@@ -78,7 +78,7 @@ def _resident(parts: Components, local: Occupant, templates: dict[str, Resident]
     """Describe a local task. `templates` caches the properties that the instances of a service share."""
     allocation = local.allocation
     spec = allocation.spec
-    resident = Resident(0, NOTHING, rules=tuple(affinity_rules(affinity_constraints(spec))))
+    resident = Resident(job=0, request=NOTHING, rules=tuple(affinity_rules(affinity_constraints(spec))))
     if spec.kind is JobKind.SERVICE and local.live and local.end_s == inf:
         key = service_key(allocation.owner, spec.name)
         service = parts.services.definitions.get(key) if spec.service is not None else None
@@ -143,16 +143,17 @@ def queued_demands(parts: Components, job: int) -> list[Demand]:
     distinct: dict[tuple[Demand, ...], list[Demand]] = {}
     for job_id, _ in islice(parts.leader.waitlist.in_order(), QUEUED_MAX):
         demands = list(_demands(parts, job_id))
-        distinct.setdefault(tuple(replace(demand, job=0) for demand in demands), demands)
+        demands_without_id = tuple(replace(demand, job=0) for demand in demands)
+        distinct.setdefault(demands_without_id, demands)
     return [demand for demands in islice(distinct.values(), DEMANDS_MAX) for demand in demands]
 
 
 def _demands(parts: Components, job: int) -> Iterator[Demand]:
     waitlist = parts.leader.waitlist
     for entry in waitlist.entries_of(job):
-        wanted = entry.queued.eq_class
-        if entry.queued.key in waitlist.queue and not wanted.is_deferred:
-            yield Demand(job, wanted.amount, wanted.constraints, wanted.nodes or 1, entry.pending.partition)
+        eq_class = entry.queued.eq_class
+        if entry.queued.key in waitlist.queue and not eq_class.is_deferred:
+            yield Demand(job, eq_class.amount, eq_class.constraints, eq_class.nodes or 1, entry.pending.partition)
 
 
 class Blocker(NamedTuple):
@@ -170,7 +171,7 @@ def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, B
         return {}
     hosts = _gossiped_inventories(parts)
     layout = Layout(hosts)
-    idle = Layout(replace(host, residents=()) for host in hosts)
+    empty_layout = Layout(replace(host, residents=()) for host in hosts)
     searches = []
     for spec in (job.spec, *parts.job_policy.in_other_partitions(job.record.owner, job.spec).values()):
         nodes, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
@@ -178,7 +179,7 @@ def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, B
         search = RoomSearch(layout, demand, may_wait=True)
         if search.fits_already():
             return {}
-        if RoomSearch(idle, demand, may_wait=True).fits_already():
+        if RoomSearch(empty_layout, demand, may_wait=True).fits_already():
             searches.append(search)
     goals = [goal for search in searches for goal in search.goals() if goal.lack()]
     blockers: dict[str, set[str]] = defaultdict(set)

@@ -63,5 +63,8 @@ def on_reencrypt_secrets(parts: Components, fx: Effects, event: ReencryptSecrets
         if service.keeper == parts.node and versions != service.versions:
             parts.services.definitions.write(fx, service.key, replace(service, versions=versions), status_only=True)
     for schedule in parts.schedules.definitions.all():
-        if schedule.keeper == parts.node and (spec := event.apply_to(schedule.spec)) is not schedule.spec:
+        if schedule.keeper != parts.node:
+            continue
+        spec = event.apply_to(schedule.spec)
+        if spec is not schedule.spec:
             parts.schedules.definitions.write(fx, schedule.key, replace(schedule, spec=spec), status_only=True)

@@ -72,8 +72,8 @@ class Scheduler(Queries):
     @classmethod
     def of_archived_job(cls, config: SchedulerConfig, finished: FinishedJob, now: float, unix_s: float) -> Scheduler:
         """Return a temporary scheduler that has only this job, and responds as the job's home did."""
-        scheduler = cls(config, finished.home, home_number(finished.job.id), 1, 0)
-        scheduler.restore(now, unix_s, {})
+        scheduler = cls(config, finished.home, home_number(finished.job.id), boot_epoch=1, seed=0)
+        scheduler.restore(now, unix_s, rows={})
         scheduler._parts.home.jobs.add(copy(finished.job))
         return scheduler
 
@@ -326,7 +326,8 @@ class Scheduler(Queries):
         home = self._parts.home
         view.removed -= {*event.active, *event.expired}
         view.removed |= event.removed.keys()
-        view.handing_over = (view.handing_over & view.removed) - event.removed.keys() | event.with_work
+        still_handing_over = (view.handing_over & view.removed) - event.removed.keys()
+        view.handing_over = still_handing_over | event.with_work
         if self._parts.executor.orphans.on_hosts_changed():
             self._parts.executor.reporter.refresh()
         for node, number in event.active.items():
@@ -360,10 +361,10 @@ class Scheduler(Queries):
             self._parts.schedules.on_older_ledger(fx)
 
     def _update_timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
-        former = {timeline.id for timeline in self._parts.view.timelines(home)}
+        old_ids = {timeline.id for timeline in self._parts.view.timelines(home)}
         if self._parts.view.set_timelines(home, timelines, boot_epoch):
             self._parts.executor.on_timelines(fx, home)
-            if former and former.isdisjoint(timeline.id for timeline in timelines):
+            if old_ids and old_ids.isdisjoint(timeline.id for timeline in timelines):
                 self._parts.leader.on_forgotten(home)
             self._stored_usage.on_members()
 
@@ -433,8 +434,10 @@ class Scheduler(Queries):
             self._parts.releases.on_report(fx.now, report, pushed=False)
         elif event.key == LABELS_KEY:
             self._parts.view.update_labels(event.node, decode_gossip(event.value, OverflowLabels))
-        elif node is not None and (newer := with_load(node.report, decode_gossip(event.value, Load))) is not None:
-            self._apply_gossiped_report(fx, newer)
+        elif node is not None:
+            updated_report = with_load(node.report, decode_gossip(event.value, Load))
+            if updated_report is not None:
+                self._apply_gossiped_report(fx, updated_report)
 
     def _apply_gossiped_report(self, fx: Effects, report: Report) -> None:
         could_lead = self._parts.view.may_lead(report.node)
@@ -444,7 +447,8 @@ class Scheduler(Queries):
         if not fx.report_only:
             self._parts.home.on_home_changed(fx, report.node)
             self._review_controllers(fx, report.node)
-        self._parts.home.batch_grace.end_if_set_down(fx, report.node, report.closed_for[0])
+        cordon_reason, _, _ = report.closed_for
+        self._parts.home.batch_grace.end_if_set_down(fx, report.node, cordon_reason)
         self._parts.executor.reporter.clock_check.on_report(fx.now, report)
 
     # --- Messages from other schedulers, and the leader epochs that most of them carry

@@ -45,14 +45,16 @@ def shares_view(waitlist: Waitlist, settings: ClusterSettings, owner: str | None
     usage = waitlist.shares.usage_s()
     pairs = {*usage, *((user.account, name) for name, user in settings.of_kind(User) if user.account and name != "*")}
     pairs |= {(account, user) for account, setting in settings.of_kind(Account) for user in setting.users}
-    pairs |= {name.partition(":")[::2] for name, _ in settings.of_kind(Association)}
+    for name, _ in settings.of_kind(Association):
+        account, _, user_name = name.partition(":")
+        pairs.add((account, user_name))
     totals: dict[str, float] = {}
     for (account, _), used_s in usage.items():
         for name in account_path(settings, account) or (account,):
             totals[name] = totals.get(name, 0.0) + used_s
-    shown = sorted(pair for pair in pairs if owner in (None, pair[1]))
+    shown = sorted((account, user) for account, user in pairs if owner in (None, user))
     accounts = {name for account, _ in shown for name in account_path(settings, account) or (account,)}
-    shares = [ShareView(name, "", totals.get(name, 0.0), None) for name in sorted(accounts)]
+    shares = [ShareView(name, user="", usage_s=totals.get(name, 0.0), factor=None) for name in sorted(accounts)]
     shares += [ShareView(*pair, usage.get(pair, 0.0), waitlist.shares.factor(*pair)) for pair in shown]
     quotas = []
     for name, used in sorted(waitlist.quotas.totals.items()):

@@ -84,12 +84,12 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
 def copy_jobs(node: str, unix_s: float, jobs: Mapping[int, Job], after: int, count: int) -> NodeSnapshot:
     """Return a page of at most `count` unfinished jobs with IDs above `after`."""
     copies: list[JobCopy] = []
-    tasks = 0
+    task_count = 0
     for job_id in sorted(job_id for job_id, job in jobs.items() if job_id > after and not job.finished):
-        if len(copies) >= min(count, JOBS_PER_PAGE_MAX) or tasks >= TASKS_PER_PAGE_MAX:
-            return NodeSnapshot(node, unix_s, tuple(copies), copies[-1].record.id)
+        if len(copies) >= min(count, JOBS_PER_PAGE_MAX) or task_count >= TASKS_PER_PAGE_MAX:
+            return NodeSnapshot(node, unix_s, tuple(copies), next=copies[-1].record.id)
         copies.append(_copy(jobs[job_id]))
-        tasks += len(copies[-1].tasks)
+        task_count += len(copies[-1].tasks)
     return NodeSnapshot(node, unix_s, tuple(copies))
 
 
@@ -104,7 +104,9 @@ def copy_node(
     """Add the node's report, rules, settings, usage and allocations to the first page."""
     held, omitted = _allocations(executor, now)
     charges = usage.charges_s(now)
-    by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda charge: -charge[2])
+    rounded_s = {owner: round(charge_s, 3) for owner, charge_s in charges.items()}
+    largest_first = sorted(rounded_s, key=lambda owner: -rounded_s[owner])
+    by_usage = [(account, user, rounded_s[account, user]) for account, user in largest_first]
     values = sorted((entry.name, entry.value) for entry in settings.entries() if entry.value is not None)
     return msgspec.structs.replace(
         page,

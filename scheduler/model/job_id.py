@@ -16,26 +16,30 @@ from __future__ import annotations
 SHORT_NUMBER_MAX = 999
 """The highest node number that the first release supports."""
 NODE_NUMBER_MAX = 10_999
-_SHORT = SHORT_NUMBER_MAX + 1
-_LONG = NODE_NUMBER_MAX + 1 - _SHORT
+_THREE_DIGITS = SHORT_NUMBER_MAX + 1
+_FOUR_DIGITS = NODE_NUMBER_MAX + 1 - _THREE_DIGITS
 
 
 def make_job_id(sequence: int, number: int) -> int:
     if number <= SHORT_NUMBER_MAX:
-        return sequence * _SHORT + number
-    return (sequence * _LONG + number % _LONG) * _SHORT
+        return sequence * _THREE_DIGITS + number
+    return (sequence * _FOUR_DIGITS + number % _FOUR_DIGITS) * _THREE_DIGITS
 
 
 def split_job_id(job_id: int) -> tuple[int, int]:
-    sequence, number = divmod(job_id, _SHORT)
+    sequence, number = divmod(job_id, _THREE_DIGITS)
     if number:
         return sequence, number
-    sequence, number = divmod(sequence, _LONG)
-    return sequence, number if number > SHORT_NUMBER_MAX else number + _LONG
+    sequence, number = divmod(sequence, _FOUR_DIGITS)
+    if number <= SHORT_NUMBER_MAX:
+        # The ID has only the last four digits of a node number from 10,000 on.
+        number += _FOUR_DIGITS
+    return sequence, number
 
 
 def home_number(job_id: int) -> int:
-    return split_job_id(job_id)[1]
+    _, number = split_job_id(job_id)
+    return number
 
 
 def element_id(array_id: int, position: int, count: int) -> int:
@@ -55,4 +59,6 @@ def element_position(array_id: int, id_: int, count: int) -> int | None:
 
 def sequence_distance(first: int, later: int) -> int:
     """Return the difference between the sequence numbers of two job IDs of the same home."""
-    return split_job_id(later)[0] - split_job_id(first)[0]
+    later_sequence, _ = split_job_id(later)
+    first_sequence, _ = split_job_id(first)
+    return later_sequence - first_sequence

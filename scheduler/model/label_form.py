@@ -56,19 +56,20 @@ def _to_label_form(spec: JobSpec) -> JobSpec:
 
 def _labels(spec: JobSpec) -> Iterator[str]:
     """Yield the labels in the order of the command line of 0.4, whose redeployment then changes nothing."""
-    yield from _packed(old.ALIAS_LABEL, "/", spec.deploy.aliases)
+    yield from _list_labels(old.ALIAS_LABEL, "/", spec.deploy.aliases)
     if spec.deploy.may_complete:
         yield old.COMPLETION_LABEL
     if spec.deploy.is_global:
         yield old.GLOBAL_LABEL
     if spec.project:
         yield old.PROJECT_LABEL + spec.project
-    yield from _packed(old.EXTERNAL_LABEL, ".", sorted(set(map(old.volume_hash, spec.files.external_volumes))))
+    volume_hashes = {old.volume_hash(name) for name in spec.files.external_volumes}
+    yield from _list_labels(old.EXTERNAL_LABEL, ".", sorted(volume_hashes))
     if secrets := spec.files.secrets:
         yield from _secret_labels(secrets)
 
 
-def _packed(prefix: str, separator: str, values: Iterable[str]) -> list[str]:
+def _list_labels(prefix: str, separator: str, values: Iterable[str]) -> list[str]:
     """Return labels that list the values, with as many in each label as fit."""
     labels: list[str] = []
     for value in values:
@@ -81,6 +82,7 @@ def _packed(prefix: str, separator: str, values: Iterable[str]) -> list[str]:
 
 def _secret_labels(secrets: tuple[Secret, ...]) -> Iterator[str]:
     def mask(flags: Iterable[bool]) -> str:
+        """Return a hexadecimal number whose bit N is flag N."""
         return f"{sum(flag << position for position, flag in enumerate(flags)):x}"
 
     digest = old.secrets_hash(secrets)
@@ -95,9 +97,9 @@ def _variables(spec: JobSpec) -> tuple[tuple[str, str], ...]:
         paths = getattr(spec.deploy, field)
         return [(name, ":".join(paths))] if paths else []
 
-    anonymous, of_image = (as_variables(name, field) for name, field in old.VOLUME_VARIABLES.items())
-    env = sorted((*spec.env, *anonymous)) if anonymous else spec.env
-    return (*env, *of_image)
+    anonymous_volumes, image_volumes = (as_variables(name, field) for name, field in old.VOLUME_VARIABLES.items())
+    env = sorted((*spec.env, *anonymous_volumes)) if anonymous_volumes else spec.env
+    return (*env, *image_volumes)
 
 
 def _constraints(spec: JobSpec) -> tuple[Constraint, ...]:

@@ -64,15 +64,16 @@ def _take_labels(spec: JobSpec, pattern: re.Pattern[str]) -> tuple[JobSpec, list
     matches = [match for match in map(pattern.fullmatch, labels) if match]
     if not matches:
         return spec, []
-    others = tuple(label for label in labels if not pattern.fullmatch(label))
-    return replace(spec, placement=replace(spec.placement, labels=others)), matches
+    remaining_labels = tuple(label for label in labels if not pattern.fullmatch(label))
+    return replace(spec, placement=replace(spec.placement, labels=remaining_labels)), matches
 
 
 def _1_project(spec: JobSpec) -> JobSpec:
     spec, matches = _take_labels(spec, _PROJECT)
     if not matches:
         return spec
-    return replace(spec, project=spec.project or matches[0][1])
+    labelled_project = matches[0].group(1)
+    return replace(spec, project=spec.project or labelled_project)
 
 
 def _2_external_volumes(spec: JobSpec) -> JobSpec:
@@ -88,25 +89,27 @@ def _2_external_volumes(spec: JobSpec) -> JobSpec:
 
 
 def _3_secret_access(spec: JobSpec) -> JobSpec:
-    spec, readable = _take_labels(spec, _READABLE)
-    spec, groups = _take_labels(spec, _GROUP)
-    if not readable and not groups:
+    spec, readable_matches = _take_labels(spec, _READABLE)
+    spec, group_matches = _take_labels(spec, _GROUP)
+    if not readable_matches and not group_matches:
         return spec
     secrets = list(spec.files.secrets)
     digest = secrets_hash(spec.files.secrets)
 
     def selected(match: re.Match[str]) -> Iterator[int]:
+        label_digest, *_, mask_hex = match.groups()
         # A label with another hash was left behind by an update that replaced the secrets, and had no effect.
-        mask = int(match.groups()[-1], 16) if match[1] == digest else 0
+        mask = int(mask_hex, 16) if label_digest == digest else 0
         return (position for position in range(len(secrets)) if mask >> position & 1)
 
-    for match in readable:
+    for match in readable_matches:
         for position in selected(match):
             secrets[position] = replace(secrets[position], world_readable=True)
-    for match in groups:
-        if int(match[2]) <= USER_ID_MAX:
+    for match in group_matches:
+        group_id = int(match[2])
+        if group_id <= USER_ID_MAX:
             for position in selected(match):
-                secrets[position] = replace(secrets[position], group_id=int(match[2]))
+                secrets[position] = replace(secrets[position], group_id=group_id)
     return replace(spec, files=replace(spec.files, secrets=tuple(secrets)))
 
 
@@ -154,7 +157,7 @@ def _7_instance_volumes(spec: JobSpec) -> JobSpec:
     }
     if not paths or spec.literal_labels:
         return spec
-    env = tuple(variable for variable in spec.env if variable[0] not in VOLUME_VARIABLES)
+    env = tuple((name, value) for name, value in spec.env if name not in VOLUME_VARIABLES)
     return replace(spec, env=env, deploy=replace(spec.deploy, **paths))
 
 
@@ -201,6 +204,7 @@ def upgrade_job_row(row: bytes) -> bytes:
 
     Raises msgspec.DecodeError if the row is damaged.
     """
+    # Searching for the encoded key avoids decoding the other rows. In MessagePack, 0xa8 starts a string of 8 bytes.
     if b"\xa8stripped" not in row:
         return row
     record = msgspec.msgpack.decode(row, type=dict[str, msgspec.Raw])

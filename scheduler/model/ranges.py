@@ -22,7 +22,8 @@ def union_ranges(*sets: Iterable[tuple[int, int]]) -> Ranges:
     merged: list[tuple[int, int]] = []
     for first, last in sorted(chain(*sets)):
         if merged and first <= merged[-1][1] + 1:
-            merged[-1] = (merged[-1][0], max(merged[-1][1], last))
+            previous_first, previous_last = merged[-1]
+            merged[-1] = (previous_first, max(previous_last, last))
         else:
             merged.append((first, last))
     return tuple(merged)
@@ -56,13 +57,14 @@ def size(ranges: Ranges) -> int:
 
 
 def ranges_contain(ranges: Ranges, number: int) -> bool:
+    # Find the last range that starts at or before the number.
     position = bisect_right(ranges, (number, inf)) - 1
     return position >= 0 and number <= ranges[position][1]
 
 
 def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
     """Group ascending indices into (first, last) ranges of consecutive numbers."""
-    first = last = -2
+    first = last = -2  # No index is adjacent to -2, so even index 0 starts a new range.
     for index in indices:
         if index != last + 1:
             if first >= 0:
@@ -76,7 +78,7 @@ def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
 def positions_in(numbers: Sequence[int], ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Return the positions in the ascending sequence `numbers` whose values lie in `ranges`."""
     pairs = ((bisect_left(numbers, first), bisect_right(numbers, last) - 1) for first, last in ranges)
-    return union_ranges(pair for pair in pairs if pair[0] <= pair[1])
+    return union_ranges((first, last) for first, last in pairs if first <= last)
 
 
 class RangeSequence(Sequence[int]):
@@ -85,6 +87,7 @@ class RangeSequence(Sequence[int]):
     def __init__(self, ranges: Ranges) -> None:
         self._ranges = ranges
         self._ends = list(accumulate(last - first + 1 for first, last in ranges))
+        """For each range, the position just after its last number."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RangeSequence) and self._ranges == other._ranges
@@ -107,7 +110,8 @@ class RangeSequence(Sequence[int]):
         if not 0 <= position < len(self):
             raise IndexError(position)
         part = bisect_right(self._ends, position)
-        return self._ranges[part][1] + 1 - (self._ends[part] - position)
+        _, last = self._ranges[part]
+        return last + 1 - (self._ends[part] - position)
 
     def __contains__(self, number: object) -> bool:
         return isinstance(number, int) and ranges_contain(self._ranges, number)
@@ -119,7 +123,8 @@ class RangeSequence(Sequence[int]):
         """Return the position of a number. Raises ValueError if it is not present between `start` and `stop`."""
         if number in self:
             part = bisect_right(self._ranges, (number, inf)) - 1
-            position = self._ends[part] - (self._ranges[part][1] - number) - 1
+            _, last = self._ranges[part]
+            position = self._ends[part] - (last - number) - 1
             if start <= position < (len(self) if stop is None else stop):
                 return position
         raise ValueError(f"{number} is not in these ranges.")

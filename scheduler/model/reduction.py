@@ -101,8 +101,8 @@ class Reducer:
     def _known_fields(self, kind: inspect.StructType) -> dict[str, inspect.Field]:
         if kind.cls not in self._fields:
             fields = {field.encode_name: field for field in kind.fields}
-            known = (self._names or {}).get(kind.cls.__name__, fields)
-            self._fields[kind.cls] = {name: field for name, field in fields.items() if name in known}
+            reader_names = (self._names or {}).get(kind.cls.__name__, fields)
+            self._fields[kind.cls] = {name: field for name, field in fields.items() if name in reader_names}
         return self._fields[kind.cls]
 
     def _enum_values(self, kind: inspect.EnumType) -> Iterable[str]:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from scheduler.model.reasons import MOVE_FAILED_CODE, SET_DOWN, Limit
 
+# Matches "qos/short job-time" as a whole message, or " [qos/short job-time]" at the end of one.
 _LIMIT = re.compile(r"(?:^| ?\[)((?:user|account|association|qos)/\S+) ([^\s\]]+)\]?$")
 _OTHER_JOB = re.compile(r"\b(for|past) job (\d+)")
 _CANCELLED_BY = "cancelled by "
@@ -46,14 +47,16 @@ def without_down_tag(reason: str) -> str:
 
 
 def operators_reason(event_text: str) -> str:
-    return event_text.partition("; reason: ")[2]
+    _, _, reason = event_text.partition("; reason: ")
+    return reason
 
 
 def hide_jobs(text: str, is_visible: Callable[[int], bool]) -> str:
     """Return a reason without the IDs from `for_job` and `past_job` that the reader may not see."""
 
-    def hide(mark: re.Match[str]) -> str:
-        return mark[0] if is_visible(int(mark[2])) else f"{mark[1]} another job"
+    def hide(match: re.Match[str]) -> str:
+        preposition, job_id = match.groups()
+        return match.group() if is_visible(int(job_id)) else f"{preposition} another job"
 
     return _OTHER_JOB.sub(hide, text) if " job " in text else text
 

@@ -67,7 +67,10 @@ class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def _combine(self, other: Resources, sign: int) -> Resources:
         extra = self.extra
         if len(extra) == 1 and len(other.extra) == 1 and extra[0][0] == other.extra[0][0]:
-            extra = ((extra[0][0], extra[0][1] + sign * other.extra[0][1]),)
+            # Both sides have the same single resource, so no dict and no sorting are needed.
+            name, own_amount = extra[0]
+            _, amount = other.extra[0]
+            extra = ((name, own_amount + sign * amount),)
         else:
             amounts = dict(extra)
             for name, amount in other.extra:
@@ -86,5 +89,5 @@ EXCLUSIVE_CORES = "exclusive-cores"
 """The extra resource that counts exclusively pinned cores."""
 
 
-WHOLE = Resources(0, 0, ((WHOLE_NODE, 1),))
+WHOLE = Resources(extra=((WHOLE_NODE, 1),))
 NOTHING = Resources()

@@ -63,7 +63,7 @@ class Consent(NamedTuple):
     def parse(cls, text: str) -> Consent:
         """Parse a comma-separated list of risk codes and `ask`."""
         words = frozenset(word.strip() for word in text.split(","))
-        return cls(words - {ASK, ""}, ASK in words)
+        return cls(accepted=words - {ASK, ""}, can_confirm=ASK in words)
 
 
 class RiskRefused(OperationNotAllowed):
@@ -91,7 +91,11 @@ def risks_to_warn_about(risks: Sequence[Risk], consent: Consent, *, refuse: bool
 
     `refuse` is the operator's setting. Raises RiskRefused or ConfirmationRequired if the operation must not continue.
     """
-    remaining = [risk for risk in risks if risk.code not in consent.accepted or (refuse and not risk.option)]
+    remaining = []
+    for risk in risks:
+        can_be_accepted = not refuse or risk.option
+        if risk.code not in consent.accepted or not can_be_accepted:
+            remaining.append(risk)
     if remaining and refuse:
         raise RiskRefused(remaining[0])
     if remaining and consent.can_confirm:

@@ -85,9 +85,11 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         overlap policy needs them, however many runs are skipped meanwhile.
         """
         runs = [*self.runs, run]
-        active = [entry for entry in [past_run for past_run in runs if past_run.job][-2:] if not entry.state]
+        started_runs = [entry for entry in runs if entry.job]
+        active_runs = [entry for entry in started_runs[-2:] if not entry.state]
         while len(runs) > RUN_HISTORY_MAX:
-            runs.remove(next(entry for entry in runs if entry not in active))
+            oldest_inactive = next(entry for entry in runs if entry not in active_runs)
+            runs.remove(oldest_inactive)
         return tuple(runs)
 
 

@@ -85,18 +85,21 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     def spec_of(self, number: int) -> JobSpec | None:
         """Return the spec of a version, or None if the version is no longer stored."""
-        return next((version.spec for version in self.versions if version.number == number), None)
+        for version in self.versions:
+            if version.number == number:
+                return version.spec
+        return None
 
     @property
     def previous(self) -> int:
         """The rollback target: the latest stored earlier version that was healthy and has a different spec, or 0."""
         spec = self.spec_of(self.version)
-        others = (
+        candidates = (
             version
             for version in self.versions
             if version.well and version.number < self.version and version.spec != spec
         )
-        return max((version.number for version in others), default=0)
+        return max((version.number for version in candidates), default=0)
 
     def with_proven_version(self, number: int) -> Service:
         """Return the service with a version marked as healthy, which makes that version a rollback target.
@@ -260,9 +263,9 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         "given",
         "A service cannot be a gang, because its instances start independently. Set the number of replicas instead.",
     )
-    plain = spec.script is None or not (spec.script.text or spec.script.has_files)
+    has_no_script = spec.script is None or not (spec.script.text or spec.script.has_files)
     require(
-        plain,
+        has_no_script,
         "script",
         "given",
         "A service cannot have a batch script or input and output files. "

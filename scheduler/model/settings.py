@@ -35,6 +35,7 @@ LOST_GRACE_MAX_S = 86_400
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 _RESOURCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,126}")
 _ULIMITS = re.compile(r"((ALL|NONE|AS|CORE|CPU|DATA|FSIZE|MEMLOCK|NOFILE|NPROC|RSS|STACK)(,(?=.)|$)){0,12}")
+"""Matches a comma-separated list of limit names. The lookahead rejects a trailing comma."""
 _RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
 """Matches the names of quota dimensions that are not resources."""
 CHANGES_MAX = 100
@@ -367,25 +368,43 @@ COUNT = (0, 1 << 60, "Use 0 or a positive number.")
 SECONDS = (0, 1e9, "Use 0 or more seconds.")
 TIME_LIMIT = (1e-9, 1e9, "Use a positive number of seconds.")
 BOUNDS: dict[str, tuple[float, float, str]] = {
-    "priority": (-1_000_000, 1_000_000, "Use a number from -1000000 to 1000000."), "tier": (0, TIER_MAX,
-    f"Use a number from 0 to {TIER_MAX}."),
-    "time_limit_max_s": TIME_LIMIT, "time_limit_default_s": TIME_LIMIT,
-    "shares": (1, 1_000_000, "Use a number from 1 to 1000000."), "count": (0, 1 << 40, "The value must be at least 0."),
-    "tasks_max": LIMIT, "cpu_milli_max": LIMIT, "memory_bytes_max": LIMIT, "jobs_max": LIMIT,
-    "running_jobs_max": COUNT, "submitted_jobs_max": COUNT, "user_running_jobs_max": COUNT,
-    "user_submitted_jobs_max": COUNT, "job_time_max_s": TIME_LIMIT,
+    "priority": (-1_000_000, 1_000_000, "Use a number from -1000000 to 1000000."),
+    "tier": (0, TIER_MAX, f"Use a number from 0 to {TIER_MAX}."),
+    "time_limit_max_s": TIME_LIMIT,
+    "time_limit_default_s": TIME_LIMIT,
+    "shares": (1, 1_000_000, "Use a number from 1 to 1000000."),
+    "count": (0, 1 << 40, "The value must be at least 0."),
+    "tasks_max": LIMIT,
+    "cpu_milli_max": LIMIT,
+    "memory_bytes_max": LIMIT,
+    "jobs_max": LIMIT,
+    "running_jobs_max": COUNT,
+    "submitted_jobs_max": COUNT,
+    "user_running_jobs_max": COUNT,
+    "user_submitted_jobs_max": COUNT,
+    "job_time_max_s": TIME_LIMIT,
     "preempt_notice_s": (0, 86_400, "Use a duration of up to one day."),
     "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
-    "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
-    "account_running_jobs_max": COUNT, "account_submitted_jobs_max": COUNT, "usage_factor": (0, 1e6, COUNT[2]),
-    "memory_per_cpu_bytes": LIMIT, "memory_per_node_bytes": LIMIT, "memory_per_cpu_bytes_max": LIMIT,
-    "memory_per_node_bytes_max": LIMIT, "stop_grace_max_s": SECONDS, "service_stop_grace_max_s": SECONDS,
-    "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
+    "priority_s": SECONDS,
+    "share_s": SECONDS,
+    "half_life_s": (60, 1e9, "Use at least 60 seconds."),
+    "account_running_jobs_max": COUNT,
+    "account_submitted_jobs_max": COUNT,
+    "usage_factor": (0, 1e6, COUNT[2]),
+    "memory_per_cpu_bytes": LIMIT,
+    "memory_per_node_bytes": LIMIT,
+    "memory_per_cpu_bytes_max": LIMIT,
+    "memory_per_node_bytes_max": LIMIT,
+    "stop_grace_max_s": SECONDS,
+    "service_stop_grace_max_s": SECONDS,
+    "run_min_s": SECONDS,
+    "patience_s": SECONDS,
+    "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
     "times_max": (0, PREEMPTIONS_MAX, f"Use a number from 0 to {PREEMPTIONS_MAX}."),
     "schedule_lost_grace_s": SECONDS,
     "rebalance_moves_per_hour": (0, 1000, "Use a number up to 1000, or 0 to disable automatic rebalancing."),
     "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
-}  # fmt: skip
+}
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
 
 
@@ -396,7 +415,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     if kind == "association":
         account, _, user = short_name.partition(":")
         require(user and EVERYONE not in short_name, "name", short_name, "Use ACCOUNT:USER, such as physics:ana.")
-        _check_names((user,), ())
+        _check_names(users=(user,), accounts=())
         short_name = account
     if kind == "user":
         require(_is_user_name(short_name), "name", short_name, USER_NAME_EXPECTED)
@@ -416,7 +435,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         amount = getattr(value, field, None)
         require(amount is None or low <= amount <= high, field, amount, expected)
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
-    _check_names(getattr(value, "coordinators", getattr(value, "service_users", ())), ())
+    privileged_users = getattr(value, "coordinators", getattr(value, "service_users", ()))
+    _check_names(users=privileged_users, accounts=())
     for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions", "preempts"):
         names = getattr(value, field, ())
         is_valid = len(names) <= NAMES_MAX and all(
@@ -503,7 +523,9 @@ def later_fields(value: Setting) -> dict[str, bool]:
     fields = _NEWEST_FIELDS.get(type(value), ())
     if isinstance(value, Partition | Ranking | Account | User):
         fields += tuple(field for field in value.__struct_fields__ if field in _LATER_FIELDS)
-    default = type(value)() if fields else value
+    if not fields:
+        return {}
+    default = type(value)()
     return {field: getattr(value, field) != getattr(default, field) for field in fields}
 
 
@@ -529,10 +551,10 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
 
 def gated_fields(value: Setting) -> dict[str, int]:
     """Return the cluster version of each field in FIELD_VERSIONS that differs from its default."""
-    used = {}
+    versions = {}
     for field in msgspec.structs.fields(value):
         since = FIELD_VERSIONS.get((type(value), field.name))
         default = field.default_factory() if callable(field.default_factory) else field.default
         if since is not None and getattr(value, field.name) != default:
-            used[field.name] = since
-    return used
+            versions[field.name] = since
+    return versions

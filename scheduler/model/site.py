@@ -131,14 +131,17 @@ class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     @property
     def container(self) -> JobSpec:
         """The spec to run, with the host name and application added to its environment."""
-        host = self.realhost or next((host for host in self.hosts if host[0] != "*"), "")
+        exact_hosts = (host for host in self.hosts if host[0] != "*")
+        host = self.realhost or next(exact_hosts, "")
         site_env = ((HOST_VARIABLE, host), (APPLICATION_VARIABLE, self.application))
         return msgspec.structs.replace(self.spec, env=(*self.spec.env, *site_env))
 
     def with_container_of(self, previous: Site) -> Site:
         """Return this definition with the container settings of an earlier definition."""
-        same = {name: getattr(previous, name) for name in ("spec", "port", "application", "ready_path", "ready_s")}
-        return msgspec.structs.replace(self, **same)
+        container_fields = {
+            name: getattr(previous, name) for name in ("spec", "port", "application", "ready_path", "ready_s")
+        }
+        return msgspec.structs.replace(self, **container_fields)
 
     def with_known_hosts(self, previous: Site) -> Site:
         """Return this site with the host names that visitors have used for `previous` added.
@@ -148,8 +151,8 @@ class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """
         if self.declared != previous.declared:
             return self
-        requested = [host for host in dict.fromkeys((*previous.hosts, *self.hosts)) if host not in self.declared]
-        return msgspec.structs.replace(self, hosts=(*self.declared, *requested[-REQUESTED_HOSTS_MAX:]))
+        requested_hosts = [host for host in dict.fromkeys((*previous.hosts, *self.hosts)) if host not in self.declared]
+        return msgspec.structs.replace(self, hosts=(*self.declared, *requested_hosts[-REQUESTED_HOSTS_MAX:]))
 
 
 class SiteUse(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -62,10 +62,12 @@ def check_size(spec: JobSpec) -> int:
     size_bytes = len(_encode(spec))
     if size_bytes > OPTIONS_BYTES_MAX:
         parts = list(_parts(spec))
-        _check_command(spec, max(part for part in parts if part.field in _COMMAND_FIELDS))
-        files = [part for part in parts if part.field in _FILE_FIELDS]
-        _check_sum(files, FILES_BYTES_MAX, "The secrets and config files of a job")
-        _check_sum([part for part in parts if part.field not in _NOUNS], OPTIONS_BYTES_MAX, "The options of a job")
+        command_parts = [part for part in parts if part.field in _COMMAND_FIELDS]
+        _check_command(spec, largest=max(command_parts))
+        file_parts = [part for part in parts if part.field in _FILE_FIELDS]
+        _check_sum(file_parts, FILES_BYTES_MAX, "The secrets and config files of a job")
+        option_parts = [part for part in parts if part.field not in _NOUNS]
+        _check_sum(option_parts, OPTIONS_BYTES_MAX, "The options of a job")
     return size_bytes
 
 

@@ -73,8 +73,10 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
             published = [
                 host_port for kind, host_port, task_port in self.ports if (kind, task_port) == (protocol, port)
             ]
-            if published or not self.addresses:
-                return ((self.host, (published or [port])[0]),)
+            if published:
+                return ((self.host, published[0]),)
+            if not self.addresses:
+                return ((self.host, port),)
         return tuple((address, port) for address in self.addresses)
 
 
@@ -214,8 +216,8 @@ def count_restarts(previous_attempts: Sequence[int]) -> int:
 
     Attempt numbers are also used up by refused requests and by ranges on failed nodes, which started nothing.
     """
-    dropped = previous_attempts[0] - 1 if len(previous_attempts) >= ATTEMPT_HISTORY_MAX else 0
-    return dropped + len(previous_attempts)
+    dropped_from_history = previous_attempts[0] - 1 if len(previous_attempts) >= ATTEMPT_HISTORY_MAX else 0
+    return dropped_from_history + len(previous_attempts)
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

@@ -72,7 +72,8 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
         return EXTENDED_RANGE_S if self.extended else RANGE_S
 
     def indices(self) -> list[int]:
-        return list(map(self.spec.indices().__getitem__, RangeSequence(self.places)))
+        job_indices = self.spec.indices()
+        return [job_indices[position] for position in RangeSequence(self.places)]
 
     def allocation(self, index: int) -> Allocation:
         """Return the allocation that a task of this task range would have if it had been scheduled individually."""

@@ -37,9 +37,9 @@ class SequenceRate(NamedTuple):
     highest: int
 
 
-SHORT_IDS = SequenceRate(16_384, (1 << 53) // 1000)
+SHORT_IDS = SequenceRate(per_s=16_384, highest=(1 << 53) // 1000)
 """For homes up to 999. These IDs last until 2043 and stay within the integers that any JSON parser reads exactly."""
-LONG_IDS = SequenceRate(128, 10**11)
+LONG_IDS = SequenceRate(per_s=128, highest=10**11)
 """For homes above 999, whose IDs have fewer digits for the sequence number (see `job_id.py`).
 
 Such clusters have more homes to share the load. These IDs last until 2050.
@@ -63,7 +63,9 @@ class Timeline(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def covers(self, job_id: int) -> bool:
         """Return whether a job ID lies in this timeline's span of IDs and has its node number."""
         sequence, number = split_job_id(job_id)
-        return self.number in (0, number) and self.first <= sequence and (not self.last or sequence <= self.last)
+        if self.number not in (0, number) or sequence < self.first:
+            return False
+        return not self.last or sequence <= self.last
 
 
 Timelines = Annotated[tuple[Timeline, ...], msgspec.Meta(max_length=TIMELINES_MAX)]
@@ -77,7 +79,10 @@ def timeline_of(timelines: Sequence[Timeline], job_id: int) -> str | None:
     """
     if not timelines:
         return ""
-    return next((timeline.id for timeline in timelines if timeline.covers(job_id)), None)
+    for timeline in timelines:
+        if timeline.covers(job_id):
+            return timeline.id
+    return None
 
 
 def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
@@ -86,7 +91,9 @@ def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int
     `timeline` is the ID of the timeline that was stored with the job, or "" if that is unknown.
     """
     issuing = timeline_of(timelines, job_id)
-    return issuing is not None and (not issuing or not timeline or issuing == timeline)
+    if issuing is None:
+        return False
+    return not issuing or not timeline or issuing == timeline
 
 
 class HomeIndex:
@@ -111,8 +118,9 @@ class HomeIndex:
         """
         self.remove(name)
         by_number: dict[int, tuple[Timeline, ...]] = {}
-        for timeline in timelines or (Timeline(""),):
-            by_number[timeline.number or number] = (*by_number.get(timeline.number or number, ()), timeline)
+        for timeline in timelines or (Timeline(id=""),):
+            timeline_number = timeline.number or number
+            by_number[timeline_number] = (*by_number.get(timeline_number, ()), timeline)
         for timeline_number, number_timelines in by_number.items():
             self._timelines.setdefault(timeline_number, {})[name] = number_timelines
         self._numbers[name] = set(by_number)
@@ -133,10 +141,13 @@ class HomeIndex:
             return next(iter(homes))
 
         def claim(name: str) -> tuple[int, bool, int]:
-            starts = [(timeline.first, not timeline.last or sequence <= timeline.last) for timeline in homes[name]]
-            return *max((start for start in starts if start[0] <= sequence), default=(0, False)), self._boot_epochs[
-                name
-            ]
+            starts = []
+            for timeline in homes[name]:
+                if timeline.first <= sequence:
+                    covers_id = not timeline.last or sequence <= timeline.last
+                    starts.append((timeline.first, covers_id))
+            latest_start, covers_id = max(starts, default=(0, False))
+            return latest_start, covers_id, self._boot_epochs[name]
 
         return max(homes, key=claim)
 

@@ -27,13 +27,11 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     """The reserved time of each custom resource, such as GPU milliseconds."""
 
     def __add__(self, other: UsageTotals) -> UsageTotals:
-        mine = msgspec.structs.astuple(self)
-        theirs = msgspec.structs.astuple(other)
-        if other.extra_ms:
-            extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra
-        else:
-            extra = mine[-1]
-        return UsageTotals(*map(add, mine[:-1], theirs[:-1]), extra_ms=extra)  # type: ignore[misc]
+        *own_counters, extra = msgspec.structs.astuple(self)
+        *other_counters, other_extra = msgspec.structs.astuple(other)
+        if other_extra:
+            extra = (Resources(extra=extra) + Resources(extra=other_extra)).extra
+        return UsageTotals(*map(add, own_counters, other_counters), extra_ms=extra)  # type: ignore[misc]
 
     def budget_amounts(self) -> dict[str, float]:
         """Return the usage of each resource, in the units of budgets (see `settings/quotas.py`)."""

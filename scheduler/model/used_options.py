@@ -24,6 +24,7 @@ _SET_BY_THE_AGENT = (
     Option("", "service", API_ONLY, "The service of an instance.", since=2),
 )
 """The rows for the fields of a spec that requests do not have."""
+# The order is reversed so that the first of several rows for a field wins.
 _ROWS = {row.field: row for row in reversed((*OPTIONS, *SERVICE_OPTIONS, *_SET_BY_THE_AGENT))}
 _ROWS |= {f"request.{name}": _ROWS[name] for name in ("cpu_milli", "memory_bytes", "extra")}
 _SECTIONS = frozenset(field.rpartition(".")[0] for field in _ROWS)
@@ -31,17 +32,17 @@ _SECTIONS = frozenset(field.rpartition(".")[0] for field in _ROWS)
 
 def used_options(spec: JobSpec) -> Iterator[Option]:
     """Yield the row of each field of a spec that is not at its default."""
-    return _used(spec, "")
+    return _used(spec, prefix="")
 
 
 def _used(value: msgspec.Struct, prefix: str) -> Iterator[Option]:
     for name, default in _defaults(type(value)):
-        inner = getattr(value, name)
-        if inner != default:
+        field_value = getattr(value, name)
+        if field_value != default:
             row = _ROWS.get(prefix + name) or Option("", prefix + name, API_ONLY, "A field without a row of its own.")
             yield row
-            if row.field in _SECTIONS and inner is not None:
-                yield from _used(inner, f"{row.field}.")
+            if row.field in _SECTIONS and field_value is not None:
+                yield from _used(field_value, f"{row.field}.")
 
 
 @cache
@@ -51,7 +52,10 @@ def _defaults(kind: type[msgspec.Struct]) -> list[tuple[str, Any]]:
 
 def option_preventing(path: FastPath, spec: JobSpec) -> str:
     """Return the first option of a spec that excludes its tasks from a fast path, or "" if there is none."""
-    return next((_as_typed(row) for row in used_options(spec) if row.fast < path), "")
+    for row in used_options(spec):
+        if row.fast < path:
+            return _as_typed(row)
+    return ""
 
 
 def require_version(spec: JobSpec, version: ActiveVersion) -> None:

@@ -25,7 +25,9 @@ def short_name(user: str) -> str:
     """
     if _SHORT_NAME.fullmatch(user):
         return user
-    return f"{re.sub('[^a-z0-9._]', '-', user.lower())[:23]}-{hashlib.sha256(user.encode()).hexdigest()[:8]}"
+    readable_part = re.sub("[^a-z0-9._]", "-", user.lower())
+    digest = hashlib.sha256(user.encode()).hexdigest()
+    return f"{readable_part[:23]}-{digest[:8]}"
 
 
 def dns_name(user: str) -> str:

@@ -105,7 +105,8 @@ def _check_command(spec: JobSpec) -> None:
             "The options --input, --output and --error require a local account on a node. "
             "Submit on a node as a regular user, without a token."
         )
-        stream = next((name for name in ("stdin", "stdout", "stderr") if getattr(spec.script, name)), "stdout")
+        redirected_streams = (name for name in ("stdin", "stdout", "stderr") if getattr(spec.script, name))
+        stream = next(redirected_streams, "stdout")
         _require(allowed, f"script.{stream}", getattr(spec.script, stream), expected)
     if spec.user is not None:
         user.check(spec.user)
@@ -142,8 +143,9 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
     expected = "Only batch jobs that do not reuse containers can have a credential. Pass a token as a secret instead."
     _require(not spec.security.api_access or (is_batch and not spec.reuse), "security.api_access", True, expected)
-    for port in (port for port in spec.networking.publish if port.loopback and is_batch):
-        raise InvalidSpec("networking.publish", port.text, "Only a service can publish a port on loopback.")
+    for port in spec.networking.publish:
+        if port.loopback and is_batch:
+            raise InvalidSpec("networking.publish", port.text, "Only a service can publish a port on loopback.")
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."
@@ -160,11 +162,11 @@ def _check_parts(spec: JobSpec) -> None:
 
     Skipping the others saves time, because most jobs leave most groups at their defaults.
     """
-    plain = _PLAIN
-    if spec.limits != plain.limits:
+    defaults = _PLAIN
+    if spec.limits != defaults.limits:
         limits.check(spec.limits)
         _check_quota(spec)
-    if spec.networking != plain.networking:
+    if spec.networking != defaults.networking:
         networking.check(spec.networking)
         allowed = not spec.networking.sysctls or spec.network in (networking.BRIDGE, "none")
         _require(
@@ -175,30 +177,32 @@ def _check_parts(spec: JobSpec) -> None:
         )
     if spec.retries or spec.files.has_work_directory:
         _check_batch_options(spec)
-    if spec.files != plain.files:
+    if spec.files != defaults.files:
         files.check(spec.files)
         targets = [config.target for config in spec.files.configs]
         expected = "Config files cannot be added to the host's file system. Use an image other than 'host'."
         _require(not targets or spec.image != user.HOST_IMAGE, "files.configs", targets, expected)
-    if spec.security != plain.security:
+    if spec.security != defaults.security:
         security.check(spec.security)
         groups_allowed = not spec.security.groups or (spec.user is None and not spec.reuse)
         expected = "Groups cannot be added with `reuse`, or for a host user, whose groups come from the host."
         _require(groups_allowed, "security.groups", list(spec.security.groups), expected)
-    if spec.life != plain.life:
+    if spec.life != defaults.life:
         life.check(spec.life)
         _check_life(spec)
-    if spec.notify != plain.notify:
+    if spec.notify != defaults.notify:
         notify.check(spec.notify)
-    if spec.queueing != plain.queueing:
+    if spec.queueing != defaults.queueing:
         queueing.check(spec.queueing)
-    if spec.placement != plain.placement:
+    if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:
         _check_reuse(spec)
     _check_exclusive_cores(spec)
-    shared = spec.network != networking.SHARED or spec.gang is not None
-    _require(shared, "network", spec.network, "Only the tasks of a gang can share a network. Use bridge or none.")
+    is_network_valid = spec.network != networking.SHARED or spec.gang is not None
+    _require(
+        is_network_valid, "network", spec.network, "Only the tasks of a gang can share a network. Use bridge or none."
+    )
     if spec.gang is not None:
         gang.check(spec.gang, spec.request)
         _require(spec.array is None, "gang", "with array", "A job cannot be both an array and a gang.")
@@ -280,9 +284,8 @@ def _check_life(spec: JobSpec) -> None:
         "tcp or http without a network",
         "TCP and HTTP checks require a network. Use a command check, or the bridge network.",
     )
-    single_check = (
-        health is None or spec.life.image_health is None or (spec.service is not None and spec.service.port_check)
-    )
+    is_port_check = spec.service is not None and spec.service.port_check
+    single_check = health is None or spec.life.image_health is None or is_port_check
     _require(
         single_check,
         "life.health",
@@ -343,7 +346,9 @@ def _check_array(array: ArrayRange) -> None:
     _require(array.last < 1 << 31, "array", text, "The indices must be below 2147483648.")
     _require(array.throttle >= 0, "array", text, "The limit after % must be at least 1. Omit it for no limit.")
     if array.listed:
-        spans_array = array.step == 1 and (array.listed[0][0], array.listed[-1][1]) == (array.first, array.last)
+        first_listed, _ = array.listed[0]
+        _, last_listed = array.listed[-1]
+        spans_array = array.step == 1 and (first_listed, last_listed) == (array.first, array.last)
         _require(
             spans_array and union_ranges(array.listed) == array.listed,
             "array",

@@ -21,4 +21,8 @@ def pinned_volumes(constraint: Constraint) -> tuple[str, ...]:
 
 def pinned_node(spec: JobSpec) -> str:
     """Return the node to which a job's volumes pin it, or "" if they do not exist yet."""
-    return next((constraint.values[0] for constraint in spec.constraints if pinned_volumes(constraint)), "")
+    for constraint in spec.constraints:
+        if pinned_volumes(constraint):
+            node, *_volumes = constraint.values
+            return node
+    return ""

@@ -139,7 +139,7 @@ class PeakEstimator:
         self.share = profile.share
         self.variance = profile.variance
         self.peaks = [profile.worst]
-        self.hours = [HourlyLoad(busy, 1) for busy in profile.hours]
+        self.hours = [HourlyLoad(busy, steps=1) for busy in profile.hours]
         self.borrowed_days = BORROWED_DAYS
         self.busiest = max(profile.hours) * profile.worst
 
@@ -163,18 +163,19 @@ class PeakEstimator:
         levels = [self.level(sample.task, sample.relatives, sample.request) for sample in samples]
         expected = sum(levels)
         hour = step_number // STEPS_PER_HOUR % HOURS
-        self.margin += MARGIN_STEP * (
-            (total > available if overload_fraction is None else overload_fraction) - self.risk
-        )
+        if overload_fraction is None:
+            overload_fraction = 1.0 if total > available else 0.0
+        self.margin += MARGIN_STEP * (overload_fraction - self.risk)
         self.margin = min(MARGIN_MAX, max(MARGIN_MIN, self.margin))
         if expected > 0:
             self._learn_departure_rate(samples)
             self._learn_busy(hour, total / expected)
             self._learn_tasks(samples, levels, total / expected)
-        stay = exp(-DEPARTURE_DISCOUNT * STEPS_PER_HOUR * self.departure_rate)
-        self.busiest = max(self._busy(hour + ahead) * stay**ahead for ahead in range(HOURS)) * self._tail_ratio()
-        present = sum(self.level(sample.task, sample.relatives, sample.request) for sample in samples)
-        self.excess_cores = EXCESS_PERSISTENCE * (total - self._busy(hour) * present)
+        hourly_survival = exp(-DEPARTURE_DISCOUNT * STEPS_PER_HOUR * self.departure_rate)
+        highest_busy = max(self._busy(hour + ahead) * hourly_survival**ahead for ahead in range(HOURS))
+        self.busiest = highest_busy * self._tail_ratio()
+        updated_level = sum(self.level(sample.task, sample.relatives, sample.request) for sample in samples)
+        self.excess_cores = EXCESS_PERSISTENCE * (total - self._busy(hour) * updated_level)
 
     def load(self, task: Hashable, relatives: Relatives, request: float) -> PeakContribution:
         return PeakContribution(self.level(task, relatives, request), request * request, request)
@@ -186,7 +187,8 @@ class PeakEstimator:
         estimate = load.level * self.busiest + self.margin * sqrt(load.squares * self.variance / 2) + self.excess_cores
         days = self.days_known
         if days < 1:
-            estimate = max(estimate, load.requested / (FIRST_RATIO + (LATER_RATIO - FIRST_RATIO) * days * days))
+            ratio_max = FIRST_RATIO + (LATER_RATIO - FIRST_RATIO) * days * days
+            estimate = max(estimate, load.requested / ratio_max)
         return min(load.requested, max(0.0, estimate))
 
     def level(self, task: Hashable, relatives: Relatives, request: float) -> float:
@@ -196,10 +198,10 @@ class PeakEstimator:
     # --- Internals
 
     def _learn_departure_rate(self, samples: Sequence[Sample]) -> None:
-        before = self.levels.tasks
-        if before:
-            left = 1 - sum(sample.task in before for sample in samples) / len(before)
-            self.departure_rate += (left - self.departure_rate) / min(self.steps + 1, STEPS_PER_DAY)
+        previous_tasks = self.levels.tasks
+        if previous_tasks:
+            exited_fraction = 1 - sum(sample.task in previous_tasks for sample in samples) / len(previous_tasks)
+            self.departure_rate += (exited_fraction - self.departure_rate) / min(self.steps + 1, STEPS_PER_DAY)
 
     def _learn_busy(self, hour: int, busy: float) -> None:
         self.steps += 1
@@ -211,12 +213,12 @@ class PeakEstimator:
         requesting = [(sample, level) for sample, level in zip(samples, levels, strict=True) if sample.request > 0]
         if not requesting:
             return
-        share = max(
-            SHARE_MIN, sum(sample.used for sample, _ in requesting) / sum(sample.request for sample, _ in requesting)
-        )
-        known = min(self.steps + self.borrowed_days * STEPS_PER_DAY, STEPS_PER_DAY)
-        self.share += (share - self.share) / known
-        self.usual_busy += (max(SHARE_MIN, busy) - self.usual_busy) / known
+        used_cores = sum(sample.used for sample, _ in requesting)
+        requested_cores = sum(sample.request for sample, _ in requesting)
+        share = max(SHARE_MIN, used_cores / requested_cores)
+        window_steps = min(self.steps + self.borrowed_days * STEPS_PER_DAY, STEPS_PER_DAY)
+        self.share += (share - self.share) / window_steps
+        self.usual_busy += (max(SHARE_MIN, busy) - self.usual_busy) / window_steps
         spread = sum(((sample.used - level * busy) / sample.request) ** 2 for sample, level in requesting)
         self.variance += (spread / len(requesting) - self.variance) / min(self.steps, 100)
         anchored_busy = busy / self._mean_busy() ** LEVEL_ANCHORING
@@ -235,12 +237,12 @@ class PeakEstimator:
 
         An unobserved hour is assumed to be busier than any observed one.
         """
-        known = [self.hours[(hour + near) % HOURS] for near in (-2, -1, 0, 1, 2)]
-        steps = sum(min(load.steps, STEPS_PER_HOUR) for load in known)
+        nearby_hours = [self.hours[(hour + near) % HOURS] for near in (-2, -1, 0, 1, 2)]
+        steps = sum(min(load.steps, STEPS_PER_HOUR) for load in nearby_hours)
         if self.hours[hour % HOURS].steps and steps:
-            return sum(load.busy * min(load.steps, STEPS_PER_HOUR) for load in known) / steps
-        unseen = 1 + (UNSEEN_HOUR - 1) * max(0.0, 1 - self.days_known)
-        return max(load.busy for load in self.hours) * unseen
+            return sum(load.busy * min(load.steps, STEPS_PER_HOUR) for load in nearby_hours) / steps
+        unobserved_factor = 1 + (UNSEEN_HOUR - 1) * max(0.0, 1 - self.days_known)
+        return max(load.busy for load in self.hours) * unobserved_factor
 
     def _tail_ratio(self) -> float:
         """Return the ratio of actual to predicted CPU demand that is exceeded with a probability of only `risk`.
@@ -250,5 +252,6 @@ class PeakEstimator:
         if not self.peaks:
             return 1.0
         share = max(TAIL_FRACTION, self.risk)
-        worst = sorted(self.peaks)[-max(2, int(share * len(self.peaks))) :]
+        tail_length = max(2, int(share * len(self.peaks)))
+        worst = sorted(self.peaks)[-tail_length:]
         return fmean(worst) + (log(share / self.risk) - 1) * pstdev(worst)

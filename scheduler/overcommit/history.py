@@ -95,7 +95,7 @@ def encode_history(node: NodeOvercommit) -> bytes:
         for key, level in cpu.levels.tasks.items()
     )
     relatives = (
-        _Relative(name, level.used, level.busy, _high(memory.relatives.get(name, GroupPeak())))
+        _Relative(name, level.used, level.busy, _group_peak_fields(memory.relatives.get(name, GroupPeak())))
         for name, level in cpu.levels.relatives.items()
     )
     return _encode(
@@ -143,17 +143,16 @@ def restore_history(node: NodeOvercommit, value: bytes) -> None:
     node.peak_cores = {task.key: task.high for task in history.tasks}
     memory.tasks = {task.key: Growth(*task.memory) for task in history.tasks}
     memory.ended.extend(Peak(*pair) for pair in history.ended)
-    memory.relatives = OrderedDict(
-        (relative.name, GroupPeak(*relative.memory)) for relative in history.relatives if relative.memory[1]
-    )
+    group_peaks = ((relative.name, GroupPeak(*relative.memory)) for relative in history.relatives)
+    memory.relatives = OrderedDict((name, group) for name, group in group_peaks if group.steps)
 
 
 def _growth(growth: Growth) -> tuple[float, float, int]:
     return growth.peak, growth.before, growth.steps
 
 
-def _high(high: GroupPeak) -> tuple[float, int]:
-    return high.peak, high.steps
+def _group_peak_fields(group: GroupPeak) -> tuple[float, int]:
+    return group.peak, group.steps
 
 
 def encode_digest(node: NodeOvercommit) -> bytes | None:
@@ -170,9 +169,9 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
     relatives = []
     for name, level in reversed(levels.items()):
         if level.busy >= DIGEST_STEPS_MIN:
-            busy_permille = round(level.mean * node.cpu.usual_busy * 1000)
+            cpu_milli = round(level.mean * node.cpu.usual_busy * 1000)
             peak_mib = round(memory[name].peak / _MIB) if name in memory else 0
-            relatives.append(Relative(name, busy_permille, peak_mib))
+            relatives.append(Relative(name, cpu_milli, peak_mib))
     digest = Digest(
         round(day.share * 1000),
         hours,
@@ -227,9 +226,10 @@ class PeerProfiles:
 def mean_profile(days: Iterable[DailyProfile]) -> DailyProfile:
     """Return the mean of several daily profiles, with the highest of their worst-case ratios."""
     profiles = list(days)
+    busy_by_hour = zip(*(day.hours for day in profiles), strict=True)
     return DailyProfile(
-        fmean(day.share for day in profiles),
-        tuple(map(fmean, zip(*(day.hours for day in profiles), strict=True))),
-        fmean(day.variance for day in profiles),
-        max(day.worst for day in profiles),
+        share=fmean(day.share for day in profiles),
+        hours=tuple(map(fmean, busy_by_hour)),
+        variance=fmean(day.variance for day in profiles),
+        worst=max(day.worst for day in profiles),
     )

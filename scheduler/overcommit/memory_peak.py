@@ -117,15 +117,17 @@ class MemoryEstimator:
         for task, relatives, amount, request in used:
             live[task] = self.tasks.pop(task) if task in self.tasks else Growth()
             live[task].add(amount, request)
-            for name in relatives[:1]:
-                peaks.setdefault(name, []).append(live[task].peak)
+            if relatives:
+                closest_group = relatives[0]
+                peaks.setdefault(closest_group, []).append(live[task].peak)
+        # The loop has removed the live tasks, so only those that exited remain.
         self.ended.extend(_representative_peaks(self.tasks.values()))
         self.tasks = live
         self._update_statistics([*self.ended, *_representative_peaks(live.values())])
         for name, group_peaks in peaks.items():
-            known = self.relatives.get(name) or GroupPeak()
-            known.add(max(group_peaks), len(group_peaks))
-            lru_put(self.relatives, name, known, RELATIVES_MAX)
+            group = self.relatives.get(name) or GroupPeak()
+            group.add(max(group_peaks), len(group_peaks))
+            lru_put(self.relatives, name, group, RELATIVES_MAX)
 
     def merge_peer_peaks(self, peaks: Mapping[int, float]) -> None:
         for name, peak in peaks.items():
@@ -135,14 +137,15 @@ class MemoryEstimator:
         """Return a task's predicted peak, which is at most its memory limit `limit`."""
         peak = request * self.share
         uncertainty = 1.0
-        for name in relatives[:1]:
-            if name in self.peer_peaks:
-                peak = self.peer_peaks[name] * HEADROOM
+        if relatives:
+            closest_group = relatives[0]
+            if closest_group in self.peer_peaks:
+                peak = self.peer_peaks[closest_group] * HEADROOM
                 uncertainty = 0.5
-            if name in self.relatives:
-                known = self.relatives[name]
-                uncertainty *= max(0.0, 1 - known.steps / KNOWN_STEPS)
-                peak = max(known.peak * HEADROOM, peak * uncertainty)
+            if closest_group in self.relatives:
+                group = self.relatives[closest_group]
+                uncertainty *= max(0.0, 1 - group.steps / KNOWN_STEPS)
+                peak = max(group.peak * HEADROOM, peak * uncertainty)
         growth = self.tasks.get(task)
         if growth is not None:
             uncertainty *= max(0.0, 1 - growth.steps / KNOWN_STEPS)

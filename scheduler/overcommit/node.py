@@ -148,22 +148,24 @@ class NodeOvercommit:
         The predicted peak usage is then recomputed. See `PeakEstimator.learn` for `step_number` and
         `overload_fraction`.
         """
-        seen = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
+        measured_tasks = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
         samples = []
-        for key, claim, use in seen:
+        for key, claim, use in measured_tasks:
             requested_cores = claim.request.cpu_milli / 1000
             if requested_cores and not claim.guaranteed:
                 samples.append(Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores)))
         shared_cores = (allocatable.cpu_milli - self._total.guaranteed_milli) / 1000
         self.cpu.learn(step_number, samples, shared_cores, overload_fraction)
-        self.peak_cores = {key: max(use.cores, self.peak_cores.get(key, 0.0) * PEAK_DECAY) for key, _, use in seen}
-        taken = sum(use.memory_bytes for _, _, use in seen)
+        self.peak_cores = {
+            key: max(use.cores, self.peak_cores.get(key, 0.0) * PEAK_DECAY) for key, _, use in measured_tasks
+        }
+        used_bytes = sum(use.memory_bytes for _, _, use in measured_tasks)
         self.memory.learn(
             [
                 (key, claim.relatives, max(use.memory_bytes, use.peak_bytes), claim.request.memory_bytes)
-                for key, claim, use in seen
+                for key, claim, use in measured_tasks
             ],
-            overloaded=taken > allocatable.memory_bytes,
+            overloaded=used_bytes > allocatable.memory_bytes,
         )
         self._recompute()
 
@@ -171,14 +173,20 @@ class NodeOvercommit:
 
     def peak(self) -> Resources:
         """Return the predicted worst-case demand of all tasks on this node."""
-        shared = self.cpu.peak_of(PeakContribution(*self._total[:3]))
+        load = PeakContribution(self._total.level, self._total.squares, self._total.requested)
+        shared_cores = self.cpu.peak_of(load)
         memory = self._total.memory_bytes + SAFETY_SIGMAS * sqrt(self._total.memory_variance)
-        return Resources(self._total.guaranteed_milli + round(shared * 1000), round(memory))
+        return Resources(self._total.guaranteed_milli + round(shared_cores * 1000), round(memory))
 
     def outlook(self, pressure: tuple[int, ...] = ()) -> Outlook:
         confidence = min(1000, round(self.cpu.days_known * 1000))
-        is_learning = self.policy.cpu_permille is None, self.policy.memory_permille is None
-        return Outlook(self.peak(), confidence, *is_learning, pressure)
+        return Outlook(
+            peak=self.peak(),
+            confidence_permille=confidence,
+            learns_cpu=self.policy.cpu_permille is None,
+            learns_memory=self.policy.memory_permille is None,
+            pressure=pressure,
+        )
 
     def permitted(self, allocatable: Resources, committed: Resources) -> Resources:
         peak = self.peak() if self.is_learning else Resources()
@@ -246,8 +254,11 @@ class NodeOvercommit:
         if not max_bytes:
             return _Prediction(*load)
         memory = self.memory.predict(key, claim.relatives, memory_bytes, max_bytes)
-        return _Prediction(*load, 0, memory.peak, memory.variance, claim.entitled_bytes)
+        return _Prediction(
+            *load, memory_bytes=memory.peak, memory_variance=memory.variance, entitled_bytes=claim.entitled_bytes
+        )
 
     def _recompute(self) -> None:
         self._parts = {key: self._predict(key, claim) for key, claim in self._claims.items()}
-        self._total = _Prediction(*map(sum, zip(*self._parts.values(), strict=True)))
+        values_by_field = zip(*self._parts.values(), strict=True)
+        self._total = _Prediction(*map(sum, values_by_field))

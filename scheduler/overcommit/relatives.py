@@ -20,7 +20,7 @@ Relatives = tuple[int, ...]
 """The keys of the groups that a task belongs to, the closest first."""
 RELATIVES_MAX = 512
 PEER_RELATIVES_MAX = 2048
-DECAY = 1 - 1 / 288
+DECAY = 1 - 1 / 288  # A day has 288 steps of five minutes.
 """Decay per step of past samples. About a third of a sample's weight remains after a day."""
 PRIOR_STEPS = 24.0
 """The weight of the relatives' level, in steps of the task's own history."""
@@ -34,8 +34,12 @@ def relatives_of(owner: str, spec: JobSpec) -> Relatives:
     exchange them and user names are private.
     """
     application = dict(spec.env).get(APPLICATION_VARIABLE, "")
-    program = application or spec.image.rpartition("/")[2].partition(":")[0] or "".join(spec.argv[:1])
-    return hash_key(f"{owner}/{spec.name}"), hash_key(f"{application and 'site'}:{program}")
+    _, _, tagged_image = spec.image.rpartition("/")
+    image_name, _, _ = tagged_image.partition(":")
+    command = spec.argv[0] if spec.argv else ""
+    program = application or image_name or command
+    kind = "site" if application else ""
+    return hash_key(f"{owner}/{spec.name}"), hash_key(f"{kind}:{program}")
 
 
 def hash_key(text: str) -> int:
@@ -82,15 +86,15 @@ class Levels:
 
         Without any history, the estimate is `used` divided by `busy`, the node's ratio of actual to typical usage.
         """
-        usual = used / busy
+        prior = used / busy
         for name in reversed(relatives):
             if name in self.peer_levels:
-                usual = self.peer_levels[name] / busy
+                prior = self.peer_levels[name] / busy
             group = self.relatives.get(name)
             if group is not None:
-                usual = group.towards(usual)
+                prior = group.towards(prior)
         task_level = self.tasks.get(task)
-        return usual if task_level is None else task_level.towards(usual)
+        return prior if task_level is None else task_level.towards(prior)
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float]], busy: float) -> None:
         """Record each live task's CPU usage in one sampling interval, for the task and its groups of similar tasks.
@@ -99,14 +103,14 @@ class Levels:
         in their groups.
         """
         live = dict[Hashable, Level]()
-        sums = dict[int, list[float]]()
+        amounts_by_group = dict[int, list[float]]()
         for task, relatives, amount in used:
             live[task] = self.tasks.get(task) or Level()
             live[task].add(amount, busy)
             for name in relatives:
-                sums.setdefault(name, []).append(amount)
+                amounts_by_group.setdefault(name, []).append(amount)
         self.tasks = live
-        for name, amounts in sums.items():
+        for name, amounts in amounts_by_group.items():
             group = self.relatives.get(name) or Level()
             group.add(sum(amounts), busy * len(amounts))
             lru_put(self.relatives, name, group, RELATIVES_MAX)

@@ -58,7 +58,7 @@ def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool
     other tasks, however many processes they spread their memory over, because their combined requests fit on the node.
     The score is never negative, because not every agent has the privilege to set that.
     """
-    rest = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
+    unrequested_permille = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
     if within_request:
-        return max(0, min(rest, TASK_SCORE_BIAS))
-    return max(0, min(rest + TASK_SCORE_BIAS, OOM_SCORE_MAX))
+        return max(0, min(unrequested_permille, TASK_SCORE_BIAS))
+    return max(0, min(unrequested_permille + TASK_SCORE_BIAS, OOM_SCORE_MAX))

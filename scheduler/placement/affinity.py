@@ -31,6 +31,7 @@ _PLAIN = Placement()
 def tag(selector: str) -> str:
     """Hash a job selector, such as `name:web`, to the six-character tag that node reports use for affinity rules."""
     bits = int.from_bytes(blake2b(selector.encode(), digest_size=4).digest(), "big")
+    # Encode the lowest 30 bits in base 32, with five bits per character.
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(0, 30, 5))
 
 
@@ -85,7 +86,8 @@ def requires_other_tasks(constraints: tuple[Constraint, ...]) -> bool:
 def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bool = False) -> Constraint:
     """Return a constraint that at most `count` tasks matching `selector` already run on the node.
 
-    `counts_self` is true if the job's own tasks match the selector.
+    `counts_self` is true if the job's own tasks match the selector. The constraint's values are the tag, the selector
+    and the count, followed by "own" in that case.
     """
     values = [tag(selector), selector, str(count)]
     if counts_self:
@@ -106,6 +108,7 @@ def has_few_addresses(runs: str) -> bool:
 
 def counts_itself(rule: Constraint) -> bool:
     """Return whether an affinity rule also matches the job's own tasks, so that each placement affects the next."""
+    # `at_most_constraint` marks such a rule with a fourth value.
     return rule.operator is Operator.AT_MOST and len(rule.values) > 3
 
 
@@ -157,18 +160,21 @@ class RunningTags:
             scarcity = {tag(addresses.SELECTOR): self.addresses.scarcity}
         else:
             scarcity = {}
-        named = list(self._named)[len(scarcity) - TAGS_MAX :]
-        remaining = TAGS_MAX - len(scarcity) - len(named)
-        plain = list(self._plain)[-remaining:] if remaining else []
-        return format_tags(
-            {task_tag: self._named[task_tag] + self._plain[task_tag] for task_tag in (*named, *plain)} | scarcity
-        )
+        remaining = TAGS_MAX - len(scarcity)
+        preferred_tags = list(self._named)[-remaining:]
+        remaining -= len(preferred_tags)
+        further_tags = list(self._plain)[-remaining:] if remaining else []
+        counts = {
+            task_tag: self._named[task_tag] + self._plain[task_tag] for task_tag in (*preferred_tags, *further_tags)
+        }
+        return format_tags(counts | scarcity)
 
 
 def format_tags(counts: Mapping[str, int]) -> str:
     if not counts:
         return ""
-    return f",{','.join(f'{task_tag}:{count}' for task_tag, count in counts.items())},"
+    entries = ",".join(f"{task_tag}:{count}" for task_tag, count in counts.items())
+    return f",{entries},"  # The outer commas let `tag_count` find any entry without splitting the text.
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
@@ -191,14 +197,19 @@ def is_satisfied(rule: Constraint, runs: str, more: int = 0) -> bool:
     count = tag_count(runs, rule.values[0])
     if rule.operator is Operator.NEAR:
         return count > 0
-    return count + (more if counts_itself(rule) else 0) <= int(rule.values[2])
+    if counts_itself(rule):
+        count += more
+    count_max = int(rule.values[2])
+    return count <= count_max
 
 
 def tag_count(runs: str, wanted_tag: str) -> int:
-    start = runs.find(f",{wanted_tag}:")
+    prefix = f",{wanted_tag}:"
+    start = runs.find(prefix)
     if start < 0:
         return 0
-    count = runs[start + len(wanted_tag) + 2 : runs.find(",", start + 1)]
+    end = runs.find(",", start + 1)
+    count = runs[start + len(prefix) : end]
     return int(count) if count.isdecimal() else 0
 
 

@@ -38,11 +38,13 @@ def bucket_of(amount: int) -> int:
     """Return the number of the index bucket for a free amount. A larger amount never gets a lower bucket."""
     if amount <= 0:
         return 0
+    # Like a floating-point number, the bucket combines the amount's exponent with its leading bits.
     shift = amount.bit_length() - STEP_BITS - 1
     return (shift << STEP_BITS) + (amount >> shift) if shift > 0 else amount
 
 
 def bucket_min(bucket: int) -> int:
+    """Return the smallest amount in a bucket. This reverses `bucket_of`."""
     shift = (bucket >> STEP_BITS) - 1
     return (bucket - (shift << STEP_BITS)) << shift if shift > 0 else bucket
 
@@ -72,8 +74,10 @@ class BucketIndex:
     def __init__(self, growth: int | None) -> None:
         self._buckets: list[list[int]] = [[] for _ in range(BUCKETS)]
         self._filled = 0
+        """A bit mask of the buckets that are not empty."""
         self._floors = None if growth is None else [minimum * growth for minimum in BUCKET_MINIMUMS]
         self.entries: dict[int, tuple[int, int]] = {}
+        """The (bucket, entry) of each slot."""
 
     def put(self, slot: int, amount: int, level: int, ring: int) -> None:
         """Insert or update the node with the number `slot`.
@@ -118,9 +122,9 @@ class BucketIndex:
         floor = -NO_RANK
         while filled:
             # `_candidate_buckets` is inlined here, because this loop dominates the time of a placement.
-            bit = filled & -filled
-            filled ^= bit
-            bucket = lowest + bit.bit_length() - 1
+            lowest_set_bit = filled & -filled
+            filled ^= lowest_set_bit
+            bucket = lowest + lowest_set_bit.bit_length() - 1
             if floors is not None:
                 floor = (((floors[bucket] + rest) >> FRACTION_BITS) - bonus) << LEVEL_SHIFT
                 if floor > best:
@@ -153,9 +157,9 @@ class BucketIndex:
         filled = self._filled >> lowest
         floors = self._floors
         while filled:
-            bit = filled & -filled
-            filled ^= bit
-            bucket = lowest + bit.bit_length() - 1
+            lowest_set_bit = filled & -filled
+            filled ^= lowest_set_bit
+            bucket = lowest + lowest_set_bit.bit_length() - 1
             if floors is None:
                 floor = -NO_RANK
             else:
@@ -177,11 +181,11 @@ def _break_tie(entries: Sequence[int], index: int, seed: int, scan: Scan) -> int
 
     The winner is the first node at or after `seed` on a hash ring.
     """
-    first = entries[index]
-    level = first >> LEVEL_SHIFT
+    winner = entries[index]
+    level = winner >> LEVEL_SHIFT
     if index + 1 < len(entries) and entries[index + 1] >> LEVEL_SHIFT == level:
         begin = bisect_left(entries, (level << LEVEL_SHIFT) | (seed << SLOT_BITS), index)
-        nearest = scan(entries, begin, first | LOW_MASK)
+        nearest = scan(entries, begin, winner | LOW_MASK)
         if nearest >= 0:
-            first = entries[nearest]
-    return rank_of(level, (first >> SLOT_BITS) & RING_MASK, first & SLOT_MASK, seed)
+            winner = entries[nearest]
+    return rank_of(level, (winner >> SLOT_BITS) & RING_MASK, winner & SLOT_MASK, seed)

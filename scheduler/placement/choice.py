@@ -78,7 +78,8 @@ class NodeChoice:
 
     def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
         """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
-        if count == 1 and (names := self._few_candidates()):
+        names = self._few_candidates() if count == 1 else ()
+        if names:
             best_node = min(map(self.nodes.__getitem__, names), key=self._sort_key)
             return {best_node.name: 1}
         try:
@@ -176,7 +177,8 @@ class NodeChoice:
 
         def drawbacks(nodes: list[Node]) -> tuple[int, int]:
             domains = {topology.domain_of(node.labels) for node in nodes}
-            return len(domains), sum(sum(unmet_preferences(self.constraints, node)) for node in nodes)
+            unmet_count = sum(unmet_preferences(self.constraints, node).count(True) for node in nodes)
+            return len(domains), unmet_count
 
         stages = {node.name: self.engine.stage_of(self.request, node) for node in candidates}
         for stage in range(max(stages[node.name] for node in chosen)):

@@ -50,7 +50,8 @@ class ClusterView:
         self.version = 0
         self.changes = 0
         self.changed: dict[str, None] = {me: None}
-        self._engine = StagedSearch(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
+        score_steps = 1000 // near_equal_permille if near_equal_permille else 1_000_000
+        self._engine = StagedSearch(policy, score_steps)
         self._alive: SortedList[tuple[int, str]] = SortedList([(number, me)])
         self.leader = me
         self._short_of_addresses: set[str] = set()
@@ -137,7 +138,10 @@ class ClusterView:
 
         It must be alive on its own host, and have no clock skew that prevents other nodes from calling it.
         """
-        return self.has_host(name) and not ((report := self._nodes[name].report) and report.clock_off_s)
+        if not self.has_host(name):
+            return False
+        report = self._nodes[name].report
+        return report is None or not report.clock_off_s
 
     def has_host(self, name: str) -> bool:
         """Return whether a node is alive and is not a failover agent."""
@@ -154,6 +158,7 @@ class ClusterView:
             self._alive.add((node.number, node.name))
 
     def _update_leader(self) -> None:
+        # The entries are (number, name), with the lowest number first.
         self.leader = self._alive[0][1] if self._alive else self.me
 
     def forget(self, name: str) -> None:
@@ -198,27 +203,31 @@ class ClusterView:
         if node is None:
             node = self._nodes[report.node] = Node(report.node)
         old = node.report
-        largest = node.largest
-        number = node.number
+        old_largest = node.largest
+        old_number = node.number
         if old and not _supersedes(report, old):
             return False
-        may_lead = old is None or not old.clock_off_s
-        moved = node.alive and (node.number, may_lead) != (report.number, not report.clock_off_s)
-        if moved:
+        could_lead = old is None or not old.clock_off_s
+        affects_election = node.alive and (node.number, could_lead) != (report.number, not report.clock_off_s)
+        if affects_election:
             self._alive.discard((node.number, node.name))
         node.set_report(report)
         if has_few_addresses(report.runs):
             self._short_of_addresses.add(node.name)
         else:
             self._short_of_addresses.discard(node.name)
-        if moved:
+        if affects_election:
             self._add_alive(node)
             self._update_leader()
         self.version += 1
-        if old is None or (old.accepting, old.labels) != (report.accepting, report.labels) or largest != node.largest:
+        if (
+            old is None
+            or (old.accepting, old.labels) != (report.accepting, report.labels)
+            or old_largest != node.largest
+        ):
             self.capacity_version += 1
             self._on_node_changed(node)
-        elif number != report.number or old.gpu_reserve != report.gpu_reserve:
+        elif old_number != report.number or old.gpu_reserve != report.gpu_reserve:
             self._on_node_changed(node)
         else:
             self.changes += 1
@@ -230,8 +239,11 @@ class ClusterView:
         """Store the labels that did not fit into a node's report."""
         node = self._nodes.setdefault(name, Node(name))
         node.overflow_labels = overflow
+        if node.report is None:
+            return
         # Labels from another boot epoch do not apply to this report.
-        if node.report is not None and (report := with_labels(node.report, overflow)) is not node.report:
+        report = with_labels(node.report, overflow)
+        if report is not node.report:
             node.set_report(report)
             self.capacity_version += 1
             self.version += 1
@@ -270,7 +282,8 @@ class ClusterView:
     def add_surplus(self, key: Hashable, size_bytes: int) -> None:
         """Count memory that a claim's tasks need beyond their requests against the headroom, until its release."""
         if size_bytes > 0:
-            node = self._nodes[self._claims[key][0]]
+            name, _, _ = self._claims[key]
+            node = self._nodes[name]
             self._surpluses[key] = self._surpluses.get(key, 0) + size_bytes
             node.add_surplus(size_bytes)
             self._engine.update_free(node)
@@ -289,7 +302,8 @@ class ClusterView:
         if key in self._claims:
             name, _, tags = self._claims[key]
             surplus_bytes = self._surpluses.get(key, 0)
-            self.claim(key, name, amount, self._nodes[name].in_flight[key][0], tags)
+            end_s, _ = self._nodes[name].in_flight[key]
+            self.claim(key, name, amount, end_s, tags)
             self.add_surplus(key, surplus_bytes)
 
     def release(self, key: Hashable) -> None:
@@ -301,7 +315,7 @@ class ClusterView:
                 node.add_surplus(-self._surpluses.pop(key, 0))
             node.claimed = node.claimed - amount
             if tags:
-                node.claimed_tags = +(node.claimed_tags - Counter(tags))
+                node.claimed_tags = node.claimed_tags - Counter(tags)
                 node.update_tags()
             node.update_free()
             self.version += 1
@@ -330,10 +344,12 @@ class ClusterView:
         """
         self._invalidate_caches()
         key = (request, constraints)
-        known = self._feasible_cache.get(key)
-        if known is None:
-            known = self._feasible_cache[key] = any(self._feasible_nodes(request, static_constraints(constraints)))
-        return known
+        is_feasible = self._feasible_cache.get(key)
+        if is_feasible is None:
+            is_feasible = self._feasible_cache[key] = any(
+                self._feasible_nodes(request, static_constraints(constraints))
+            )
+        return is_feasible
 
     def is_feasible_on(self, name: str, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Return whether the named node could run such a task if it were empty."""
@@ -347,12 +363,12 @@ class ClusterView:
         """
         self._invalidate_caches()
         key = (label, request, constraints)
-        known = self._values.get(key)
-        if known is None:
+        sorted_values = self._values.get(key)
+        if sorted_values is None:
             feasible = self._feasible_nodes(request, static_constraints(constraints))
             label_values = {node.labels[label] for node in feasible if label in node.labels}
-            known = self._values[key] = tuple(sorted(label_values))
-        return known
+            sorted_values = self._values[key] = tuple(sorted(label_values))
+        return sorted_values
 
     def _feasible_nodes(self, request: Resources, constraints: tuple[Constraint, ...]) -> Iterator[Node]:
         return (node for node in self._nodes.values() if _is_feasible_on(node, request, constraints))

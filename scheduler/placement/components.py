@@ -46,8 +46,12 @@ def members_in(constraints: Iterable[Constraint]) -> Members:
 def _decode(values: tuple[str, ...]) -> Members:
     members: list[Resources] = []
     for nodes, *words in map(str.split, values):
-        cpu, memory, *extra = ((name, int(amount)) for name, _, amount in (word.rpartition("=") for word in words))
-        members += [Resources(cpu[1], memory[1], tuple(extra))] * int(nodes)
+        amounts = []
+        for word in words:
+            name, _, amount = word.rpartition("=")
+            amounts.append((name, int(amount)))
+        (_, cpu_milli), (_, memory_bytes), *extra = amounts
+        members += [Resources(cpu_milli, memory_bytes, tuple(extra))] * int(nodes)
     return tuple(members)
 
 
@@ -74,6 +78,7 @@ def earliest_assignment(
     times = {(size, node.name): free_s(size, node) for size in set(members) for node in nodes}
     deadlines = sorted(set(times.values()) - {inf})
     best: tuple[float, list[Node]] = inf, []
+    # Bisect for the earliest deadline at which an assignment exists.
     low = 0
     high = len(deadlines)
     while low < high:
@@ -104,6 +109,7 @@ class _Matching:
     def offer(self, node: Node, sizes: Sequence[Resources]) -> bool:
         """Use a node that can run these sizes if that helps. Return whether all members now have a node."""
         self._sizes[node.name] = sizes
+        # For each size that the search has reached: the node that it would get, and the size that has the node now.
         moves: dict[Resources, tuple[Node, Resources | None]] = {
             size: (node, None) for size in sizes if size not in self._saturated
         }
@@ -113,9 +119,9 @@ class _Matching:
             if self._missing[size]:
                 self._augment(size, moves)
                 return not any(self._missing.values())
-            for other in self.assigned[size]:
-                reached = [other_size for other_size in self._sizes[other.name] if other_size not in moves]
-                moves |= dict.fromkeys(reached, (other, size))
+            for assigned_node in self.assigned[size]:
+                reached = [other_size for other_size in self._sizes[assigned_node.name] if other_size not in moves]
+                moves |= dict.fromkeys(reached, (assigned_node, size))
                 queue += reached
         self._saturated.update(moves)
         return False

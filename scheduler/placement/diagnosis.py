@@ -22,6 +22,7 @@ from scheduler.placement.topology import rule_in
 
 CACHE_MAX = 1000
 STALE_SHARE = 100
+"""A cached diagnosis tolerates one change per this many nodes."""
 NAMED_MAX = 3
 
 
@@ -121,31 +122,36 @@ class Diagnosis:
     def add_node(self, node: Node) -> None:
         self.nodes += 1
         if not node.alive or node.report is None:
-            self._disable(node, STARTING if node.alive else UNREACHABLE, "")
+            self._disable(node, STARTING if node.alive else UNREACHABLE, detail="")
         elif FAILOVER_LABEL in node.labels:  # The host failed, and another node took over its jobs.
-            self._disable(node, UNREACHABLE, "")
+            self._disable(node, UNREACHABLE, detail="")
         elif node.report.is_unfit:
             self._disable(node, UNFIT, node.report.trouble)
         elif not node.report.accepting:
-            self._disable(node, CORDONED, "")
+            self._disable(node, CORDONED, detail="")
         elif (constraint := first_unmet(self._constraints, node.labels)) is not None:
             text = describe_missing(constraint)
             self.excluded[text] = self.excluded.get(text, 0) + 1
         elif node.name in self._reserved:
             self._disable(node, RESERVED, self._reserved[node.name])
         else:
-            short = list(shortages(self._request, node.free))
-            self.fitting += not short
-            able = True
-            for shortage in short:
-                never = shortage.need > node.largest.get(shortage.dimension)
-                able = able and not never
-                self.largest[shortage.dimension] = max(
-                    self.largest.get(shortage.dimension, 0), node.largest.get(shortage.dimension)
-                )
-                self._short.setdefault(shortage.dimension, []).append((shortage, never))
-            self.able += able
-            self.large_enough += able
+            self._check_capacity(node)
+
+    def _check_capacity(self, node: Node) -> None:
+        node_shortages = list(shortages(self._request, node.free))
+        if not node_shortages:
+            self.fitting += 1
+        is_large_enough = True
+        for shortage in node_shortages:
+            largest = node.largest.get(shortage.dimension)
+            never_fits = shortage.need > largest
+            if never_fits:
+                is_large_enough = False
+            self.largest[shortage.dimension] = max(self.largest.get(shortage.dimension, 0), largest)
+            self._short.setdefault(shortage.dimension, []).append((shortage, never_fits))
+        if is_large_enough:
+            self.able += 1
+            self.large_enough += 1
 
     def _disable(self, node: Node, reason: str, detail: str) -> None:
         if reason in (CORDONED, RESERVED):

@@ -123,7 +123,7 @@ class PlacementEngine:
             self._scale.replace_size(self._sizes[slot], size)
             self._sizes[slot] = size
         self._set(slot, self._capacity_of(node))
-        self._changes[-1] = ~slot
+        self._changes[-1] = ~slot  # `_set` has logged only a change of the free capacity.
 
     def update_free(self, node: Node) -> None:
         """Update a node of which only the free capacity has changed."""
@@ -188,15 +188,13 @@ class PlacementEngine:
         if self._unplaceable and query in self._unplaceable:
             return {}
         placements: dict[int, int] = {}
-        full: set[int] = set()
-        scan = self._scan(request, avoid, full)
-        whole_nodes = not self._policy.worst_fit and self._policy.scorer is None and not self._policy.uses_residue
-        if (
-            whole_nodes
-            and count > 1
-            and (many := self._iter_fitting(self._index_for(key), request, seed, scan, avoid)) is not None
-        ):
-            return self._fill(many, query, count, per_node, avoid)
+        full_slots: set[int] = set()
+        scan = self._scan(request, avoid, full_slots)
+        fills_nodes = not self._policy.worst_fit and self._policy.scorer is None and not self._policy.uses_residue
+        if fills_nodes and count > 1:
+            fitting_slots = self._iter_fitting(self._index_for(key), request, seed, scan, avoid)
+            if fitting_slots is not None:
+                return self._fill(fitting_slots, query, count, per_node, avoid)
         while count > 0:
             candidates = self._index_for(key)
             slot = self._find(candidates, request, self._seed(seed), scan)
@@ -205,14 +203,14 @@ class PlacementEngine:
                     self._mark_unplaceable(query, avoid)
                 break
             times = 1
-            if whole_nodes and count > 1:
+            if fills_nodes and count > 1:
                 # Under best fit, a node that received a task remains the fullest, so the next tasks go there while they
                 # fit.
                 times = min(count, fit_count(request, self._free[slot]), per_node or count)
             placements[slot] = placements.get(slot, 0) + times
             count -= times
-            if whole_nodes or placements[slot] == per_node:
-                full.add(slot)
+            if fills_nodes or placements[slot] == per_node:
+                full_slots.add(slot)
             elif count:
                 self._set(slot, self._free[slot] - request)
         return {self._restore_slot(slot): times for slot, times in placements.items()}
@@ -244,7 +242,7 @@ class PlacementEngine:
 
         Return the number of tasks for each node.
         """
-        request = query[0]
+        request, _ = query
         placements = {}
         for slot in slots:
             node = self._nodes[slot]
@@ -268,8 +266,10 @@ class PlacementEngine:
         """Undo the tentative use of capacity on the node with the number `slot`, and return the node's name."""
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
-        if self._free[slot] is not node.free and self._free[slot] != (capacity := self._capacity_of(node)):
-            self._set(slot, capacity)
+        if self._free[slot] is not node.free:
+            capacity = self._capacity_of(node)
+            if self._free[slot] != capacity:
+                self._set(slot, capacity)
         return node.name
 
     def best(
@@ -286,21 +286,21 @@ class PlacementEngine:
         if self._unplaceable and (request, constraints) in self._unplaceable:
             return []
         key = constraints, _extras(request), images
-        full: set[int] = set()
-        scan = self._scan(request, avoid, full)
+        chosen_slots: set[int] = set()
+        scan = self._scan(request, avoid, chosen_slots)
         names: list[str] = []
         if count > 1:
-            many = self._iter_fitting(self._index_for(key), request, seed, scan, avoid)
+            fitting_slots = self._iter_fitting(self._index_for(key), request, seed, scan, avoid)
         else:
-            many = None
+            fitting_slots = None
         while len(names) < count:
-            if many is not None:
-                slot = next(many, -1)
+            if fitting_slots is not None:
+                slot = next(fitting_slots, -1)
             else:
                 slot = self._find(self._index_for(key), request, self._seed(seed), scan)
             if slot < 0:
                 break
-            full.add(slot)
+            chosen_slots.add(slot)
             node = self._nodes[slot]
             assert node is not None, "the index returned a removed node"
             names.append(node.name)
@@ -358,7 +358,7 @@ class PlacementEngine:
         Best fit with few distinct scores uses the faster GridIndex. All other cases use a BucketIndex.
         """
         if self._policy.worst_fit:
-            return BucketIndex(None)
+            return BucketIndex(growth=None)
         growth = self._scale.growth(main)
         if self._uses_grids:
             return GridIndex(growth, self._bonus_max, self._cpu, self._memory)
@@ -367,10 +367,12 @@ class PlacementEngine:
     def _catch_up(self, candidates: _CandidateIndex) -> None:
         begin = candidates.seen - self._log_offset
         index = candidates.index
-        changes = {*self._changes[begin:]} if begin >= 0 else set()
         if begin >= 0:
+            changes = {*self._changes[begin:]}
             reevaluate: Sequence[int] = [~change for change in changes if change < 0]
         else:
+            # The index is new, or the log no longer has all the changes that it missed.
+            changes = set()
             reevaluate = range(len(self._nodes))
         self._put(candidates, [slot for slot in reevaluate if self._update_membership(candidates, slot)])
         self._put(candidates, index.entries.keys() & changes)
@@ -405,11 +407,11 @@ class PlacementEngine:
     def _belongs(self, candidates: _CandidateIndex, slot: int, node: Node) -> bool:
         if not candidates.constraints and not candidates.extras:
             return True
-        known = candidates.meets.get(slot)
-        if known is None or known[0] is not node.labels:
+        checked_labels, meets = candidates.meets.get(slot, (None, False))
+        if checked_labels is not node.labels:
             meets = first_unmet(candidates.constraints, node.labels) is None
-            known = candidates.meets[slot] = (node.labels, meets)
-        return known[1] and all(node.largest.get(name) > 0 for name in candidates.extras)
+            candidates.meets[slot] = (node.labels, meets)
+        return meets and all(node.largest.get(name) > 0 for name in candidates.extras)
 
     def _level(self, free: Resources, node: Node) -> int:
         """Return a node's quantized score under the placement policy, before the image bonus. Lower is better."""
@@ -551,5 +553,5 @@ def fit_count(request: Resources, free: Resources) -> int:
     """Return how many times a request fits into free capacity."""
     if _is_plain(request):
         return min(free.cpu_milli // request.cpu_milli, free.memory_bytes // request.memory_bytes)
-    have = dict(free.items())
-    return min(have.get(dimension, 0) // need for dimension, need in request.items() if need > 0)
+    free_amounts = dict(free.items())
+    return min(free_amounts.get(dimension, 0) // need for dimension, need in request.items() if need > 0)

@@ -25,7 +25,8 @@ class Shortage(msgspec.Struct, frozen=True, array_like=True):
 def shortages(request: Resources, free: Resources) -> Iterator[Shortage]:
     """Yield every dimension in which `request` exceeds `free`."""
     for dimension, need in request.items():
-        if need > (available := free.get(dimension)) and need > 0:
+        available = free.get(dimension)
+        if need > available and need > 0:
             yield Shortage(dimension, need, available)
 
 
@@ -36,6 +37,7 @@ def shortage(request: Resources, free: Resources) -> Shortage | None:
 
 def fits(request: Resources, free: Resources) -> bool:
     """Return whether `request` fits into `free` in every dimension."""
+    # A request of 0 fits even if the free amount is negative.
     if 0 < request.cpu_milli > free.cpu_milli or 0 < request.memory_bytes > free.memory_bytes:
         return False
     for name, need in request.extra:  # noqa: SIM110 - a generator would dominate the cost
@@ -71,9 +73,10 @@ def has_headroom(request: Resources, headroom: Resources) -> bool:
 
 def first_unmet(constraints: tuple[Constraint, ...], labels: Mapping[str, str]) -> Constraint | None:
     """Return the first mandatory constraint that the labels do not satisfy, or None."""
-    return next(
-        (constraint for constraint in constraints if not constraint.soft and not meets(constraint, labels)), None
-    )
+    for constraint in constraints:
+        if not constraint.soft and not meets(constraint, labels):
+            return constraint
+    return None
 
 
 def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
@@ -97,8 +100,8 @@ def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
         case Operator.HAS:
             return value is not None and set(constraint.values) <= set(value.split(","))
         case Operator.WITHIN:
-            return value is None or (
-                value.isdecimal() and all(int(minimum) <= int(value) for minimum in constraint.values)
-            )
+            if value is None:
+                return True  # The node has no maximum.
+            return value.isdecimal() and all(int(minimum) <= int(value) for minimum in constraint.values)
         case Operator.NEAR | Operator.AT_MOST:
             return is_satisfied(constraint, value or "")

@@ -28,11 +28,13 @@ MISSING_CACHE_MAX = 1000
 SEARCHED_MAX = 1000
 RECENT_MAX = 1000
 RECENT_SCAN_MAX = 60
+# An entry is one integer that packs the level, the row, the ring position and the slot, from the highest bits down.
 ROW_BITS = 12
 POSITION_BITS = RING_BITS + SLOT_BITS
 POSITION_MASK = (1 << POSITION_BITS) - 1
 NEXT_LEVEL = 1 << (POSITION_BITS + ROW_BITS)
 NEXT_END = NEXT_LEVEL + (1 << POSITION_BITS)
+"""The distance between the ends of the spans of adjacent levels, which is one level and one row."""
 
 Need = tuple[int, int]
 """The CPU and memory of a request that needs nothing else."""
@@ -71,6 +73,7 @@ class GridIndex:
         self._memories = memories
         self._levels: list[list[int]] = []
         self._filled = 0
+        """A bit mask of the levels that are not empty."""
         self._missing: dict[int, tuple[int, int]] = {}
         """For each row of a level, the amounts of CPU and memory that no slot in the row has."""
         self._recent: list[int] = []
@@ -161,11 +164,11 @@ class GridIndex:
         while filled:
             # `_candidate_spans` is inlined here, because this loop dominates the time of a placement.
             if not filled & 1:
-                empty = (filled & -filled).bit_length() - 1
-                filled >>= empty
-                level += empty
-                begin += empty * NEXT_LEVEL
-                end += empty * NEXT_END
+                empty_levels = (filled & -filled).bit_length() - 1  # The position of the lowest set bit.
+                filled >>= empty_levels
+                level += empty_levels
+                begin += empty_levels * NEXT_LEVEL
+                end += empty_levels * NEXT_END
             entries = levels[level]
             start = bisect_left(entries, begin)
             until = bisect_left(entries, end, start)
@@ -189,21 +192,21 @@ class GridIndex:
         self._searched[need] = level, update_count
         return best
 
-    def _best_of_recent(self, seen: int, known: int, origin: int, need: Need) -> int:
+    def _best_of_recent(self, seen: int, searched_level: int, origin: int, need: Need) -> int:
         """Return the slot number of the best fitting node among those updated since an earlier search, or -1.
 
-        `seen` is the update count at that search. Only nodes whose level (quantized score) is below `known` qualify.
+        `seen` is the update count at that search. Only nodes with a level below `searched_level` qualify.
         """
         cpus = self._cpus
         memories = self._memories
         (cpu, memory) = need
-        best = known << POSITION_BITS
+        best = searched_level << POSITION_BITS
         recent = self._recent[seen - self._recent_offset :]
         for slot in [slot for slot in recent if cpus[slot] >= cpu and memories[slot] >= memory]:
             entry = self.entries.get(slot)
             if entry is not None:
                 best = min(best, (entry // NEXT_LEVEL) << POSITION_BITS | (entry - origin) & POSITION_MASK)
-        return best & SLOT_MASK if best < known << POSITION_BITS else -1
+        return best & SLOT_MASK if best < searched_level << POSITION_BITS else -1
 
     def _best_in_crowded_span(self, entries: list[int], at: int, until: int, origin: int, need: Need) -> int:
         """Return the slot number of the node in `entries[at:until]` that fits `need` and wins the tie-break, or -1.
@@ -238,15 +241,16 @@ class GridIndex:
                 elif memories[slot] >= memory:
                     some_memory = True
         if not (some_cpu and some_memory):
-            row = entries[(parts[0] or parts[1])[0]] >> POSITION_BITS
+            nonempty_part = parts[0] or parts[1]
+            row = entries[nonempty_part.start] >> POSITION_BITS
             if len(self._missing) > MISSING_CACHE_MAX:
                 self._missing.clear()
-            most_cpu, most_memory = self._missing.get(row, (NO_RANK, NO_RANK))
+            missing_cpu, missing_memory = self._missing.get(row, (NO_RANK, NO_RANK))
             if not some_cpu:
-                most_cpu = min(most_cpu, cpu)
+                missing_cpu = min(missing_cpu, cpu)
             if not some_memory:
-                most_memory = min(most_memory, memory)
-            self._missing[row] = (most_cpu, most_memory)
+                missing_memory = min(missing_memory, memory)
+            self._missing[row] = (missing_cpu, missing_memory)
         return -1
 
     def _update_missing(self, row: int, slot: int) -> None:
@@ -256,7 +260,8 @@ class GridIndex:
         """
         missing = self._missing.get(row)
         if missing is not None:
-            self._missing[row] = max(missing[0], self._cpus[slot] + 1), max(missing[1], self._memories[slot] + 1)
+            cpu, memory = missing
+            self._missing[row] = max(cpu, self._cpus[slot] + 1), max(memory, self._memories[slot] + 1)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, need: Need | None) -> int:
         """Return the slot number of the best node for any request, or -1 if none fits.
@@ -286,8 +291,8 @@ class GridIndex:
         origin = seed << SLOT_BITS
         cpu, memory = need or (0, 0)
         # The search for runners-up directly follows a placement, which has found the first level with a fitting node.
-        known, seen = self._searched.get((cpu, memory), (0, 0))
-        lowest = known if seen == self._recent_offset + len(self._recent) else 0
+        searched_level, seen = self._searched.get((cpu, memory), (0, 0))
+        lowest = searched_level if seen == self._recent_offset + len(self._recent) else 0
         for entries, start, until in self._candidate_spans(amount, rest, bonus, lowest):
             distances: Iterable[int]
             if need is not None and every and until - start <= LINEAR_SCAN_MAX:

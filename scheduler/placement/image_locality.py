@@ -20,7 +20,8 @@ WEIGHT = 0.1
 
 def prefix(digest: str) -> bytes:
     """Return the first bytes of the digest in `sha256:0123...` or `NAME@sha256:0123...`."""
-    return bytes.fromhex(digest.rpartition(":")[2][: 2 * PREFIX_BYTES])
+    _, _, hex_digits = digest.rpartition(":")
+    return bytes.fromhex(hex_digits[: 2 * PREFIX_BYTES])
 
 
 def encode(digests: Iterable[str]) -> bytes:
@@ -30,7 +31,8 @@ def encode(digests: Iterable[str]) -> bytes:
 
 def decode(value: bytes) -> frozenset[bytes]:
     """Decode a node's gossiped prefixes, ignoring any beyond the maximum number."""
-    starts = range(0, min(len(value), PREFIX_BYTES * HELD_MAX) - PREFIX_BYTES + 1, PREFIX_BYTES)
+    last_start = min(len(value), PREFIX_BYTES * HELD_MAX) - PREFIX_BYTES
+    starts = range(0, last_start + 1, PREFIX_BYTES)
     return frozenset(value[start : start + PREFIX_BYTES] for start in starts)
 
 

@@ -26,4 +26,5 @@ def needed_bytes(rule: Constraint) -> int:
 
 def surplus_bytes(constraints: Iterable[Constraint], requested_bytes: int) -> int:
     """Return the memory that a task is expected to need beyond its request."""
-    return max(0, max(map(needed_bytes, constraints), default=0) - requested_bytes)
+    expected_bytes = max(map(needed_bytes, constraints), default=0)
+    return max(0, expected_bytes - requested_bytes)

@@ -18,12 +18,12 @@ RUNNERS_UP = 2
 def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint], *, has_stages: bool) -> str:
     """Describe why the policy chose a node, and name the runners-up."""
     if any(constraint.soft for constraint in constraints):
-        first = "preferences and spread rules first, then "
+        earlier_criteria = "preferences and spread rules first, then "
     else:
-        first = ""
+        earlier_criteria = ""
     if has_stages:
-        first += "by measured headroom and GPUs, then "
-    return f": {first}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"
+        earlier_criteria += "by measured headroom and GPUs, then "
+    return f": {earlier_criteria}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"
 
 
 def backfilled_past(first: int, others: Sequence[str]) -> str:

@@ -106,17 +106,8 @@ MISSING_GRANTS = {
 
 def is_capability_label(label: str) -> bool:
     """Return whether a label advertises a node's features, as opposed to being set by an operator for placement."""
-    return label in (
-        LIMITS,
-        DISKS,
-        DEVICES,
-        RANGES,
-        CPU_BINDING,
-        PULLS,
-        IMAGES,
-        SERVICES,
-        *MISSING_GRANTS,
-    ) or label.startswith(MAXIMUM)
+    feature_labels = (LIMITS, DISKS, DEVICES, RANGES, CPU_BINDING, PULLS, IMAGES, SERVICES, *MISSING_GRANTS)
+    return label in feature_labels or label.startswith(MAXIMUM)
 
 
 def failover_host(report: Report | None) -> str:
@@ -134,37 +125,43 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
     affinity_rules = affinity_constraints(spec) + topology_constraints(spec.gang) + component_constraints(spec)
-    shared = spec.network == networking.SHARED
+    shares_network = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     published = spec.service.publish if spec.service is not None else ()
-    needs_features = shared or host_needs or published
+    needs_features = shares_network or host_needs or published
     if not needs_features and (spec.limits, spec.files, spec.security, spec.networking, spec.life) == _PLAIN:
         if not affinity_rules:
             return spec.constraints
         return (*spec.constraints, *affinity_rules)
     requested = dict.fromkeys(need for field, default, need in _BY_OPTION if field(spec) != default)
-    granted = (
+    needed_grants = (
         *files.needs(spec.files),
         *security.needs(spec.security),
         *networking.needs(spec.networking, published),
         *host_needs,
     )
-    if shared:
-        granted += (("network", networking.SHARED),)
+    if shares_network:
+        needed_grants += (("network", networking.SHARED),)
     if spec.life.health is not None:
-        granted += tuple(health.needs(spec.life.health))
+        needed_grants += tuple(health.needs(spec.life.health))
     maxima = {"mtu": spec.networking.mtu, DISK: spec.files.free_bytes}
-    within = (
+    maximum_constraints = (
         Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(requested),))
         for name, requested in maxima.items()
         if requested
     )
-    feature_constraints = (_has(label, name) for label, name in (*requested, *granted))
+    feature_constraints = (_has(label, name) for label, name in (*requested, *needed_grants))
     if spec.is_batch_script and not spec.image and spec.user is None:
         feature_constraints = (
             _ANY_SCRIPTS if constraint == _SCRIPTS else constraint for constraint in feature_constraints
         )
-    return (*spec.constraints, *_limit_constraints(spec.limits), *feature_constraints, *within, *affinity_rules)
+    return (
+        *spec.constraints,
+        *_limit_constraints(spec.limits),
+        *feature_constraints,
+        *maximum_constraints,
+        *affinity_rules,
+    )
 
 
 def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
@@ -182,7 +179,7 @@ _ANY_SCRIPTS = Constraint(
     user.HOST, Operator.HAS, (user.SCRIPTS,), others=(Constraint(user.HOST, Operator.HAS, (user.PLAIN_SCRIPTS,)),)
 )
 """The requirement of a script that needs neither an image nor a host account."""
-_DEFAULT_SPEC = JobSpec("", (), Resources())
+_DEFAULT_SPEC = JobSpec(name="", argv=(), request=Resources())
 _PLAIN = (Limits(), files.Files(), security.Security(), networking.Networking(), _DEFAULT_SPEC.life)
 _BY_OPTION = tuple(
     (attrgetter(option.field), attrgetter(option.field)(_DEFAULT_SPEC), option.needs)
@@ -206,7 +203,8 @@ def _maxima(limits: Limits) -> Iterator[Constraint]:
         yield Constraint(f"{MAXIMUM}swap", Operator.WITHIN, (str(limits.swap_bytes),))
     for name, listed in ((CORE, limits.cores), (MEMORY_NODE, limits.memory_nodes)):
         if listed:
-            yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(max(parse_cpu_list(listed), default=0)),))
+            highest_number = max(parse_cpu_list(listed), default=0)
+            yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(highest_number),))
     for rlimit in limits.rlimits:
         ceiling = _UNLIMITED_VALUE if rlimit.ceiling == UNLIMITED else str(rlimit.ceiling)
         yield Constraint(f"{MAXIMUM}{rlimit_maximum(rlimit.name)}", Operator.WITHIN, (ceiling,))

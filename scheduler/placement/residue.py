@@ -44,6 +44,7 @@ class Residue:
         """
         self._cpu = max(cpu, 1)
         self._memory = max(memory, 1)
+        # The cell sizes are rounded up, so that the table covers the whole node.
         self._cpu_unit = -(-self._cpu // CELLS)
         self._memory_unit = -(-self._memory // CELLS)
         self._table: list[list[float]] = []
@@ -79,12 +80,14 @@ class Residue:
         """
         if not self._table:
             return 0.0
-        return self.residue_of(free[0] - request[0], free[1] - request[1]) - self.residue_of(*free)
+        cpu, memory = request
+        free_cpu, free_memory = free
+        return self.residue_of(free_cpu - cpu, free_memory - memory) - self.residue_of(free_cpu, free_memory)
 
     def _decay(self) -> None:
         """Halve all counts and drop the rarest request sizes."""
-        ranked = sorted(self._counts.items(), key=lambda pair: (-pair[1], pair[0]))[: KINDS_MAX // 2]
-        self._counts = {size: -(-count // 2) for size, count in ranked}
+        ranked = sorted(self._counts, key=lambda size: (-self._counts[size], size))
+        self._counts = {size: (self._counts[size] + 1) // 2 for size in ranked[: KINDS_MAX // 2]}
         self._due -= self._seen // 2
         self._seen -= self._seen // 2
 
@@ -108,9 +111,10 @@ class Residue:
         that node.
         """
         demand = (
-            (count * (size[0] / self._cpu + size[1] / self._memory), size) for size, count in self._counts.items()
+            (count * (cpu / self._cpu + memory / self._memory), (cpu, memory))
+            for (cpu, memory), count in self._counts.items()
         )
         for _, (cpu, memory) in sorted(demand, key=itemgetter(0, 1), reverse=True)[:COMMON]:
             cells = (round(cpu / self._cpu_unit), round(memory / self._memory_unit))
-            if any(cells) and cells[0] <= CELLS and cells[1] <= CELLS:
+            if any(cells) and max(cells) <= CELLS:
                 yield *cells, cpu / self._cpu + memory / self._memory

@@ -15,8 +15,11 @@ class Scale:
     def __init__(self, steps: int) -> None:
         self._steps = steps
         self._sizes: dict[str, dict[int, int]] = {}
+        """For each dimension, the number of nodes by the bit length of their size."""
         self.version = 0
         self.whole: dict[str, int] = {}
+        """For each dimension, the power of two above the largest node's size."""
+        # The score of one unit of each resource (see `growth`).
         self.cpu = self.memory = 0
         self.extra: dict[str, int] = {}
 

@@ -45,6 +45,7 @@ class Policy(NamedTuple):
 
 def balance(requested: Shares, free: Shares) -> float:
     leftover = [have - need for need, have in zip(requested, free, strict=True)]
+    # The first two dimensions are CPU and memory.
     return 1.0 - (sum(leftover) / len(leftover) + abs(leftover[0] - leftover[1])) / 2
 
 

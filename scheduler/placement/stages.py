@@ -20,7 +20,7 @@ from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.placement.score import Policy
 
-_UNAVAILABLE = Resources(-1, -1)
+_UNAVAILABLE = Resources(cpu_milli=-1, memory_bytes=-1)
 
 
 def count_gpus(amount: Resources) -> int:
@@ -50,7 +50,7 @@ def _beside_gpu_reserve(node: Node) -> Resources:
 
 
 def _within_memory_headroom(node: Node) -> Resources:
-    return node.free - Resources(0, max(0, node.unbacked_bytes))
+    return node.free - Resources(memory_bytes=max(0, node.unbacked_bytes))
 
 
 def _least_cpu_load(node: Node, capacity: Resources) -> int:
@@ -60,6 +60,7 @@ def _least_cpu_load(node: Node, capacity: Resources) -> int:
 
 
 def _most_memory_headroom(node: Node, capacity: Resources) -> int:
+    """Rank nodes by their memory headroom in MiB. It is negated, because the lowest rank is best."""
     return (node.unbacked_bytes - capacity.memory_bytes) >> 20
 
 
@@ -178,7 +179,7 @@ class StagedSearch:
         self, request: Resources, constraints: tuple[Constraint, ...], avoid: Container[str]
     ) -> int:
         """Return the largest memory headroom among the nodes on which a task fits, or 0 if it fits nowhere."""
-        names = self._engine(self._short_of_memory).best(request, constraints, 0, count=1, avoid=avoid)
+        names = self._engine(self._short_of_memory).best(request, constraints, seed=0, count=1, avoid=avoid)
         return self._nodes[names[0]].headroom.memory_bytes if names else 0
 
     def stage_of(self, request: Resources, node: Node) -> int:

@@ -51,7 +51,8 @@ class TopologyRule(NamedTuple):
             if not all(counts[domain] for domain in self.including):
                 return 0
             return counts.total()
-        return sum(heapq.nlargest(self.domains_max, (count for domain, count in counts.items() if domain is not None)))
+        domain_sizes = (count for domain, count in counts.items() if domain is not None)
+        return sum(heapq.nlargest(self.domains_max, domain_sizes))
 
     def describe(self) -> str:
         if self.including:
@@ -68,11 +69,16 @@ _DEFAULT_RULE = TopologyRule()
 
 def topology_constraints(gang: Gang | None) -> tuple[Constraint, ...]:
     """Return the constraints that a gang's topology options imply."""
-    if gang is not None and gang.including:
-        return (Constraint("node", Operator.DOMAINS, ("0", *gang.including)),)
-    if gang is None or not (label := gang.within or gang.prefer_within):
+    if gang is None:
         return ()
-    rule = Constraint(label, Operator.DOMAINS, (str(gang.domains_max if gang.within else 0),))
+    # A rule's values are `domains_max`, followed by the domains to include.
+    if gang.including:
+        return (Constraint("node", Operator.DOMAINS, ("0", *gang.including)),)
+    label = gang.within or gang.prefer_within
+    if not label:
+        return ()
+    domains_max = gang.domains_max if gang.within else 0
+    rule = Constraint(label, Operator.DOMAINS, (str(domains_max),))
     if gang.within and "|" not in label:
         return (rule, Constraint(label))
     return (rule,)
@@ -82,7 +88,9 @@ def rule_in(constraints: Iterable[Constraint]) -> TopologyRule:
     """Return the rule among a job's constraints. Without one, a gang prefers few switches."""
     for constraint in constraints:
         if constraint.operator is Operator.DOMAINS:
-            return TopologyRule(constraint.label, int(constraint.values[0]), constraint.values[1:])
+            return TopologyRule(
+                constraint.label, domains_max=int(constraint.values[0]), including=constraint.values[1:]
+            )
     return _DEFAULT_RULE
 
 
@@ -110,8 +118,10 @@ def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> 
     chosen: list[Node] = []
     while domains and len(chosen) < count:
         needed = count - len(chosen)
-        sufficient = min((domain for domain in domains if len(domain) >= needed), key=len, default=None)
-        chosen += (sufficient or domains.pop(0))[:needed]
+        sufficient_domains = [domain for domain in domains if len(domain) >= needed]
+        smallest_sufficient = min(sufficient_domains, key=len, default=None)
+        next_domain = smallest_sufficient or domains.pop(0)
+        chosen += next_domain[:needed]
     chosen += unlabelled[: count - len(chosen)]
     return chosen if len(chosen) == count else []
 

@@ -40,11 +40,14 @@ class AwaitedHomes:
 
     def until_s(self, now: float) -> float:
         """Return the time until which usage is unknown, or `now` if it is known."""
-        return max((now, *(due_s for home, due_s in self._unreported.items() if self._may_have_tasks(home))))
+        deadlines_s = [due_s for home, due_s in self._unreported.items() if self._may_have_tasks(home)]
+        return max([now, *deadlines_s])
 
     def _may_have_tasks(self, home: str) -> bool:
         node = self._view.get(home)
         if node is None or (home in self._view.removed and not node.alive):
             return False
-        report = node.report if node.membership in (Membership.DOWN, Membership.LEFT) else None  # Its host may be up.
-        return node.alive or home in self._with_tasks or (report is not None and report.committed.cpu_milli > 0)
+        if node.alive or home in self._with_tasks:
+            return True
+        host_may_be_up = node.membership in (Membership.DOWN, Membership.LEFT)
+        return host_may_be_up and node.report is not None and node.report.committed.cpu_milli > 0

@@ -132,7 +132,8 @@ class BackfillPlan:
         if eligible is None:
             eligible = {node.name: node for node in self._view.nodes() if _is_eligible(node, constraints)}
             if len(self._eligible_cache) >= ELIGIBLE_CACHE_MAX:
-                del self._eligible_cache[next(iter(self._eligible_cache))]
+                oldest_key = next(iter(self._eligible_cache))
+                del self._eligible_cache[oldest_key]
             if not depends_on_tasks(constraints):
                 self._eligible_cache[constraints] = eligible
         return eligible
@@ -145,7 +146,8 @@ class BackfillPlan:
 
     def free_on(self, nodes: NodeSet) -> list[Resources]:
         """Return the free capacity of each of these nodes that has any."""
-        if not self._free & ~nodes:
+        covers_all_free_nodes = not self._free & ~nodes
+        if covers_all_free_nodes:
             return [node.free for node in self.free_nodes.values()]
         return [self.free_nodes[name].free for name in self.scopes.names(nodes & self._free)]
 
@@ -156,7 +158,9 @@ class BackfillPlan:
             self._largest_free.clear()
         if nodes not in self._largest_free:
             free = self.free_on(nodes)
-            self._largest_free[nodes] = Resources(max((0, *map(_free_cpu, free))), max((0, *map(_free_memory, free))))
+            cpu_milli = max((0, *map(_free_cpu, free)))
+            memory_bytes = max((0, *map(_free_memory, free)))
+            self._largest_free[nodes] = Resources(cpu_milli, memory_bytes)
         return self._largest_free[nodes]
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
@@ -174,14 +178,14 @@ class BackfillPlan:
         count = self._feasible_counts.get(key)
         if count is None:
             eligible = self.eligible_nodes(eq_class.constraints).values()
-            able = [node for node in eligible if fits(eq_class.amount, node.largest)]
-            rule = rule_in(key[1])
+            feasible_nodes = [node for node in eligible if fits(eq_class.amount, node.largest)]
+            rule = rule_in(eq_class.constraints)
             if members := eq_class.members:
-                able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
+                feasible_nodes = assign_nodes(members, feasible_nodes, lambda size, node: fits(size, node.largest))
             if rule.is_mandatory:
-                count = rule.capacity(Counter(rule.domain_of(node.labels) for node in able))
+                count = rule.capacity(Counter(rule.domain_of(node.labels) for node in feasible_nodes))
             else:
-                count = len(able)
+                count = len(feasible_nodes)
             self._feasible_counts[key] = count
         return count >= eq_class.nodes
 
@@ -196,7 +200,8 @@ class BackfillPlan:
         elif nodes.bit_count() < queued.eq_class.nodes:
             nodes = 0
         if self._pins and queued.key in self._pins:
-            nodes |= self.scopes.set_of(self._pins[queued.key][1])
+            _, pinned_names = self._pins[queued.key]
+            nodes |= self.scopes.set_of(pinned_names)
         return nodes
 
     def first_waiting_for(self, names: Iterable[str], behind: QueuedJob) -> int | None:
@@ -294,19 +299,19 @@ class BackfillPlan:
 
     def _set_holds(self, reservation: BackfillReservation, holds: dict[str, NodeReservation]) -> None:
         """Replace a reservation's holds, and mark the nodes that this changes for the other reservations."""
-        former, reservation.holds = reservation.holds, holds
-        names = [name for name in former | holds if former.get(name) != holds.get(name)]
+        old_holds, reservation.holds = reservation.holds, holds
+        names = [name for name in old_holds | holds if old_holds.get(name) != holds.get(name)]
         for name in names:
-            old = former.get(name)
+            old = old_holds.get(name)
             new = holds.get(name)
             self._replace_hold(name, old, new)
             if old is not None and name in self.free_nodes and (new is None or _is_relaxed(old, new)):
                 self._opened |= reservation.scope.nodes | self.scopes.bits[name]
         nodes = self.scopes.set_of(names)
-        best_rank = min((reservation.queued.rank, *(hold.rank for hold in former.values())))
-        for other in self.reservations.values():
-            if nodes & other.scope.nodes and other.queued.rank > best_rank:
-                other.stale |= nodes & other.scope.nodes
+        best_rank = min((reservation.queued.rank, *(hold.rank for hold in old_holds.values())))
+        for competitor in self.reservations.values():
+            if nodes & competitor.scope.nodes and competitor.queued.rank > best_rank:
+                competitor.stale |= nodes & competitor.scope.nodes
 
     def _replace_hold(self, name: str, old: NodeReservation | None, new: NodeReservation | None) -> None:
         held = self.holds.setdefault(name, [])

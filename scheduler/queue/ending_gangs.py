@@ -62,8 +62,10 @@ class EndingGangs:
     def _expire(self, now: float) -> None:
         self.until_s = self._since_s + MAJORITY_WAIT_FACTOR * self._gather_s
         for job, gang in list(self._gangs.items()):
-            if now >= self.until_s or 2 * len(gang.ended) <= gang.members:
+            has_majority = 2 * len(gang.ended) > gang.members
+            if now >= self.until_s or not has_majority:
                 del self._gangs[job]
                 self._timed_out[job] = None
         while len(self._timed_out) > TIMED_OUT_MAX:
-            del self._timed_out[next(iter(self._timed_out))]
+            oldest_job = next(iter(self._timed_out))
+            del self._timed_out[oldest_job]

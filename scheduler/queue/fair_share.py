@@ -56,7 +56,7 @@ class FairShare:
         """The usage of each account including its sub-accounts. It is computed on demand."""
         self._factor_cache: dict[Owner, float] = {}
         self._waiting: dict[Owner, dict[int, None]] = {}
-        self._ranked: dict[Owner, float] = {}
+        self._ranked_factors: dict[Owner, float] = {}
         self._stale: dict[int, None] = {}
         self._ranking = settings.ranking
         self.shift = 0.0
@@ -78,19 +78,19 @@ class FairShare:
             new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS_PER_CORE_S)
         self._homes[home] = new
         for owner, charge in new.items():
-            self._charge(owner, charge - old.get(owner, 0), owner not in old)
+            self._charge(owner, charge - old.get(owner, 0), homes=0 if owner in old else 1)
         for owner in old.keys() - new.keys():
-            self._charge(owner, -old[owner], -1)
+            self._charge(owner, -old[owner], homes=-1)
         self._find_stale()
 
     def on_changed_charges(self, home: str, charges: Iterable[Charge]) -> None:
         """Update a home's fair-share usage for only the owners in `charges`: (account, user, core seconds)."""
-        known = self._homes.setdefault(home, {})
+        home_charges = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
             charge = round(charge_s * UNITS_PER_CORE_S)
             owner = (account, user)
-            self._charge(owner, charge - known.get(owner, 0), owner not in known)
-            known[owner] = charge
+            self._charge(owner, charge - home_charges.get(owner, 0), homes=0 if owner in home_charges else 1)
+            home_charges[owner] = charge
         self._find_stale()
 
     def _charge(self, owner: Owner, delta: int, homes: int) -> None:
@@ -114,12 +114,12 @@ class FairShare:
         self._subtrees.clear()
         largest = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
         if largest is not None and len(self._waiting[largest]) >= ANCHOR_JOBS_MIN:
-            self.shift = self.factor(*largest) - self._ranked[largest]
+            self.shift = self.factor(*largest) - self._ranked_factors[largest]
         else:
             self.shift = 0.0
         for owner, jobs in self._waiting.items():
-            if abs(self.relative_factor(*owner) - self._ranked[owner]) > RERANK_THRESHOLD:
-                self._ranked[owner] = self.relative_factor(*owner)
+            if abs(self.relative_factor(*owner) - self._ranked_factors[owner]) > RERANK_THRESHOLD:
+                self._ranked_factors[owner] = self.relative_factor(*owner)
                 self._stale.update(jobs)
 
     # --- Waiting jobs
@@ -132,8 +132,8 @@ class FairShare:
         """Register a waiting job, so that it is re-ranked when its owner's fair-share factor changes."""
         owner = account, user
         self._waiting.setdefault(owner, {})[job] = None
-        if owner not in self._ranked:
-            self._ranked[owner] = self.relative_factor(account, user)
+        if owner not in self._ranked_factors:
+            self._ranked_factors[owner] = self.relative_factor(account, user)
 
     def leave(self, account: str, user: str, job: int) -> None:
         owner = account, user
@@ -142,7 +142,7 @@ class FairShare:
         jobs.pop(job, None)
         if not jobs:
             self._waiting.pop(owner, None)
-            self._ranked.pop(owner, None)
+            self._ranked_factors.pop(owner, None)
 
     def next_stale(self) -> list[int]:
         """Remove and return the next batch of jobs that must be re-ranked because their fair share changed."""
@@ -155,12 +155,12 @@ class FairShare:
 
     def factor(self, account: str, user: str) -> float:
         """Return a user's fair-share factor, from 0 to 1, where higher is served sooner. The result is cached."""
-        known = self._factor_cache.get((account, user))
-        if known is None:
+        factor = self._factor_cache.get((account, user))
+        if factor is None:
             if len(self._factor_cache) >= FACTOR_CACHE_MAX:
                 self._factor_cache.clear()
-            known = self._factor_cache[account, user] = self._factor(account, user)
-        return known
+            factor = self._factor_cache[account, user] = self._factor(account, user)
+        return factor
 
     def relative_factor(self, account: str, user: str) -> float:
         """Return a user's fair-share factor minus an offset that is the same for all users.
@@ -178,16 +178,18 @@ class FairShare:
         parent = None
         used = self._total
         for name in reversed(self._path(account)):
-            own = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
+            sibling_ratio = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
             if self._follows_parent(Account, name):
-                own = 1.0
-            ratio = own if parent is None else ratio * (1 + own) / 2
+                sibling_ratio = 1.0
+            ratio = sibling_ratio if parent is None else ratio * (1 + sibling_ratio) / 2
             parent = name
             used = self._subtrees.get(name, 0)
         if self._follows_parent(Association, f"{account}:{user}"):
-            return float(2.0 ** -(ratio + (used > 0)))
-        own_use = self._users.get(account, {}).get(user, 0)
-        return float(2.0 ** -(ratio + self._ratio(account, used, own_use, self.user_shares(account, user))))
+            user_ratio = 1.0 if used > 0 else 0.0
+        else:
+            user_usage = self._users.get(account, {}).get(user, 0)
+            user_ratio = self._ratio(account, used, user_usage, self.user_shares(account, user))
+        return float(2.0 ** -(ratio + user_ratio))
 
     def _follows_parent(self, kind: type[Account | Association], name: str) -> bool:
         """Return whether an account or user counts as using exactly its share, so that only its parent matters."""
@@ -203,16 +205,17 @@ class FairShare:
         return [*account_path(self._settings, account)] or [account]
 
     def _sum_tree(self) -> None:
-        parents: dict[tuple[str, str | None], None] = {}
+        edges: dict[tuple[str, str | None], None] = {}
         for account, used in self._accounts.items():
             path = self._path(account)
-            parents.update(dict.fromkeys(zip(path, (*path[1:], None), strict=True)))
-            for name in path:
+            path_parents = (*path[1:], None)
+            for name, parent in zip(path, path_parents, strict=True):
+                edges[name, parent] = None
                 self._subtrees[name] = self._subtrees.get(name, 0) + used
         if not self._shares:
             for account, users in self._users.items():
                 self._shares[account] = sum(self.user_shares(account, user) for user in users)
-            for name, parent in parents:
+            for name, parent in edges:
                 self._shares[parent] = self._shares.get(parent, 0) + self.account_shares(name)
 
     def usage_s(self) -> dict[Owner, float]:

@@ -25,6 +25,7 @@ class HeadSearch:
     """
 
     def __init__(self, lanes: Iterable[Lane], usable: NodeSet, *, preempts: bool) -> None:
+        # Each entry is (rank of the lane's next job, position of its class in the lane, lane).
         self._heap = [(lane.first, 0, lane) for lane in lanes if lane.first is not None]
         heapify(self._heap)
         self._usable = usable
@@ -44,8 +45,10 @@ class HeadSearch:
                 continue
             if lane.front(self._position) == rank:  # A job that starts leaves the lanes of all its partitions.
                 yield rank.job, lane.scope
-            if self._position < SKIPPED_MAX and (following := lane.front(self._position)) is not None:
-                heappush(self._heap, (following, self._position, lane))
+            if self._position < SKIPPED_MAX:
+                next_rank = lane.front(self._position)
+                if next_rank is not None:
+                    heappush(self._heap, (next_rank, self._position, lane))
 
     def protect(self, scope: Scope, nodes: NodeSet) -> None:
         """Make the current job the head for `nodes`, which ends the search in its lane."""

@@ -133,9 +133,13 @@ class QueueLeader(Component):
         return bool(nodes) and not any(scopes.permitted(constraints) & nodes for constraints in ahead)
 
     def _start_s(self, job_id: int) -> float:
-        reservations = (self._plan.reservations.get(entry.queued.key) for entry in self.waitlist.entries_of(job_id))
-        times_s = (reservation.shadow_window()[0] for reservation in reservations if reservation)
-        return min((self.preemption.expected_start_s(job_id), *times_s))
+        start_s = self.preemption.expected_start_s(job_id)
+        for entry in self.waitlist.entries_of(job_id):
+            reservation = self._plan.reservations.get(entry.queued.key)
+            if reservation:
+                shadow_s, _ = reservation.shadow_window()
+                start_s = min(start_s, shadow_s)
+        return start_s
 
     def expected_starts_s(self) -> dict[int, float]:
         """Return the expected start time of each job that has a reservation."""
@@ -149,13 +153,11 @@ class QueueLeader(Component):
         """
         if self._seen_leader != self._view.leader:
             return False
-        return not self.leading or not (
-            self._changed
-            or self._pass_scheduled
-            or self._unsynced
-            or self.waitlist.shares.stale
-            or not self._pass.is_idle
-        )
+        if not self.leading:
+            return True
+        if self._changed or self._pass_scheduled or self._unsynced or self.waitlist.shares.stale:
+            return False
+        return self._pass.is_idle
 
     # --- Election
 
@@ -233,7 +235,8 @@ class QueueLeader(Component):
             self._timers.set(("awaited_homes", None), until_s)
         elif not self.waitlist.quotas.is_complete:
             self._timers.cancel(("awaited_homes", None))
-            self.waitlist.quotas.is_complete = self._changed = True
+            self.waitlist.quotas.is_complete = True
+            self._changed = True
             self.waitlist.over_quota.recheck_all()
 
     def _step_down(self) -> None:
@@ -416,7 +419,8 @@ class QueueLeader(Component):
     def _rerank(self, fx: Effects) -> None:
         """Re-rank the next batch of jobs whose fair share changed. Batching keeps the agent responsive."""
         if self.waitlist.shares.stale and self._timers.due_s(RERANK) is None:
-            self._changed = self.waitlist.rerank_batch() or self._changed
+            if self.waitlist.rerank_batch():
+                self._changed = True
             if self.waitlist.shares.stale:
                 self._timers.set(RERANK, fx.now + RERANK_PAUSE_S)
 
@@ -425,10 +429,10 @@ class QueueLeader(Component):
 
         While a gang is finishing, the pass is delayed until all of its nodes have reported the freed capacity.
         """
-        changed = self._seen_version != self._view.version
-        if changed and self.waitlist.queue and self._ending_gangs.should_wait(fx.now):
+        view_changed = self._seen_version != self._view.version
+        if view_changed and self.waitlist.queue and self._ending_gangs.should_wait(fx.now):
             self._schedule_pass(self._ending_gangs.until_s)
-        elif changed or self._changed:
+        elif view_changed or self._changed:
             self._changed = False
             if self._pass.run(fx):
                 self._schedule_pass(fx.now)
@@ -510,9 +514,9 @@ class QueueLeader(Component):
         return bool(old.sole_job) and self.status.has_rival_for(old.sole_job)
 
     def _send_waiting(self, fx: Effects) -> None:
-        load = not self._has_urgent_update()
+        is_routine = not self._has_urgent_update()
         self._published = self.status
-        fx.act(Publish("leader", encode_gossip(self._published), load))
+        fx.act(Publish("leader", encode_gossip(self._published), is_routine))
 
     def _send_positions(self, fx: Effects) -> None:
         """Send home nodes the queue positions of their jobs, where these have changed.
@@ -520,15 +524,17 @@ class QueueLeader(Component):
         To bound the message rate, each call covers the first `POSITIONS_SENT_MAX` jobs, the jobs with reservations, and
         one batch of the others.
         """
-        due = self._positions_due = self._positions_due or list(self.waitlist.entries)
+        if not self._positions_due:
+            self._positions_due = list(self.waitlist.entries)
+        due = self._positions_due
         keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self._plan.reservations, *due[-POSITIONS_SENT_MAX:])
         for job_id in dict.fromkeys(map(job_of, keys)):
             entry = self.waitlist.entries.get(job_id)
             if entry is None:
                 continue
             start_s = self._start_s(job_id)
-            moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
+            start_changed = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
             status = self.position(job_id), self.waitlist.limit_of(job_id), self._is_uncontested(entry)
-            if moved or status != (entry.position_sent, entry.limit_sent, entry.uncontested_sent):
+            if start_changed or status != (entry.position_sent, entry.limit_sent, entry.uncontested_sent):
                 self._send_status(fx, entry)
         del due[-POSITIONS_SENT_MAX:]

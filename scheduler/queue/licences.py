@@ -55,11 +55,13 @@ class LicencePlanner:
     def plan(self, now: float, nodes_free_s: Callable[[EquivalenceClass], float]) -> None:
         """Choose the job that each licence is held for. `nodes_free_s` returns when a job's nodes can be free."""
         holds: dict[str, LicenceHold] = {}
-        for rank, (draws, eq_class) in sorted((ranks[0], demand) for demand, ranks in self._groups.items()):
+        group_heads = sorted((ranks[0], demand) for demand, ranks in self._groups.items())
+        for rank, (draws, eq_class) in group_heads:
             counts = {name: amount.get(TASKS) for name, amount in draws if is_licence(name)}
             if counts.keys() <= holds.keys():
                 continue
-            if not self._quotas.units_left(tuple(draw for draw in draws if draw[0] not in counts)):
+            other_draws = tuple((name, amount) for name, amount in draws if name not in counts)
+            if not self._quotas.units_left(other_draws):
                 continue
             licences_free_s = max(self._quotas.earliest_free_s(name, count) for name, count in counts.items())
             shadow_s = max(licences_free_s, nodes_free_s(eq_class))

@@ -62,8 +62,10 @@ class OverQuota:
 
     def limit_of(self, job: int) -> tuple[str, str]:
         """Return the quota and the dimension that block a job. Both are empty if the job is not blocked."""
-        known = self._jobs.get(job)
-        return known[0].limit if known is not None else NOT_BLOCKED
+        if job not in self._jobs:
+            return NOT_BLOCKED
+        group, _ = self._jobs[job]
+        return group.limit
 
     def add(self, key: GroupKey, rank: Rank, limit: tuple[str, str]) -> None:
         """Block a job, which must not be blocked already."""
@@ -75,10 +77,10 @@ class OverQuota:
         self._set_limit(group, limit)
 
     def remove(self, job: int) -> None:
-        known = self._jobs.pop(job, None)
-        if known is None:
+        entry = self._jobs.pop(job, None)
+        if entry is None:
             return
-        group, rank = known
+        group, rank = entry
         group.ranks.remove(rank)
         if not group.ranks:
             self._set_limit(group, NOT_BLOCKED)
@@ -113,11 +115,13 @@ class OverQuota:
     def _set_limit(self, group: _Group, limit: tuple[str, str]) -> None:
         if limit == group.limit:
             return
-        blocked = self._by_quota.get(group.limit[0])
-        if blocked is not None:
-            del blocked[group]
-            if not blocked:
-                del self._by_quota[group.limit[0]]
+        old_quota, _ = group.limit
+        blocked_groups = self._by_quota.get(old_quota)
+        if blocked_groups is not None:
+            del blocked_groups[group]
+            if not blocked_groups:
+                del self._by_quota[old_quota]
         group.limit = limit
-        if limit[0]:
-            self._by_quota.setdefault(limit[0], {})[group] = None
+        new_quota, _ = limit
+        if new_quota:
+            self._by_quota.setdefault(new_quota, {})[group] = None

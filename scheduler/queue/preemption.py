@@ -126,8 +126,8 @@ class PreemptionPlanner(Component):
             return False
         self._timers.set_if_unset(("preemption_retry", None), fx.now + PAUSE_S)
         patience_s = self._settings.preemption.patience_s
-        soon = fx.now - patience_s < due_s <= fx.now + patience_s
-        if queued.job in self._preemptions or due_s == -inf or soon or queued.key in self._failed_searches:
+        starts_soon = fx.now - patience_s < due_s <= fx.now + patience_s
+        if queued.job in self._preemptions or due_s == -inf or starts_soon or queued.key in self._failed_searches:
             return False
         suitable = self._suitable_nodes(queued, fx.now)
         if suitable:
@@ -144,8 +144,9 @@ class PreemptionPlanner(Component):
         }
         self._preemptions[queued.job] = _Preemption(queued, number, nodes, amounts, fx.now, fx.now + RESPONSE_TIMEOUT_S)
         self._plan.pin(queued.key, tuple(nodes), fx.now)
-        for node in [node for node, must_preempt in nodes.items() if must_preempt]:
-            self._requests.send(node, queued.job)
+        for node, must_preempt in nodes.items():
+            if must_preempt:
+                self._requests.send(node, queued.job)
         return True
 
     def first_chance_s(self, queued: QueuedJob, now: float) -> float:
@@ -179,7 +180,7 @@ class PreemptionPlanner(Component):
     def forget(self, job: int) -> None:
         preemption = self._preemptions.pop(job, None)
         if preemption is not None:
-            self._plan.pin(preemption.queued.key, (), 0.0)
+            self._plan.pin(preemption.queued.key, nodes=(), since_s=0.0)
             for node in preemption.nodes:
                 self._requests.acknowledge(node, job)
 
@@ -255,11 +256,13 @@ class PreemptionPlanner(Component):
             cost = cost_of(queued.eq_class.amount, node)
             if cost is not None:
                 unmet = unmet_preferences(queued.eq_class.constraints, node)
-                candidates.append(((cost[0], unmet, cost[1], node.number), node.name))
+                main_cost, minor_cost = cost
+                candidates.append(((main_cost, unmet, minor_cost, node.number), node.name))
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}
-        must_preempt = {name: key[0] >= 0 for key, name in sorted(candidates)}
+        # Only `NO_COST` is negative.
+        must_preempt = {name: main_cost >= 0 for (main_cost, _, _, _), name in sorted(candidates)}
         if not queued.eq_class.nodes:
             return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
         rule = rule_in(queued.eq_class.constraints)
@@ -311,4 +314,7 @@ class PreemptionPlanner(Component):
 def may_preempt(queued: QueuedJob, tier: int, qos: tuple[str, ...]) -> bool:
     """Return whether a job may preempt tasks of this tier and of all these QOS."""
     victims = queued.eq_class.victims
-    return tier < -queued.rank.order and (victims == ANY_QOS or all(name in victims for name in qos))
+    job_tier = -queued.rank.order
+    if tier >= job_tier:
+        return False
+    return victims == ANY_QOS or all(name in victims for name in qos)

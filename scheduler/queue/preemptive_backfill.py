@@ -84,10 +84,11 @@ class PreemptiveBackfill(Component):
         used = {quota: self._waitlist.quotas.totals.get(quota, NOTHING) for quota, _ in entry.pending.draws}
         for key in self._plan.reservations:
             if self._preemption.preempting_node_count(job_of(key)):
-                other = self._waitlist.entry(key)
-                for quota, amount in other.pending.draws:
-                    used[quota] = used.get(quota, NOTHING) + amount * other.remaining
-        return min(units, units_within(self._settings, used, entry.pending.draws)[0])
+                preemptor = self._waitlist.entry(key)
+                for quota, amount in preemptor.pending.draws:
+                    used[quota] = used.get(quota, NOTHING) + amount * preemptor.remaining
+        allowed_units, _, _ = units_within(self._settings, used, entry.pending.draws)
+        return min(units, allowed_units)
 
     def _planned_ahead(self, queued: QueuedJob) -> list[QueuedJob]:
         """Return the better-ranked jobs that have a reservation and could use one of a job's nodes."""

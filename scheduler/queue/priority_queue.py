@@ -28,6 +28,7 @@ from scheduler.queue.rank import Rank, job_of
 from scheduler.queue.scopes import NodeSet, Scope
 
 HEAP_SLACK = 64
+"""A heap is rebuilt without its stale entries when it exceeds twice its useful size by this many."""
 SORTED_LIST_MIN = 1000
 """The size above which a class uses a `SortedList`. In a plain list, each change moves half of the entries."""
 
@@ -171,7 +172,10 @@ class PriorityQueue:
 
     def oldest_since_s(self) -> float | None:
         """Return the time since which the oldest job has been waiting, or None if the queue is empty."""
-        return self._ages[0][0] if self._ages else None
+        if not self._ages:
+            return None
+        since_s, _ = self._ages[0]
+        return since_s
 
     def add(self, key: int, rank: Rank, eq_class: EquivalenceClass) -> None:
         """Add a queue key or change its rank.
@@ -230,15 +234,20 @@ class PriorityQueue:
             self._deactivate(group)
 
     def _set_ranks(self, job_id: int, ranks: Iterable[Rank]) -> None:
-        if old := self._ranks.pop(job_id, ()):
-            self._order.remove(old[0])
-        if new := tuple(sorted(ranks)):
-            self._ranks[job_id] = new
-            self._order.add(new[0])
+        old_ranks = self._ranks.pop(job_id, ())
+        if old_ranks:
+            self._order.remove(old_ranks[0])
+        new_ranks = tuple(sorted(ranks))
+        if new_ranks:
+            self._ranks[job_id] = new_ranks
+            self._order.add(new_ranks[0])
 
     def _waits_since(self, since_s: float, key: int) -> bool:
         entry = self._entries.get(key)
-        return entry is not None and entry[0].since_s == since_s
+        if entry is None:
+            return False
+        rank, _ = entry
+        return rank.since_s == since_s
 
     # --- Lanes
 
@@ -262,7 +271,7 @@ class PriorityQueue:
             self._leave_lane(group)
             group.lane = lane
             lane.add(group)
-            lane.replace_front(None, group.first)
+            lane.replace_front(old=None, new=group.first)
 
     def _lane(self, scope: Scope) -> Lane:
         if scope not in self.lanes:
@@ -271,7 +280,7 @@ class PriorityQueue:
 
     def _leave_lane(self, group: _JobGroup) -> None:
         lane = group.lane
-        lane.replace_front(group.first, None)
+        lane.replace_front(old=group.first, new=None)
         lane.remove(group)
         if not lane.by_size:
             del self.lanes[lane.scope]
@@ -335,7 +344,8 @@ class PriorityQueue:
     def _activate(self, group: _JobGroup) -> None:
         rank = group.members[0]
         if group.active != rank:
-            self._active_count += group.active is None
+            if group.active is None:
+                self._active_count += 1
             group.active = rank
             if len(self._heap) > HEAP_SLACK + 2 * len(self._groups):
                 self._heap = [
@@ -346,7 +356,8 @@ class PriorityQueue:
                 heapq.heappush(self._heap, (rank, group.serial, group))
 
     def _deactivate(self, group: _JobGroup) -> None:
-        self._active_count -= group.active is not None
+        if group.active is not None:
+            self._active_count -= 1
         group.active = None
 
 

@@ -89,22 +89,22 @@ class QuotaTracker:
         """Record a home's usage of a quota. A report that is older than the stored one is ignored."""
         homes = self._usage.setdefault(usage.quota, {})
         version = (usage.boot_epoch, usage.version)
-        known = homes.get(home)
+        old_usage = homes.get(home)
         if home in self._unconfirmed:
             self._unconfirmed[home].discard(usage.quota)
-        if known is None or known.version < version:
+        if old_usage is None or old_usage.version < version:
             homes[home] = _HomeUsage(version, usage.amount)
             if usage.releases or usage.quota in self._releases:
                 releases = [(now + in_s, count) for in_s, count in usage.releases]
                 self._releases.setdefault(usage.quota, {})[home] = releases
-            change = usage.amount if known is None else usage.amount - known.amount
+            change = usage.amount if old_usage is None else usage.amount - old_usage.amount
             self._add(usage.quota, change)
 
     def replace_usage(self, home: str, draws: Draws) -> None:
         """Replace all usage of a source that sends no reports."""
         self.on_forgotten(home)
         for name, amount in draws:
-            self._usage.setdefault(name, {})[home] = _HomeUsage((0, 0), amount)
+            self._usage.setdefault(name, {})[home] = _HomeUsage(version=(0, 0), amount=amount)
             self._add(name, amount)
 
     def set_in_flight(self, job: int, draws: Draws, units: int) -> None:
@@ -116,6 +116,7 @@ class QuotaTracker:
         if units and draws:
             self._in_flight_by_job[job] = (draws, units)
         if former_draws == draws:
+            # Add only the difference, because every subtraction marks the quota as relaxed.
             former_draws = ()
             units = units - former_units
         for name, amount in former_draws:
@@ -129,7 +130,10 @@ class QuotaTracker:
 
         With a `rank`, the licences that better-ranked jobs need within `run_s` count as used.
         """
-        return self.headroom(draws, rank, run_s)[0] if draws else UNBOUNDED
+        if not draws:
+            return UNBOUNDED
+        units, _, _ = self.headroom(draws, rank, run_s)
+        return units
 
     def headroom(self, draws: Draws, rank: Rank | None = None, run_s: float = inf) -> tuple[int, str, str]:
         """Return `units_left`, followed by the quota and the dimension that limit it."""
@@ -189,9 +193,9 @@ class QuotaTracker:
 
     def _release(self, name: str, home: str) -> None:
         self._releases.get(name, {}).pop(home, None)
-        known = self._usage[name].pop(home, None)
-        if known is not None:
-            self._add(name, known.amount * -1)
+        usage = self._usage[name].pop(home, None)
+        if usage is not None:
+            self._add(name, usage.amount * -1)
 
     def _add(self, name: str, change: Resources) -> None:
         self.totals[name] = self.totals.get(name, NOTHING) + change

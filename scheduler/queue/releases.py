@@ -40,12 +40,12 @@ class ReleaseEstimates:
         A `pushed` report came directly, while gossip may have taken seconds.
         """
         offset_s = now - report.clock_ms / 1000
-        known = self._clocks.get(report.node)
+        clock = self._clocks.get(report.node)
         if (
-            known is None
-            or known.boot_epoch != report.boot_epoch
-            or offset_s < known.offset_s
-            or (pushed and now > known.measured_s + REMEASURE_S)
+            clock is None
+            or clock.boot_epoch != report.boot_epoch
+            or offset_s < clock.offset_s
+            or (pushed and now > clock.measured_s + REMEASURE_S)
         ):
             self._clocks[report.node] = _ClockOffset(report.boot_epoch, offset_s, now)
 
@@ -54,7 +54,7 @@ class ReleaseEstimates:
 
     def releases(self, node: Node) -> list[tuple[float, Resources]]:
         """Return a node's expected releases in order of time, omitting tasks without an expected end."""
-        releases = [release for release in node.in_flight.values() if release[0] < inf]
+        releases = [(end_s, amount) for end_s, amount in node.in_flight.values() if end_s < inf]
         if node.report is not None and node.report.ends:
             offset_s = self._offset_s(node.report)
             releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in node.report.ends]

@@ -29,11 +29,13 @@ from scheduler.queue.scopes import Scope
 Window = tuple[float, list[str]]
 """A shadow time, and the nodes to hold."""
 Slot = tuple[float, str]
+"""The time at which a node can run its share of the job, and the node's name."""
 
 SIMULTANEOUS_S = 0.02
 """Releases within this interval count as simultaneous. A gang's members exit together, apart from message delays."""
 
 _LAST = "\U0010ffff"
+"""The highest code point, which sorts after every node name."""
 
 
 class NodeReservation(NamedTuple):
@@ -133,11 +135,11 @@ class BackfillReservation:
             start_s = max(time_s, self._start_s)
             overlapping = [hold for hold in ahead if self._latest_start_s(hold) < start_s and hold.end_s > time_s]
             needed = needed_beside([hold.amount for hold in overlapping], amount)
-            beside_s = self._releases.earliest_free_s(node, needed)
-            if beside_s <= time_s:
+            all_fit_s = self._releases.earliest_free_s(node, needed)
+            if all_fit_s <= time_s:
                 self._note_gaps(node.name, ahead, start_s)
                 break
-            time_s = min(beside_s, *(hold.end_s for hold in overlapping))
+            time_s = min(all_fit_s, *(hold.end_s for hold in overlapping))
         return time_s
 
     def _latest_start_s(self, hold: NodeReservation) -> float:
@@ -148,7 +150,8 @@ class BackfillReservation:
 
     def _note_gaps(self, name: str, ahead: list[NodeReservation], start_s: float) -> None:
         for hold in ahead:
-            if start_s <= (latest_s := self._latest_start_s(hold)):
+            latest_s = self._latest_start_s(hold)
+            if start_s <= latest_s:
                 self._gaps[name] = min(latest_s, self._gaps.get(name, inf))
 
     def _set_time(self, node: str, time_s: float) -> None:
@@ -195,7 +198,8 @@ class BackfillReservation:
             return inf, []
         end = self._slots.bisect_right((due_s + SIMULTANEOUS_S, _LAST))
         selected = self._slots[end - self.needed : end]
-        return selected[-1][0], [name for _, name in selected]
+        shadow_s, _ = selected[-1]
+        return shadow_s, [name for _, name in selected]
 
 
 class TopologyReservation(BackfillReservation):
@@ -203,7 +207,8 @@ class TopologyReservation(BackfillReservation):
 
     @property
     def due_s(self) -> float:
-        return self.shadow_window()[0]
+        shadow_s, _ = self.shadow_window()
+        return shadow_s
 
     def _find_window(self) -> Window:
         candidates = (self._view.get(name) for _, name in self._slots)
@@ -223,7 +228,8 @@ class ComponentReservation(BackfillReservation):
 
     @property
     def due_s(self) -> float:
-        return self.shadow_window()[0]
+        shadow_s, _ = self.shadow_window()
+        return shadow_s
 
     def _find_window(self) -> Window:
         nodes = filter(None, (self._view.get(name) for _, name in reversed(self._slots)))

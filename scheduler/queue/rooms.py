@@ -36,10 +36,10 @@ class RoomHolds(Component):
         """Hold a job's nodes, or release them if the room has none. Return whether the job is in the queue."""
         room = event.room
         entries = self._waitlist.entries_of(room.job)
-        entry = next((entry for entry in entries if entry.pending.partition == room.partition), None)
-        if entry is None:
+        keys = [entry.queued.key for entry in entries if entry.pending.partition == room.partition]
+        if not keys:
             return False
-        key = entry.queued.key
+        key = keys[0]
         nodes = tuple(name for name in room.nodes if name in self._plan.scopes.bits)
         self._plan.pin(key, nodes, fx.now)
         self.pinned.add(key)
@@ -55,7 +55,7 @@ class RoomHolds(Component):
         self.promoted.discard(key)
         if key in self.pinned:
             self.pinned.remove(key)
-            self._plan.pin(key, (), 0.0)
+            self._plan.pin(key, nodes=(), since_s=0.0)
 
     def clear(self) -> None:
         for key in self.pinned | self.promoted:
@@ -64,7 +64,7 @@ class RoomHolds(Component):
     def _unpin(self, fx: Effects, key: int) -> None:
         if key in self.pinned:
             self.pinned.remove(key)
-            self._plan.pin(key, (), 0.0)
+            self._plan.pin(key, nodes=(), since_s=0.0)
             self._on_changed(fx)
 
     def _demote(self, fx: Effects, key: int) -> None:

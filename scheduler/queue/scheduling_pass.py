@@ -130,7 +130,9 @@ class SchedulingPass(Component):
         """Place jobs in rank order until one does not fit."""
         while self._waitlist.queue and self._budget > 0:
             entry = self._waitlist.first()
-            if not (self._set_aside(fx, entry) or self._place_head(fx, entry, is_contested=False)):
+            if self._set_aside(fx, entry):
+                continue
+            if not self._place_head(fx, entry, is_contested=False):
                 return
 
     def _place_heads(self, fx: Effects) -> None:
@@ -298,12 +300,14 @@ class SchedulingPass(Component):
         for option in self._waitlist.entries_of(entry.queued.job):
             self._plan.drop(option.queued.key)
             self._rooms.release(option.queued.key)
-            self._must_repeat |= option.queued.key in self._heads
+            if option.queued.key in self._heads:
+                self._must_repeat = True
         needs_licence = entry.queued.key in self._waitlist.licences
         self._waitlist.on_placed(entry)
         if needs_licence:
             self._plan_licences(fx)
-            self._must_repeat |= self._waitlist.over_quota.is_blocking_relaxed
+            if self._waitlist.over_quota.is_blocking_relaxed:
+                self._must_repeat = True
 
     def _reason(self, entry: WaitlistEntry, placements: dict[str, int], *, is_backfill: bool) -> str:
         """Return the explanation of a placement. It is empty unless the job has a single waiting task or is a gang."""
@@ -311,10 +315,12 @@ class SchedulingPass(Component):
         if entry.pending.wanted != 1:
             return ""
         usable = self._plan.usable if is_backfill or eq_class.nodes else None
-        others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
-        if is_backfill and (overtaken := self._plan.first_waiting_for(placements, entry.queued)) is not None:
-            return backfilled_past(overtaken, others)
-        return chosen_by_policy(self._config.policy, others, eq_class.constraints, has_stages=self._view.has_stages)
+        runners_up = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
+        if is_backfill:
+            overtaken_job = self._plan.first_waiting_for(placements, entry.queued)
+            if overtaken_job is not None:
+                return backfilled_past(overtaken_job, runners_up)
+        return chosen_by_policy(self._config.policy, runners_up, eq_class.constraints, has_stages=self._view.has_stages)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
@@ -356,7 +362,7 @@ class SchedulingPass(Component):
             estimate_s=eq_class.estimate_s,
             tags=entry.pending.tags,
         )
-        self._record_directive(entry, directive_id, 1, tuple(placements))
+        self._record_directive(entry, directive_id, units=1, nodes=tuple(placements))
         message = PlaceGang(
             epoch=self._directives.epoch,
             directive_id=directive_id,

@@ -67,9 +67,11 @@ class _SizeIndex:
                 by_amount = by_dimension.setdefault(dimension, {})
                 by_amount[amount] = by_amount.get(amount, 0) | bit
         self._steps: dict[str, tuple[list[int], list[NodeSet]]] = {}
+        """For each resource, the sorted sizes, and the nodes that have at least each size, followed by an empty set."""
         for dimension, by_amount in by_dimension.items():
             amounts = sorted(by_amount)
-            at_least = list(accumulate((by_amount[amount] for amount in reversed(amounts)), or_, initial=0))
+            largest_first = (by_amount[amount] for amount in reversed(amounts))
+            at_least = list(accumulate(largest_first, or_, initial=0))
             self._steps[dimension] = amounts, at_least[::-1]
 
     def fitting(self, eq_class: EquivalenceClass, nodes: NodeSet) -> NodeSet:
@@ -130,7 +132,10 @@ class NodeScopes:
         if node is None or node.report is None:
             return self._remove(name)
         bit = self.bits.get(name) or self._add(name)
-        self.usable = self.usable | bit if node.usable else self.usable & ~bit
+        if node.usable:
+            self.usable |= bit
+        else:
+            self.usable &= ~bit
         if self._reports.get(name) is not node.report:
             self._reports[name] = node.report
             self._set_profile(name, _profile_of(node, node.report))

@@ -84,7 +84,7 @@ class Waitlist(Component):
         self.licences = LicencePlanner(self.quotas)
         self._clocks: dict[tuple[str, int], float] = {}
         self._capacity_version = -1
-        self._moved = False
+        self._ranks_changed = False
 
     @property
     def waiting(self) -> int:
@@ -115,7 +115,9 @@ class Waitlist(Component):
         """Yield the queued jobs in rank order, then those that are over quota, unschedulable or already placed."""
         yield from ((job_of(key), self.entry(key)) for key in self.queue.jobs())
         if len(self.queue) < len(self.entries):
-            yield from (pair for pair in self.entries.items() if not self.queue.has_job(pair[0]))
+            for job_id, entry in self.entries.items():
+                if not self.queue.has_job(job_id):
+                    yield job_id, entry
 
     def first(self) -> WaitlistEntry:
         return self.entry(self.queue.first(1)[0])
@@ -126,8 +128,11 @@ class Waitlist(Component):
     def entries_of(self, job_id: int) -> list[WaitlistEntry]:
         """Return a job's entry in each of its partitions."""
         entries = [self.entries[job_id]] if job_id in self.entries else []
-        while self._others and (other := self._others.get(queue_key(job_id, len(entries)))) is not None:
-            entries.append(other)
+        while self._others:
+            next_key = queue_key(job_id, option=len(entries))
+            if next_key not in self._others:
+                break
+            entries.append(self._others[next_key])
         return entries
 
     def limit_of(self, job_id: int) -> tuple[str, str]:
@@ -155,7 +160,7 @@ class Waitlist(Component):
         self.over_quota = OverQuota(self.quotas)
         self.licences = LicencePlanner(self.quotas)
         self._clocks.clear()
-        self._moved = False
+        self._ranks_changed = False
 
     # --- Reports from homes
 
@@ -218,7 +223,7 @@ class Waitlist(Component):
             self.shares.leave(first.pending.account, first.pending.owner, job_id)
             self._selected.pop(job_id, None)
             self._set_aside.discard(job_id)
-            self.quotas.set_in_flight(job_id, (), 0)
+            self.quotas.set_in_flight(job_id, draws=(), units=0)
         return first
 
     def _discard(self, entry: WaitlistEntry) -> None:
@@ -238,8 +243,9 @@ class Waitlist(Component):
 
     def forget_clocks(self, home: str) -> None:
         """Discard the clock offsets of an unreachable home."""
-        for key in [key for key in self._clocks if key[0] == home]:
-            del self._clocks[key]
+        for clock_home, boot_epoch in list(self._clocks):
+            if clock_home == home:
+                del self._clocks[home, boot_epoch]
 
     # --- Ranking and setting aside
 
@@ -278,11 +284,11 @@ class Waitlist(Component):
                 new = self._rank(entry.pending, old.since_s, old.job)
                 if abs(new.score - old.score) > threshold_s:
                     self._set_rank(entry, new)
-                    self._moved = True
+                    self._ranks_changed = True
         if self.shares.stale:
             return False
-        moved, self._moved = self._moved, False
-        return moved
+        ranks_changed, self._ranks_changed = self._ranks_changed, False
+        return ranks_changed
 
     def on_placed(self, entry: WaitlistEntry) -> None:
         """Update a job after a directive for `entry`. It waits only in that partition until its home responds."""
@@ -292,8 +298,8 @@ class Waitlist(Component):
     def update_queue(self, job_id: int) -> None:
         """Keep a job in the queue while it has unplaced tasks, unless it is unschedulable or over quota."""
         entries = self.entries_of(job_id)
-        placed = next(filter(self._is_selectable, entries), entries[0])
-        self.quotas.set_in_flight(job_id, placed.pending.draws, sum(placed.directives.values()))
+        selected_entry = next(filter(self._is_selectable, entries), entries[0])
+        self.quotas.set_in_flight(job_id, selected_entry.pending.draws, sum(selected_entry.directives.values()))
         for entry in entries:
             self._update_entry(entry)
 

@@ -71,11 +71,13 @@ class YieldPlanner(Component):
     def clear(self) -> None:
         self._reports.clear()
         self._requested.clear()
-        self._pin({}, 0.0)
+        self._pin(pins={}, now=0.0)
         self._timers.cancel(_TIMER)
 
     def _on_timer(self, fx: Effects) -> None:
-        self._reports = {node: known for node, known in self._reports.items() if known[0] > fx.now}
+        self._reports = {
+            node: (expires_s, report) for node, (expires_s, report) in self._reports.items() if expires_s > fx.now
+        }
         workers = {node: list(report.workers) for node, (_, report) in self._reports.items() if report.workers}
         live = {worker.id for listed in workers.values() for worker in listed}
         self._requested = {
@@ -101,20 +103,20 @@ class YieldPlanner(Component):
         """Request yields for the best-ranked jobs, for at most one job per node. Return the nodes of each job."""
         pins: dict[int, tuple[str, ...]] = {}
         waiting_pools: set[tuple[str, str]] = set()
-        hopeless: set[object] = set()
+        failed_kinds: set[object] = set()
         for entry in self._waiting_jobs():
-            if not workers or len(pins) + len(hopeless) >= JOBS_TRIED_MAX:
+            if not workers or len(pins) + len(failed_kinds) >= JOBS_TRIED_MAX:
                 break
             pending = entry.pending
             # A pool's waiting worker would take the capacity before any later job.
             waiting_pools.add((pending.owner, pending.worker_pool))
             kind = entry.queued.eq_class, pending.draws, pending.worker_pool
-            if kind in hopeless or self._preemption.preempting_node_count(pending.job):
+            if kind in failed_kinds or self._preemption.preempting_node_count(pending.job):
                 continue
             behind = self._behind(fx.now, entry, workers, waiting_pools)
             victims = self._choose(fx.now, entry, behind) if behind else {}
             if not any(victims.values()):
-                hopeless.add(kind)
+                failed_kinds.add(kind)
                 continue
             pins[entry.queued.key] = tuple(victims)
             self._send(fx, entry, victims, behind)
@@ -134,15 +136,15 @@ class YieldPlanner(Component):
         """Return the workers that a job is ahead of, in the order in which they should yield."""
         since_s = now - TURN_S if entry.pending.worker_pool else now
         behind: Workers = {}
-        for node, listed in workers.items():
+        for node, node_workers in workers.items():
             ranks = {}
-            for worker in listed:
+            for worker in node_workers:
                 factor = self._waitlist.shares.relative_factor(worker.account, worker.owner)
                 if (worker.account, worker.owner) == (entry.pending.account, entry.pending.owner):
                     factor = self._ranked_factor(entry)
-                own = rank(worker.priority, since_s, worker.id.job, factor, self._settings.ranking, worker.tier)
-                if entry.queued.rank < own and (worker.owner, worker.pool) not in exempt:
-                    ranks[worker] = own
+                worker_rank = rank(worker.priority, since_s, worker.id.job, factor, self._settings.ranking, worker.tier)
+                if entry.queued.rank < worker_rank and (worker.owner, worker.pool) not in exempt:
+                    ranks[worker] = worker_rank
             if ranks:
                 worst_first = sorted(ranks, key=ranks.__getitem__, reverse=True)
                 behind[node] = sorted(worst_first, key=lambda worker: self._delay(now, worker))
@@ -159,7 +161,8 @@ class YieldPlanner(Component):
         """Return 0 if a worker is probably exiting, 1 if it has received no request, and 2 if it is in a long call."""
         if worker.id not in self._requested:
             return 1
-        return 0 if now < self._requested[worker.id][1] + SLOW_S else 2
+        _, requested_s = self._requested[worker.id]
+        return 0 if now < requested_s + SLOW_S else 2
 
     def _choose(self, now: float, entry: WaitlistEntry, behind: Workers) -> Workers:
         """Return the nodes for a job with the workers that must exit there, or nothing if that would not be enough."""
@@ -204,23 +207,27 @@ class YieldPlanner(Component):
             for worker in chosen:
                 for quota, amount in worker.draws:
                     used[quota] = used.get(quota, NOTHING) - amount
-            return units_within(self._settings, used, draws)[0] > 0
+            units, _, _ = units_within(self._settings, used, draws)
+            return units > 0
 
-        nodes = {worker: node for node, listed in behind.items() for worker in listed if quotas & dict(worker.draws)}
-        candidates = sorted(nodes, key=lambda worker: self._delay(now, worker))
+        node_by_worker = {
+            worker: node for node, listed in behind.items() for worker in listed if quotas & dict(worker.draws)
+        }
+        candidates = sorted(node_by_worker, key=lambda worker: self._delay(now, worker))
         victims: Workers = {}
         if is_enough(candidates):
             for worker in minimal_subset(candidates, is_enough) or ():
-                victims.setdefault(nodes[worker], []).append(worker)
+                victims.setdefault(node_by_worker[worker], []).append(worker)
         return victims
 
     def _send(self, fx: Effects, entry: WaitlistEntry, victims: Workers, behind: Workers) -> None:
         """Send the requests. An earlier one remains if that worker alone is enough, because its call may end first."""
         job = entry.queued.job
-        for node, listed in behind.items():
+        for node, node_workers in behind.items():
             chosen = list(victims.get(node, ()))
-            for worker in listed:
-                is_earlier = worker not in chosen and self._requested.get(worker.id, (0, 0.0))[0] == job
+            for worker in node_workers:
+                requested_for_job, _ = self._requested.get(worker.id, (0, 0.0))
+                is_earlier = worker not in chosen and requested_for_job == job
                 if is_earlier and self._is_enough_alone(fx.now, entry, node, worker):
                     chosen.append(worker)
             for worker in chosen:

@@ -32,10 +32,12 @@ class History(msgspec.Struct, frozen=True):
 
     def at(self, unix_s: float) -> History:
         """Return the history without its expired entries."""
+        hour_ago_s = unix_s - HOUR_S
+        cutoff_s = unix_s - MEMORY_S
         return History(
-            tuple(entry for entry in self.charges if entry[0] > unix_s - HOUR_S),
-            tuple(entry for entry in self.barred if entry[0] > unix_s - MEMORY_S),
-            tuple(entry for entry in self.jobs if entry[0] > unix_s - MEMORY_S),
+            charges=tuple((time_s, count) for time_s, count in self.charges if time_s > hour_ago_s),
+            barred=tuple((time_s, service, node) for time_s, service, node in self.barred if time_s > cutoff_s),
+            jobs=tuple((time_s, job) for time_s, job in self.jobs if time_s > cutoff_s),
         )
 
     @property
@@ -63,13 +65,12 @@ def plan_automatically(
         if demand.job not in served:
             by_job[demand.job].append(demand)
     layout = Layout(inventories)
-    blocked = [
-        options
-        for options in by_job.values()
-        if not any(RoomSearch(layout, demand, may_wait=True).fits_already() for demand in options)
-    ]
-    for options in blocked[:JOBS_MAX]:
-        plan = plan_room(inventories, options, moves_max)
+    blocked_jobs = []
+    for job_demands in by_job.values():
+        if not any(RoomSearch(layout, demand, may_wait=True).fits_already() for demand in job_demands):
+            blocked_jobs.append(job_demands)
+    for job_demands in blocked_jobs[:JOBS_MAX]:
+        plan = plan_room(inventories, job_demands, moves_max)
         if plan.moves:
             return plan
     return plan_balance(inventories, moves_max, frozenset((service, node) for _, service, node in history.barred))

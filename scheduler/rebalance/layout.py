@@ -60,12 +60,12 @@ class Host:
         self.tasks[task] = None
         if task.needed_tags:
             self.followers[task] = None
-        self._account(task, 1)
+        self._account(task, sign=1)
 
     def remove(self, task: Task) -> None:
         del self.tasks[task]
         self.followers.pop(task, None)
-        self._account(task, -1)
+        self._account(task, sign=-1)
 
     def _account(self, task: Task, sign: int) -> None:
         resident = task.resident
@@ -149,9 +149,10 @@ class Layout:
             self.move(step.task, step.target)
 
     def _put(self, task: Task, host: Host) -> None:
-        old = self.crowding(task, task.host)
-        new = self.crowding(task, host)
-        self.shared_pairs = self.shared_pairs[0] + new[0] - old[0], self.shared_pairs[1] + new[1] - old[1]
+        in_old_domain, on_old_host = self.crowding(task, task.host)
+        in_new_domain, on_new_host = self.crowding(task, host)
+        domain_pairs, host_pairs = self.shared_pairs
+        self.shared_pairs = domain_pairs + in_new_domain - in_old_domain, host_pairs + on_new_host - on_old_host
         self._count(task, -1)
         task.host.remove(task)
         task.host = host
@@ -188,7 +189,12 @@ class Layout:
         domain = host.domain(resident.spread_label)
         in_domain = self._per_domain[resident.service].get(domain, 0)
         on_host = self._per_host[resident.service].get(host.name, 0)
-        return in_domain - (domain == task.host.domain(resident.spread_label)), on_host - (host is task.host)
+        # The counts include the task itself.
+        if domain == task.host.domain(resident.spread_label):
+            in_domain -= 1
+        if host is task.host:
+            on_host -= 1
+        return in_domain, on_host
 
     def accepts(self, task: Task, host: Host) -> bool:
         """Return whether an instance's replacement can start on an eligible host now."""
@@ -208,9 +214,11 @@ class Layout:
     def _is_emptiest_domain(self, task: Task, host: Host) -> bool:
         resident = task.resident
         counts = self._per_domain[resident.service]
-        own = task.host.domain(resident.spread_label)
-        fewest = min(counts[domain] - (domain == own) for domain in self._domains[resident.service])
-        return self.crowding(task, host)[0] <= fewest
+        own_domain = task.host.domain(resident.spread_label)
+        domains = self._domains[resident.service]
+        fewest = min(counts[domain] - 1 if domain == own_domain else counts[domain] for domain in domains)
+        in_domain, _ = self.crowding(task, host)
+        return in_domain <= fewest
 
 
 def _takes_gpu_reserve(resident: Resident, host: Host) -> bool:

@@ -57,7 +57,8 @@ def _empty_hosts(layout: Layout, steps_max: int, reopened: Host | None = None) -
         dispensable = _dispensable(layout, candidates[position:], closed)
         if host not in dispensable:
             continue
-        goal = Goal(host, partial(_tasks_above, host, len(host.tasks) - len(occupants(host))))
+        global_count = len(host.tasks) - len(occupants(host))
+        goal = Goal(host, lack=partial(_tasks_above, host, global_count))
         steps = Search(layout, steps_max, last_resort=dispensable).reach([goal], closed | {host}, shortest=False)
         if steps is not None:
             layout.redo(steps)
@@ -97,14 +98,15 @@ def _exchange_hosts(layout: Layout, steps_max: int) -> bool:
 
 def _take_shortcuts(layout: Layout) -> None:
     """Send an instance that moves several times directly to its last host, if all steps then remain legal."""
-    last = {step.task: step for step in layout.steps}
-    repeated = dict.fromkeys(step.task for step in layout.steps if step is not last[step.task])
+    last_steps = {step.task: step for step in layout.steps}
+    repeated = dict.fromkeys(step.task for step in layout.steps if step is not last_steps[step.task])
     for task in list(repeated)[:SHORTCUTS_MAX]:
         steps = layout.undo_to(0)
-        own = [step for step in steps if step.task is task]
-        for kept in (own[-1], own[0]):
-            remaining = [step for step in steps if step is kept or step.task is not task]
-            shorter = [own[-1] if step is kept else step for step in remaining]
+        task_steps = [step for step in steps if step.task is task]
+        # Try the direct move at the position of the task's last move, and then at that of its first.
+        for replaced_step in (task_steps[-1], task_steps[0]):
+            remaining = [step for step in steps if step is replaced_step or step.task is not task]
+            shorter = [task_steps[-1] if step is replaced_step else step for step in remaining]
             if _replay(layout, shorter):
                 break
         else:

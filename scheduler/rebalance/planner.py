@@ -32,7 +32,8 @@ def plan_balance(
     services = sorted(layout.instances)
     # The services compete for hosts, so a small cluster tries several orders.
     outcomes = []
-    for first in range(ORDERS_MAX if detours_max(layout) == DETOURS_MAX else 1):
+    order_count = ORDERS_MAX if detours_max(layout) == DETOURS_MAX else 1
+    for first in range(order_count):
         moves = _balance(layout, services[first:] + services[:first], moves_max)
         cost = sum(map(_overload, layout.hosts)), layout.shared_pairs, len(moves)
         outcomes.append((cost, moves, layout.undo_to(0)))
@@ -83,7 +84,8 @@ def _relieve(layout: Layout, moves_max: int) -> list[Move]:
     groups += [[host] for host in hosts]
     moves = []
     for group in groups:
-        steps = Search(layout, moves_max).reach([_relief(host) for host in group], frozenset(), shortest=True) or []
+        goals = [_relief(host) for host in group]
+        steps = Search(layout, moves_max).reach(goals, closed=frozenset(), shortest=True) or []
         layout.redo(steps)
         for step in steps:
             effect = f"{step.source.name} uses {_amounts(step.task.resident.used)} less"
@@ -105,15 +107,15 @@ def _spread_once(layout: Layout, service: str, moves_max: int, detours: int) -> 
     """Move the most crowded instance of a service that has a better host."""
     one_per_host = {task.host: task for task in layout.instances[service] if task.resident.is_movable}
     tasks = sorted(one_per_host.values(), key=lambda task: (layout.crowding(task, task.host), task.host.name))
-    length = len(layout.steps)
+    steps_before = len(layout.steps)
     search = Search(layout, moves_max, keeps_preferences=True)
     for task in reversed(tasks):
         if not detours:  # Direct moves are cheap, so that every instance gets a try.
             search.renew()
         hosts = [] if search.is_exhausted() else _better_hosts(layout, task)
         if hosts and search.spread(task, hosts, detours):
-            *others, last = layout.steps[length:]
-            return [*(_move(step, MoveCause.SPREAD, DETOUR) for step in others), _spreading_move(layout, last)]
+            *detour_steps, last = layout.steps[steps_before:]
+            return [*(_move(step, MoveCause.SPREAD, DETOUR) for step in detour_steps), _spreading_move(layout, last)]
     return []
 
 
@@ -149,8 +151,9 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
     else:
         summary = "Nothing to move. Empty hosts"
     summary += f": {', '.join(empty) or 'none'}."
-    if busy := [host.name for host in layout.hosts if len(host.tasks) > host.service_count]:
-        summary += f" Batch tasks keep {abbreviate_list(busy, NAMES_MAX)} in use."
+    batch_hosts = [host.name for host in layout.hosts if len(host.tasks) > host.service_count]
+    if batch_hosts:
+        summary += f" Batch tasks keep {abbreviate_list(batch_hosts, NAMES_MAX)} in use."
     return RebalancePlan(summary, tuple(moves), unmoved, empty, warnings=_warnings(layout))
 
 
@@ -161,9 +164,9 @@ def _one_reason_per_host(layout: Layout, tasks: Iterable[Task], explained: set[H
     for task in tasks:
         if task.host in explained or task.host in by_host:
             continue
-        others = [host for host in layout.eligible(task) if host in occupied and host is not task.host]
-        if others and not any(layout.accepts(task, host) for host in others):
-            has_capacity = any(fits(task.resident.request, host.free) for host in others)
+        targets = [host for host in layout.eligible(task) if host in occupied and host is not task.host]
+        if targets and not any(layout.accepts(task, host) for host in targets):
+            has_capacity = any(fits(task.resident.request, host.free) for host in targets)
             if has_capacity:
                 cause = "placement rules, measured load or waiting jobs exclude"
             else:

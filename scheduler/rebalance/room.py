@@ -51,7 +51,7 @@ class RoomSearch:
         chosen = choose_gang_nodes(nodes, self._demand.nodes, self._demand.constraints, can_run)
         if not chosen:
             return None
-        return Solution(self._demand, [self._hosts[node.name] for node in chosen], [])
+        return Solution(self._demand, hosts=[self._hosts[node.name] for node in chosen], steps=[])
 
     def solve(self, steps_max: int) -> Solution | None:
         """Try the most promising node set, and then the sets that omit some of its nodes."""
@@ -67,9 +67,11 @@ class RoomSearch:
             excluded = exclusions.popleft()
             amounts = self._choose([node for node in nodes if node.name not in excluded])
             estimate = sum(self._estimates[amount, host.name] or 0 for host, amount in amounts.items())
-            if amounts and estimate <= steps_max and (steps := self._clear(amounts, steps_max)) is not None:
-                best = Solution(self._demand, list(amounts), steps)
-                steps_max = len(steps) - 1
+            if amounts and estimate <= steps_max:
+                steps = self._clear(amounts, steps_max)
+                if steps is not None:
+                    best = Solution(self._demand, list(amounts), steps)
+                    steps_max = len(steps) - 1  # Only a shorter solution can replace this one.
             for host in reversed(amounts):
                 if len(exclusions) < TRIES_MAX and excluded | {host.name} not in exclusions:
                     exclusions.append(excluded | {host.name})
@@ -90,8 +92,8 @@ class RoomSearch:
     def _can_free(self, amount: Resources, node: Node) -> bool:
         if (amount, node.name) not in self._estimates:
             goal = self._goal(amount, self._hosts[node.name])
-            leavers = [task for task in helpful_tasks(goal) if self._layout.has_alternative(task)]
-            self._estimates[amount, node.name] = estimate_moves(goal, leavers)
+            movable_tasks = [task for task in helpful_tasks(goal) if self._layout.has_alternative(task)]
+            self._estimates[amount, node.name] = estimate_moves(goal, movable_tasks)
         return self._estimates[amount, node.name] is not None
 
     def _clear(self, amounts: dict[Host, Resources], steps_max: int) -> list[Step] | None:

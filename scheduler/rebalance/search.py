@@ -53,14 +53,15 @@ def lack_without(goal: Goal, task: Task) -> float:
 def helpful_tasks(goal: Goal) -> list[Task]:
     """Return the services' tasks whose departure brings a goal closer, most helpful first."""
     lack = goal.lack()
-    remaining = {task: lack_without(goal, task) for task in goal.host.services()}
+    remaining_lack = {task: lack_without(goal, task) for task in goal.host.services()}
 
     def order(task: Task) -> tuple[bool, float, float]:
         size = share(task.resident.request, goal.host)
-        size_order = size if remaining[task] == 0 else -size
-        return dependent_of(task) is not None, remaining[task], size_order
+        # Prefer the smallest task that reaches the goal alone, and otherwise the largest.
+        size_order = size if remaining_lack[task] == 0 else -size
+        return dependent_of(task) is not None, remaining_lack[task], size_order
 
-    return sorted((task for task in remaining if remaining[task] < lack), key=order)
+    return sorted((task for task in remaining_lack if remaining_lack[task] < lack), key=order)
 
 
 def estimate_moves(goal: Goal, tasks: Iterable[Task]) -> int | None:
@@ -150,18 +151,20 @@ class Search:
             if estimate_moves(goal, tasks) is None:
                 return
             candidates.append(tasks)
+        # Each iterator yields positions, which are (index of a goal, index of its next candidate task).
         stack = [iter([(0, 0)])]
         while stack:
             position = next(stack[-1], None)
             if position is None:
                 stack.pop()
                 continue
-            number, first = position
-            while number < len(goals) and not goals[number].lack():
-                number += 1
-                first = 0
-            if number < len(goals):
-                stack.append(self._move_next(goals[number], candidates[number], (number, first), closed, detours))
+            goal_index, task_index = position
+            while goal_index < len(goals) and not goals[goal_index].lack():
+                goal_index += 1
+                task_index = 0
+            if goal_index < len(goals):
+                position = goal_index, task_index
+                stack.append(self._move_next(goals[goal_index], candidates[goal_index], position, closed, detours))
             elif not any(goal.lack() for goal in goals):
                 yield
 
@@ -169,7 +172,7 @@ class Search:
         self, goal: Goal, tasks: list[Task], position: tuple[int, int], closed: frozenset[Host], detours: int
     ) -> Iterator[tuple[int, int]]:
         """Move one of a goal's remaining tasks, and yield the goal's number and the index of its next task."""
-        number, first = position
+        goal_index, first = position
         for index in range(first, len(tasks)):
             task = tasks[index]
             if self.is_exhausted():
@@ -180,7 +183,7 @@ class Search:
             if index > first and estimate_moves(goal, remaining) is None:
                 return
             for _ in self._relocate(task, self._targets(task, closed), closed, detours):
-                yield number, index + 1
+                yield goal_index, index + 1
 
     def is_exhausted(self) -> bool:
         return self._dead_ends_left <= 0 or len(self._layout.steps) >= self._steps_max
@@ -201,13 +204,14 @@ class Search:
         for host in sorted(accepting, key=rank):
             yield from self._try_move(task, host)
         if detours and not self.is_exhausted():
-            full = [host for host in targets if host not in accepting]
+            full_hosts = [host for host in targets if host not in accepting]
         else:
-            full = []
-        for host in sorted(full, key=lambda host: (_lack_for(task, host), rank(host))):
+            full_hosts = []
+        for host in sorted(full_hosts, key=lambda host: (_lack_for(task, host), rank(host))):
             if self.is_exhausted():
                 break
-            for _ in self._clear([Goal(host, partial(_lack_for, task, host))], closed | {host}, detours - 1):
+            detour_goal = Goal(host, lack=partial(_lack_for, task, host))
+            for _ in self._clear([detour_goal], closed | {host}, detours - 1):
                 if task.host is source and layout.accepts(task, host):
                     yield from self._try_move(task, host)
             self._dead_ends_left -= 1

@@ -29,11 +29,13 @@ def rewind(schedule: Schedule, unix_s: float) -> Schedule | None:
     """
     if not is_ahead(schedule.done, unix_s):
         return None
-    early = [run.unix_s for run in schedule.runs if run.unix_s > unix_s]
-    if len(early) >= RUN_HISTORY_MAX - 2 and schedule.done < unix_s + CLOCK_ERROR_S:  # Two entries can be older runs.
+    early_times = [run.unix_s for run in schedule.runs if run.unix_s > unix_s]
+    may_be_incomplete = len(early_times) >= RUN_HISTORY_MAX - 2  # Two entries can be older runs.
+    if may_be_incomplete and schedule.done < unix_s + CLOCK_ERROR_S:
         return None
     if schedule.done >= unix_s + CLOCK_ERROR_S:
-        early = []
-    if schedule.early[1] > unix_s:
-        early += schedule.early
-    return replace(schedule, done=int(unix_s), early=(min(early, default=0), max(early, default=0)))
+        early_times = []
+    _, last_early_unix_s = schedule.early
+    if last_early_unix_s > unix_s:
+        early_times += schedule.early
+    return replace(schedule, done=int(unix_s), early=(min(early_times, default=0), max(early_times, default=0)))

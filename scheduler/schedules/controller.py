@@ -132,7 +132,10 @@ class ScheduleController(Component):
     def on_job(self, job_id: int) -> None:
         """Track a changed local job if it is a run of a schedule. If it has finished, mark the schedule for a check."""
         job = self._jobs.get(job_id)
-        if job is not None and (key := self._track_run(job)) and job.finished:
+        if job is None:
+            return
+        key = self._track_run(job)
+        if key and job.finished:
             self._dirty[key] = None
 
     def on_membership(self, fx: Effects, node: str) -> None:
@@ -177,9 +180,9 @@ class ScheduleController(Component):
         The ledger was restored from an older copy, so this node may have approved such a run before and lost the
         record.
         """
-        now = Vote(ceil(self._wall.unix_s(fx.now)))
+        closing_vote = Vote(ceil(self._wall.unix_s(fx.now)))
         for key in tuple(self._votes):
-            self._vote(fx, key, now)
+            self._vote(fx, key, closing_vote)
 
     def on_voted(self, node: str, vote: VoteResponse) -> None:
         """Record whether another node voted to let this node start a schedule's due run."""
@@ -238,8 +241,8 @@ class ScheduleController(Component):
         spec = schedule.spec
         running = list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
-            known = [job for job in map(self._jobs.get, running) if job is not None]
-            pending_job = next((job.id for job in known if job.waiting), 0)
+            local_jobs = [job for job in map(self._jobs.get, running) if job is not None]
+            pending_job = next((job.id for job in local_jobs if job.waiting), 0)
             if pending_job:
                 return Run(unix_s, why=f"job {pending_job} is still pending")
             if schedule.overlap is Overlap.SKIP:
@@ -278,12 +281,12 @@ class ScheduleController(Component):
 
     def _active_runs(self, key: str) -> tuple[int, ...]:
         """Return the unfinished runs whose home is this node, and those that run here for unreachable home nodes."""
-        held = (occupant.allocation for occupant in self._executor.occupants())
+        allocations = (occupant.allocation for occupant in self._executor.occupants())
         schedule = self.definitions.get(key)
         name = (schedule.owner, schedule.spec.name) if schedule is not None else ()
         orphans = (
             allocation.id.job
-            for allocation in held
+            for allocation in allocations
             if (allocation.owner, allocation.spec.name) == name and not self._view.alive(allocation.home)
         )
         return tuple(dict.fromkeys((*self._runs.get(key, ()), *orphans, *self._unreachable_run(key))))[:BATCH_MAX]
@@ -298,7 +301,8 @@ class ScheduleController(Component):
         lost = (task for task in job.tasks.values() if task.state is State.LOST)
         nodes = (task.node for task in lost if task.result is None or task.result.estimated)
         is_unreachable = any(view.get(node) and not view.has_host(node) and node not in view.removed for node in nodes)
-        is_latest = not any(run.job and run.unix_s > parse_run_key(job.record.key)[1] for run in schedule.runs)
+        _, scheduled_time = parse_run_key(job.record.key)
+        is_latest = not any(run.job and run.unix_s > scheduled_time for run in schedule.runs)
         run_s_max = (job.spec.time_limit_s or inf) + job.spec.stop_grace_s
         stopped_s = lost_s + min(run_s_max, self._settings.policy.schedule_lost_grace_s)
         if is_unreachable and is_latest and self._wall.now < stopped_s:
@@ -325,8 +329,12 @@ class ScheduleController(Component):
         if old and schedule and is_ahead(old.unix_s, unix_s) and not is_ahead(schedule.done, unix_s):
             # The vote was cast while the clock was ahead. The schedule itself records the times that ran early.
             old = Vote(max(schedule.done, int(unix_s - LATE_S)))
-        if old is not None and old != vote and (old.unix_s, bool(vote.node)) >= (vote.unix_s, True):
-            return False
+        if old is not None and old != vote:
+            if old.unix_s > vote.unix_s:
+                return False
+            # A vote without a node may replace a vote on the same time, because it only closes that time.
+            if old.unix_s == vote.unix_s and vote.node:
+                return False
         if old != vote:
             self._votes[key] = vote
             fx.put(META, VOTE + key, msgspec.msgpack.encode(vote))
@@ -388,6 +396,7 @@ class ScheduleController(Component):
             self.definitions.write(fx, key, rewound, status_only=True)
             return
         scheduled_time = times.last(unix_s, schedule.done)
+        first_early_unix_s, last_early_unix_s = schedule.early
         if scheduled_time and fx.now < self._settled_s:
             self._timers.set(("schedule", key), self._settled_s)
         elif not scheduled_time:
@@ -395,7 +404,7 @@ class ScheduleController(Component):
             if following := times.next(unix_s):
                 at_s = self._wall.to_monotonic(following) + 0.001
                 self._timers.set(("schedule", key), min(at_s, fx.now + RECHECK_S))
-        elif schedule.early[0] <= scheduled_time <= schedule.early[1]:
+        elif first_early_unix_s <= scheduled_time <= last_early_unix_s:
             self._record_outcome(
                 fx, schedule, Run(scheduled_time, why="it was due earlier, when the clocks were ahead")
             )
@@ -414,7 +423,7 @@ class ScheduleController(Component):
         me = self._me
         ballot = self._ballots.get(key)
         if ballot is None or ballot.unix_s != scheduled_time:
-            ballot = self._ballots[key] = Ballot(scheduled_time, fx.now, fx.now)
+            ballot = self._ballots[key] = Ballot(scheduled_time, started_s=fx.now, next_request_s=fx.now)
         ballot.votes[me] = self._vote(fx, key, Vote(scheduled_time, me))
         silent = [peer for peer in self.definitions.peers() if peer not in ballot.votes]
         if fx.now >= ballot.next_request_s:
@@ -448,13 +457,15 @@ class ScheduleController(Component):
             return False
         if ballot.is_claimed:
             return True
-        return True if sum(votes) >= needed and not self._claims_runs else None
+        if votes.count(True) >= needed and not self._claims_runs:
+            return True
+        return None
 
     def _start_approved(self, fx: Effects, schedule: Schedule, ballot: Ballot) -> None:
         """Start a run that a majority has approved, unless an earlier run may be active on a node that did not vote."""
-        heard = ballot.votes.keys() | (self._view.removed - self._view.handing_over)
-        unheard = (node for node in self._view.nodes() if node.name not in heard)
-        silent = {node.name: node.number for node in unheard if not self._is_given_up(fx.now, node.name)}
+        accounted_for = ballot.votes.keys() | (self._view.removed - self._view.handing_over)
+        non_voters = (node for node in self._view.nodes() if node.name not in accounted_for)
+        silent = {node.name: node.number for node in non_voters if not self._is_given_up(fx.now, node.name)}
         unconfirmed = dict.fromkeys((*schedule.unconfirmed, ballot.unrecorded_by))
         schedule = replace(schedule, unconfirmed=tuple(node for node in unconfirmed if node in silent))
         running = dict.fromkeys((*ballot.jobs, *self._active_runs(schedule.key)))
@@ -465,8 +476,9 @@ class ScheduleController(Component):
             if home in silent and (job not in running or schedule.overlap is Overlap.REPLACE):
                 reasons.append(f"job {job} may still be running, and its home node {home} is unreachable")
         lost = (*self._unreachable_run(schedule.key), *(run.job for run in schedule.runs if run.state == State.LOST))
-        for job in (job_id for job_id in lost if job_id in running):
-            reasons.append(f"job {job} was lost on an unreachable host, and may still be running there")
+        for job in lost:
+            if job in running:
+                reasons.append(f"job {job} was lost on an unreachable host, and may still be running there")
         if reasons:
             run = Run(ballot.unix_s, why=reasons[-1])
         else:

@@ -56,7 +56,7 @@ class ScheduleRequests(Component):
         require(
             len(requested.every) <= TEXT_MAX, "every", requested.every[:TEXT_MAX], f"Use at most {TEXT_MAX} characters."
         )
-        meaning = canonical(requested.every)
+        normal_form = canonical(requested.every)
         if old is not None and old.paused_by_operator:
             requested = replace(requested, paused=True, paused_by_operator=True)
         if old is not None and event.new:
@@ -64,10 +64,10 @@ class ScheduleRequests(Component):
                 f"Schedule {requested.name} already exists. Pass its name explicitly to update it, or choose another "
                 "name."
             )
-        same = old is not None and is_same_time(old.every, meaning) and old.timezone == requested.timezone
+        has_same_times = old is not None and is_same_time(old.every, normal_form) and old.timezone == requested.timezone
         new = replace(
             requested,
-            born=old.born if old is not None and same else unix_s,
+            born=old.born if old is not None and has_same_times else unix_s,
             keeper=old.keeper if old is not None else self._me,
             done=max(unix_s, old.done if old is not None else 0),
             runs=old.runs if old is not None else (),
@@ -109,7 +109,8 @@ class ScheduleRequests(Component):
                 return self._definitions.propose(fx, event.key, None, lambda _: view)
             case _:
                 paused = event.step is ScheduleStep.PAUSE
-                locked = paused and (schedule.paused_by_operator or (event.operator and event.by != schedule.owner))
+                is_by_operator = event.operator and event.by != schedule.owner
+                locked = paused and (schedule.paused_by_operator or is_by_operator)
                 done = max(schedule.done, int(event.unix_s))
                 new = replace(schedule, paused=paused, paused_by_operator=locked, done=done)
                 text = "paused" if paused else "resumed"
@@ -122,10 +123,10 @@ class ScheduleRequests(Component):
 
     def _view_of(self, schedule: Schedule, unix_s: float) -> ScheduleView:
         if schedule.owner in self._job_policy.suspended:
-            return ScheduleView(replace(schedule, paused=True), 0, OWNER_SUSPENDED)
+            return ScheduleView(replace(schedule, paused=True), next_unix_s=0, doing=OWNER_SUSPENDED)
         if schedule.paused:
             activity = "only an operator can resume it" if schedule.paused_by_operator else ""
-            return ScheduleView(schedule, 0, activity)
+            return ScheduleView(schedule, next_unix_s=0, doing=activity)
         times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         if is_ahead(schedule.done, unix_s):
             activity = (

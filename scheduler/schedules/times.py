@@ -17,7 +17,9 @@ EXPECTED = (
     "Use a cron expression such as '0 3 * * *', an interval such as 5m, or a phrase such as day@03:00 or mon-fri@18:30."
 )
 _PERIOD = re.compile(r"(?:(\d{1,4})d)?(?:(\d{1,5})h)?(?:(\d{1,6})m)?(?:(\d{1,7})s)?")
-_WORDS = re.compile(r"([a-z,-]+)(?:@(\d{1,2}):(\d\d))?")
+"""Matches an interval such as `1d12h` or `90s`."""
+_WORDS = re.compile(r"(?P<days>[a-z,-]+)(?:@(?P<hour>\d{1,2}):(?P<minute>\d\d))?")
+"""Matches a phrase such as `daily` or `mon-fri@18:30`."""
 _DAYS = {
     "hour": "{minute} * * * *", "day": "{time} * * *", "week": "{time} * * 0", "month": "{time} 1 * *",
     "year": "{time} 1 1 *", "weekday": "{time} * * 1-5", "weekend": "{time} * * 0,6",
@@ -53,7 +55,8 @@ class ScheduleTimes:
             raise InvalidSpec("timezone", timezone, "Use a time zone name such as America/Sao_Paulo or UTC.") from None
         self._created = created
         self._period_s = 0
-        if text and (period := _PERIOD.fullmatch(text)):
+        period = _PERIOD.fullmatch(text)
+        if text and period:
             days, hours, minutes, seconds = (int(group or 0) for group in period.groups())
             self._period_s = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
             require(self._period_s >= PERIOD_S_MIN, "every", every, f"The interval must be at least {PERIOD_S_MIN}s.")
@@ -72,7 +75,8 @@ class ScheduleTimes:
     def next(self, unix_s: float) -> int:
         """Return the first run time after `unix_s`, or 0 if there is none."""
         if self._period_s:
-            return self._created + max(1, int(unix_s - self._created) // self._period_s + 1) * self._period_s
+            elapsed_periods = int(unix_s - self._created) // self._period_s
+            return self._created + max(1, elapsed_periods + 1) * self._period_s
         run_times = self._cron_iterator(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
         timestamps = (int(run_time.timestamp()) for run_time in run_times)
         return next((timestamp for timestamp in timestamps if timestamp > unix_s), 0)
@@ -101,18 +105,20 @@ def canonical(every: str) -> str:
     text = " ".join(every.lower().split())
     fields = text.split()
     if len(fields) == 5:
-        days = _split_wrapping_ranges(fields[4])
-        return every if days == fields[4] else " ".join((*fields[:4], days))
+        *time_fields, weekdays = fields
+        days = _split_wrapping_ranges(weekdays)
+        return every if days == weekdays else " ".join((*time_fields, days))
     words = _WORDS.fullmatch(text)
     if words is None:
         return every
-    days = _ADVERBS.get(words[1], words[1])
+    days = _ADVERBS.get(words["days"], words["days"])
     if days == "hour":
-        require(not int(words[2] or 0), "every", every, "To run every hour, use hour@0:MINUTE, such as hour@0:15.")
+        hour = int(words["hour"] or 0)
+        require(hour == 0, "every", every, "To run every hour, use hour@0:MINUTE, such as hour@0:15.")
     elif days not in _DAYS:
         require(all(_weekday(word) is not None for word in re.split("[,-]", days)), "every", every, EXPECTED)
         days = _split_wrapping_ranges(days)
-    return every if days == words[1] else days + text[words.end(1) :]
+    return every if days == words["days"] else days + text[words.end("days") :]
 
 
 def is_same_time(stored: str, normal_form: str) -> bool:
@@ -125,17 +131,24 @@ def is_same_time(stored: str, normal_form: str) -> bool:
 
 def _weekday(word: str) -> int | None:
     """Return the number of a weekday (Sunday is 0) from its name or an abbreviation, or None for other words."""
-    names = (number for number, name in enumerate(_WEEKDAYS) if len(word) >= 3 and name.startswith(word))
-    return next(names, 3 if word == "weds" else None)
+    if word == "weds":
+        return _WEEKDAYS.index("wednesdays")
+    for number, name in enumerate(_WEEKDAYS):
+        if len(word) >= 3 and name.startswith(word):
+            return number
+    return None
 
 
 def _split_wrapping_ranges(days: str) -> str:
     """Replace each range of weekday names that passes the end of cron's week, such as `fri-mon`, with a list."""
     parts = []
     for part in days.split(","):
-        first, last = map(_weekday, part.partition("-")[::2])
+        first_name, _, last_name = part.partition("-")
+        first = _weekday(first_name)
+        last = _weekday(last_name)
         if first is not None and last is not None and first > last:
-            parts += [_WEEKDAYS[day % 7][:3] for day in range(first, last + 8)]
+            names = _WEEKDAYS[first:] + _WEEKDAYS[: last + 1]
+            parts += [name[:3] for name in names]
         else:
             parts.append(part)
     return ",".join(parts)
@@ -146,9 +159,9 @@ def _cron(text: str) -> str:
     words = _WORDS.fullmatch(text)
     if words is None:
         return text
-    days = _ADVERBS.get(words[1], words[1])
-    hour = int(words[2] or 0)
-    minute = int(words[3] or 0)
+    days = _ADVERBS.get(words["days"], words["days"])
+    hour = int(words["hour"] or 0)
+    minute = int(words["minute"] or 0)
     # Earlier releases stored any word that begins like a weekday, and these schedules must still run.
     weekdays = re.sub(r"([a-z]{3})[a-z]*", r"\1", days)
     return _DAYS.get(days, f"{{time}} * * {weekdays}").format(time=f"{minute} {hour}", minute=minute)

@@ -264,9 +264,9 @@ class ServiceController(Component):
             self.table.changed.clear()
             for key, has_changed in keys.items():
                 progress = self.progress(key)
-                before = progress.activity
+                old_activity = progress.activity
                 self._reconcile(fx, key)
-                if has_changed or progress.activity != before:
+                if has_changed or progress.activity != old_activity:
                     progress.revision += 1
                     fx.act(ServiceChanged(key))
                 if self.definitions.get(key) is None and not progress.jobs:
@@ -309,8 +309,8 @@ class ServiceController(Component):
 
         self._executor.stop_instances(fx, key, "its service was removed", is_gone)
         local = self.local_jobs(key)
-        gone = [job for job in local if job.spec.service and definitions.is_removed(key, job.spec.service.born)]
-        self._jobs.cancel_unfinished(fx, *(job.id for job in gone))
+        removed_jobs = [job for job in local if job.spec.service and definitions.is_removed(key, job.spec.service.born)]
+        self._jobs.cancel_unfinished(fx, *(job.id for job in removed_jobs))
         if service is None or service.keeper != self._me:
             self.moves.forget(key)
         if service is None:
@@ -378,17 +378,18 @@ class ServiceController(Component):
             if self._jobs.get(exit_.id.job) is None:
                 _record_exit(service, progress, exit_.id.job, exit_.version, exit_.failure)
         new_jobs = sorted(progress.finished.keys() - service.finished_jobs)
-        failure = next(filter(None, map(progress.finished.get, new_jobs)), "")
+        failures = [progress.finished[job_id] for job_id in new_jobs if progress.finished[job_id]]
+        failure = failures[0] if failures else ""
         progress.finished.clear()
         if not new_jobs:
             return False
-        fewer = replace(
+        scaled_down = replace(
             service,
             replicas=max(0, service.replicas - len(new_jobs)),
             final_failure=failure or service.final_failure,
             finished_jobs=(*service.finished_jobs, *new_jobs)[-REPLICAS_MAX:],
         )
-        self.definitions.write(fx, service.key, fewer, status_only=True)
+        self.definitions.write(fx, service.key, scaled_down, status_only=True)
         kind = NoticeKind.SERVICE_FAILED if failure else NoticeKind.SERVICE_STEP
         emit_service_event(fx, service, kind, failure or "an instance completed successfully and will not be restarted")
         return True
@@ -446,8 +447,8 @@ class ServiceController(Component):
                 fx, key, replace(rolled_back(service), failed=service.version, why=reason), status_only=True
             )
             rollback = f"; rolling back to version {service.proven}" if service.proven else ""
-            failed = f"deployment of version {service.version} failed: {reason}{rollback}"
-            emit_service_event(fx, service, NoticeKind.SERVICE_FAILED, failed)
+            failure_text = f"deployment of version {service.version} failed: {reason}{rollback}"
+            emit_service_event(fx, service, NoticeKind.SERVICE_FAILED, failure_text)
             return
         if (step.start or step.stop) and step.activity != progress.reported_activity:
             progress.reported_activity = step.activity
@@ -473,16 +474,16 @@ class ServiceController(Component):
         spec = service.spec_of(service.version)
         if not step.stop or spec is None or waited_s >= PREFETCH_S_MAX:
             return step
-        wanted = image_prefixes(spec.image_digest)
-        outdated = set()
+        new_images = image_prefixes(spec.image_digest)
+        outdated_versions = set()
         for instance in instances:
             old_spec = service.spec_of(instance.version)
             if old_spec and old_spec.image_digest != spec.image_digest:
-                outdated.add(instance.version)
+                outdated_versions.add(instance.version)
         fetching = {
             instance.job: instance.node
             for instance in instances
-            if instance.version in outdated and self._is_fetching(instance.node, wanted)
+            if instance.version in outdated_versions and self._is_fetching(instance.node, new_images)
         }
         if not fetching:
             return step
@@ -535,15 +536,17 @@ class ServiceController(Component):
     ) -> None:
         spec = service.spec_of(service.version)
         assert spec is not None
-        same = [instance for instance in existing if instance.version == service.version and not instance.leaving]
-        nodes = [instance.node for instance in same if instance.node]
+        current_instances = [
+            instance for instance in existing if instance.version == service.version and not instance.leaving
+        ]
+        nodes = [instance.node for instance in current_instances if instance.node]
         earlier_versions = {service.proven, *(instance.version for instance in existing)}
         fits_in_place = any(
             fits_in_place_of(spec, service.spec_of(earlier_version)) for earlier_version in earlier_versions
         )
-        jobs = (self._jobs.get(instance.job) for instance in same)
+        jobs = (self._jobs.get(instance.job) for instance in current_instances)
         unplaced = next((job for job in jobs if job is not None and is_unplaced(job)), None)
-        for number in range(len(same), len(same) + count):
+        for number in range(len(current_instances), len(current_instances) + count):
             is_replacement = number < progress.placed_peak
             if unplaced is not None and must_wait_for(
                 unplaced, spec, self._view, fx.now, is_replacement=is_replacement
@@ -584,7 +587,7 @@ class ServiceController(Component):
         if vacated_nodes:
             nodes = [vacated_nodes.pop(0)]
         else:
-            nodes = [*self._view.place(spec.request, required, 1, 0)]
+            nodes = [*self._view.place(spec.request, required, count=1, seed=0)]
         if not nodes:
             return []
         return [Constraint("node", Operator.IN, tuple(nodes), soft=True)]
@@ -665,8 +668,8 @@ def conflicting_versions(service: Service, instances: Sequence[RolloutInstance])
     # Instances that share a node already share their files. That no longer applies once only one instance is wanted.
     if spec is None or (service.replicas > 1 and not are_on_distinct_nodes(instances)):
         return set()
-    others = {instance.version for instance in instances if instance.version != service.version}
-    return {version for version in others if share_files(spec, service.spec_of(version))}
+    other_versions = {instance.version for instance in instances if instance.version != service.version}
+    return {version for version in other_versions if share_files(spec, service.spec_of(version))}
 
 
 def emit_service_event(fx: Effects, service: Service, kind: NoticeKind, text: str, by: str = "") -> None:

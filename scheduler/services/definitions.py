@@ -84,7 +84,9 @@ class Definitions(ObjectTable[Any], Generic[V]):
         nothing, because an instance can arrive before its definition.
         """
         entry = self.map.entry(key)
-        return entry is not None and entry.version >= created and (entry.value is None or entry.value.born != created)
+        if entry is None or entry.version < created:
+            return False
+        return entry.value is None or entry.value.born != created
 
     def creation_time(self, fx: Effects, key: str) -> int:
         """Return the time in milliseconds for a new service. It follows the last removal even if clocks differ."""
@@ -97,9 +99,9 @@ class Definitions(ObjectTable[Any], Generic[V]):
         value = self.get(key)
         if value is None:
             owner, _, name = key.rpartition("/")
-            others = (definition.key.rpartition("/")[2] for definition in self.all(owner))
+            owned_names = (definition.key.rpartition("/")[2] for definition in self.all(owner))
             raise self._kind.not_found_error(
-                f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not found.{did_you_mean(name, others)}"
+                f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not found.{did_you_mean(name, owned_names)}"
             )
         return value
 
@@ -157,16 +159,17 @@ class Definitions(ObjectTable[Any], Generic[V]):
         if value is not None and self.get(key) is None:
             self._check_quota(value.owner)
         unix_s = self._wall.unix_s(fx.now)
-        forget = unix_s + TOMBSTONE_TTL_S if value is None else 0.0
+        forget_unix_s = unix_s + TOMBSTONE_TTL_S if value is None else 0.0
         return Proposal(
-            self, self._kind.entry(key, self.map.version_for(key, unix_s), self._number, value, forget), answer
+            self, self._kind.entry(key, self.map.version_for(key, unix_s), self._number, value, forget_unix_s), answer
         )
 
     def write(self, fx: Effects, key: str, value: V, *, status_only: bool = False) -> None:
         """Amend an existing definition. A concurrent change by a user wins, and so does a takeover if `status_only`."""
         old = self.map.entry(key)
         assert old is not None
-        self.apply(fx, self._kind.entry(key, old.version + (1 if status_only else TAKEOVER_STEP), self._number, value))
+        version_step = 1 if status_only else TAKEOVER_STEP
+        self.apply(fx, self._kind.entry(key, old.version + version_step, self._number, value))
 
     def on_member(self, fx: Effects, node: str) -> None:
         """Start the failover timers of the definitions that a node controls, if it has become unavailable."""

@@ -32,7 +32,9 @@ def is_temporarily_unavailable(view: ClusterView, name: str) -> bool:
 
 def replicas_for_request(spec: JobSpec | None, requested: int, current: int) -> int:
     """Return the number of replicas to store for a request, which can only stop or start a global service."""
-    return (current or 1) if requested and is_global(spec) else requested
+    if requested and is_global(spec):
+        return current or 1
+    return requested
 
 
 def ignored_replicas(spec: JobSpec | None, requested: int | None) -> tuple[str, ...]:

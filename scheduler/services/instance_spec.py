@@ -80,7 +80,8 @@ def instance_spec(
     ports = [port.port for port in published if port.protocol is Protocol.TCP]
     if not spec.files.root_volume:  # A system container must run before its owner can install a server in it.
         ports += [rule.port for rule in spec.deploy.ingress_rules]
-    port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
+    are_checks_off = life.image_health is not None and life.image_health.off
+    port_check = life.health is None and bool(ports) and not are_checks_off
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))
     if spec.deploy.no_restart:
@@ -133,7 +134,7 @@ def share_files(first: JobSpec, second: JobSpec | None) -> bool:
 def overlap(first: str, second: str) -> bool:
     """Return whether one of two directories in a volume contains the other."""
     first_parts, second_parts = (path.split("/") if path else [] for path in (first, second))
-    return all(part == same for part, same in zip(first_parts, second_parts, strict=False))
+    return all(first_part == second_part for first_part, second_part in zip(first_parts, second_parts, strict=False))
 
 
 def is_unplaced(instance: Job) -> bool:
@@ -169,8 +170,8 @@ def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[
     """
     occupied = [node for node in map(view.get, nodes) if node is not None]
     label = spec.placement.spread or spec.placement.prefer_spread or RACK
-    evenly = _spread_evenly(spec, view, occupied, label, soft=not spec.placement.spread)
-    return evenly + _spread_evenly(spec, view, occupied, NODE, soft=True)
+    over_label = _spread_evenly(spec, view, occupied, label, soft=not spec.placement.spread)
+    return over_label + _spread_evenly(spec, view, occupied, NODE, soft=True)
 
 
 def _spread_evenly(

@@ -109,19 +109,23 @@ class InstanceTable(Component):
             self.changed[announcement.service] = None
             if old is not None:
                 self._record_exits(fx, old, announcement)
-                known = {instance.id for instance in old.instances if instance.state is InstanceState.READY}
+                ready_before = {instance.id for instance in old.instances if instance.state is InstanceState.READY}
             else:
-                known = set()
+                ready_before = set()
             if self.settled:
                 for instance in announcement.instances:
-                    if instance.state is InstanceState.READY and not instance.checked and instance.id not in known:
+                    if (
+                        instance.state is InstanceState.READY
+                        and not instance.checked
+                        and instance.id not in ready_before
+                    ):
                         self._warming_up[instance.id] = announcement.service
                         self._timers.set(("instance_steady", instance.id), fx.now + WARM_UP_S)
 
     def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
-        former = {instance.id for instance in old.instances}
+        old_ids = {instance.id for instance in old.instances}
         for exit_ in new.exits:
-            if exit_.id in former:
+            if exit_.id in old_ids:
                 self._exits.setdefault(new.service, {})[exit_.id.job] = exit_
                 expiry_s = fx.now + self._config.lost_grace_s + TAKEOVER_S
                 self._timers.set(("instance_exit", (new.service, exit_.id.job)), expiry_s)
@@ -195,9 +199,11 @@ class InstanceTable(Component):
             for node, instance in ready
             if self._view.membership(node) is not Membership.LEFT and not self.is_stranded(node, instance, version)
         ]
-        steady = [pair for pair in best if pair[1].is_healthy and pair[1].id not in self._warming_up]
-        leaving = [pair for pair in instances if pair[1].state is InstanceState.LEAVING]
-        reported = [pair for pair in instances if pair[1].reported]
+        steady = [
+            (node, instance) for node, instance in best if instance.is_healthy and instance.id not in self._warming_up
+        ]
+        leaving = [(node, instance) for node, instance in instances if instance.state is InstanceState.LEAVING]
+        reported = [(node, instance) for node, instance in instances if instance.reported]
         # On a busy node, the checks of working instances time out. An instance that is starting may not listen yet.
-        started = [pair for pair in reported if pair[1].reported is not HealthState.STARTING]
+        started = [(node, instance) for node, instance in reported if instance.reported is not HealthState.STARTING]
         return steady or best or ready or leaving or started or reported

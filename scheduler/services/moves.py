@@ -177,7 +177,8 @@ class InstanceMoves(Component):
         return replace(spec, constraints=(on_target, *spec.constraints), priority=PRIORITY_MAX)
 
     def _watch(self, fx: Effects, service: Service, move: _Move, new: RolloutInstance | None) -> None:
-        if reason := self._lasting_problem(service, move) or _replacement_problem(move, new, fx.now):
+        reason = self._lasting_problem(service, move) or _replacement_problem(move, new, fx.now)
+        if reason:
             self._fail(fx, move, reason)
         elif new is not None and new.ready:
             move.is_stopping = True

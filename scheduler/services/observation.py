@@ -59,7 +59,8 @@ class ServiceObserver(Component):
             for node, instance in self._remote_instances(announced, jobs, service)
         )
         # Without a rollback target, unhealthy instances continue, as in Docker.
-        if service.proven and (unhealthy_jobs := _unhealthy(announced)):
+        unhealthy_jobs = _unhealthy(announced) if service.proven else set()
+        if unhealthy_jobs:
             instances = [
                 replace(instance, failures=FAILURES_MAX) if instance.job in unhealthy_jobs else instance
                 for instance in instances
@@ -129,12 +130,12 @@ class ServiceObserver(Component):
         is_ready = job.id in ready
         waits_s = None
         unschedulable = False
-        behind = False
+        is_behind_others = False
         reason = ""
         if not is_ready and job.waiting and not task.tries:
             waits_s = now - job.since_s
             explained = self._jobs.explain(job.id)
-            behind = explained.position > 0 and not job.queue_status.is_uncontested
+            is_behind_others = explained.position > 0 and not job.queue_status.is_uncontested
             reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
         elif not is_ready:
@@ -154,7 +155,7 @@ class ServiceObserver(Component):
             unschedulable=unschedulable,
             failures=failures,
             why=reason,
-            behind_others=behind,
+            behind_others=is_behind_others,
         )
 
     def _no_capacity_s(self, job: Job, now: float) -> float | None:
@@ -179,16 +180,18 @@ class ServiceObserver(Component):
         seen = set(local)
         for node, instance in announced:
             has_job = instance.home == self._me and self._jobs.get(instance.id.job) is not None
-            counts = instance.state is not InstanceState.LEAVING and not has_job and instance.born == service.born
-            counts = counts and not self._table.is_stranded(node, instance, service.version)
-            if counts and instance.id.job not in seen:
+            if has_job or instance.state is InstanceState.LEAVING or instance.born != service.born:
+                continue
+            if self._table.is_stranded(node, instance, service.version):
+                continue
+            if instance.id.job not in seen:
                 seen.add(instance.id.job)
                 yield node, instance
 
     def _instance_view(self, job: Job, announced: Iterable[tuple[str, Instance]], now: float) -> InstanceView:
         assert job.spec.service is not None
         healthy_jobs = {instance.id.job for _, instance in announced if instance.is_healthy}
-        seen = self._rollout_instance(job, healthy_jobs, now)
+        rollout_instance = self._rollout_instance(job, healthy_jobs, now)
         task = job.task(0)
         endpoint = job.endpoints.get(0)
         addresses = endpoint.addresses if endpoint is not None else ()
@@ -197,7 +200,7 @@ class ServiceObserver(Component):
             restart_text = f"restarted {times}, most recently after: {self._describe_status(job)}"
         else:
             restart_text = ""
-        reason = self._describe_absence(job, now) or seen.why or restart_text
+        reason = self._describe_absence(job, now) or rollout_instance.why or restart_text
         if job.id in self._no_capacity_since_s:
             reason = f"{reason}; {self._describe_unplaced(job)} (run `fofoca job explain {job.id}`)"
         paused = job.conditions.get(0, NO_CONDITION).frozen
@@ -206,8 +209,8 @@ class ServiceObserver(Component):
             index=0,
             node=task.node,
             state=task.state,
-            version=seen.version,
-            ready=seen.ready,
+            version=rollout_instance.version,
+            ready=rollout_instance.ready,
             addresses=addresses,
             why=reason,
             paused=paused,

@@ -26,12 +26,14 @@ ServiceLookup = Callable[[str], Service | None]
 ServiceLister = Callable[[], Iterable[Service]]
 """Returns all services of one owner."""
 _VERSION = re.compile(r"(:[^:/]*)?(@[^/]*)?$")
+"""Matches the `:TAG` and `@DIGEST` at the end of an image name, but not a registry's port."""
 
 
 def qualified_name(project: str, name: str) -> str:
     """Return the cluster-wide name of a project's service. Every node computes the same name."""
     qualified = f"{project}-{name}".replace("_", "-")
     if not is_service_name(qualified[:NAME_LENGTH_MAX].rstrip("-")):
+        # A service name must start with a letter, and must not look like the name of a task.
         qualified = f"p{qualified}"
     return truncate_with_hash(qualified, NAME_LENGTH_MAX)
 
@@ -41,7 +43,8 @@ def truncate_with_hash(text: str, length_max: int) -> str:
     digest = blake2b(text.encode(), digest_size=3).hexdigest()
     if len(text) <= length_max:
         return text
-    return f"{text[: length_max - 7].rstrip('-')}-{digest}"
+    suffix = f"-{digest}"
+    return text[: length_max - len(suffix)].rstrip("-") + suffix
 
 
 def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
@@ -56,8 +59,8 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
     qualified = qualified_name(project, name)
     if get(qualified) is not None:
         return qualified
-    plain = get(name)
-    if plain is None or belongs_to_other_project(plain, spec):
+    unqualified_service = get(name)
+    if unqualified_service is None or belongs_to_other_project(unqualified_service, spec):
         return qualified
     return name
 
@@ -65,12 +68,11 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
     """Return whether deploying a project's `spec` would replace a service that is not part of that project."""
     service_project = project_of(service)
-    project = spec.project
-    return (
-        bool(project)
-        and service_project != project
-        and (bool(service_project) or not _is_similar(service.versions[-1].spec, spec))
-    )
+    if not spec.project or service_project == spec.project:
+        return False
+    if service_project:
+        return True
+    return not _is_similar(service.versions[-1].spec, spec)
 
 
 def adoption_risks(service: Service, spec: JobSpec) -> list[Risk]:
@@ -108,13 +110,16 @@ def _has_alias(service: Service, name: str, project: str) -> bool:
 def alias_conflicts(service: Service, others: Iterable[Service]) -> list[str]:
     """Return a warning for each alias that is also the name or an alias of another service in the project."""
     spec = service.spec_of(service.version) or service.versions[-1].spec
-    return [
-        f"the alias {alias} is also a name of {other.name}, and resolves to only one of the two services"
-        for other in others
-        for alias in spec.deploy.aliases
-        if other.key != service.key
-        and (other.name == qualified_name(spec.project, alias) or _has_alias(other, alias, spec.project))
-    ]
+    warnings = []
+    for peer in others:
+        for alias in spec.deploy.aliases:
+            if peer.key == service.key:
+                continue
+            if peer.name == qualified_name(spec.project, alias) or _has_alias(peer, alias, spec.project):
+                warnings.append(
+                    f"the alias {alias} is also a name of {peer.name}, and resolves to only one of the two services"
+                )
+    return warnings
 
 
 def matching_names(services: ServiceLister, name: str, image: str = "") -> list[str]:
@@ -122,12 +127,14 @@ def matching_names(services: ServiceLister, name: str, image: str = "") -> list[
 
     If `image` is given, only services that run that image, with any tag, are returned.
     """
-    named = {service.name: service.versions[-1].spec for service in services() if _is_short_for(name, service)}
-    named = named or {
+    specs_by_name = {service.name: service.versions[-1].spec for service in services() if _is_short_for(name, service)}
+    specs_by_name = specs_by_name or {
         service.name: service.versions[-1].spec for service in services() if _has_legacy_name(service, name)
     }
     return sorted(
-        service_name for service_name, spec in named.items() if not image or untagged(image) == untagged(spec.image)
+        service_name
+        for service_name, spec in specs_by_name.items()
+        if not image or untagged(image) == untagged(spec.image)
     )
 
 
@@ -147,22 +154,20 @@ def possible_names(service: Service, project: str) -> set[str]:
 
 
 def _is_short_for(name: str, service: Service) -> bool:
-    return (
-        service.name.endswith(name)
-        and (service_project := project_of(service)) != ""
-        and service.name == qualified_name(service_project, name)
-    )
+    if not service.name.endswith(name):
+        return False
+    project = project_of(service)
+    return project != "" and service.name == qualified_name(project, name)
 
 
 def _has_legacy_name(service: Service, name: str) -> bool:
     """Return whether `name` is the qualified name of a service that an earlier release deployed under its short
     name.
     """
-    return (
-        name.endswith(service.name)
-        and (service_project := project_of(service)) != ""
-        and name == qualified_name(service_project, service.name)
-    )
+    if not name.endswith(service.name):
+        return False
+    project = project_of(service)
+    return project != "" and name == qualified_name(project, service.name)
 
 
 def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
@@ -185,7 +190,10 @@ def _unmarked(spec: JobSpec) -> JobSpec:
 
 
 def project_of(service: Service) -> str:
-    return next((version.spec.project for version in reversed(service.versions) if version.spec.project), "")
+    for version in reversed(service.versions):
+        if version.spec.project:
+            return version.spec.project
+    return ""
 
 
 def untagged(image: str) -> str:

@@ -254,11 +254,11 @@ class ServiceRequests(Component):
     ) -> Proposal:
         def answer(now: float) -> ServiceView:
             exists = self._definitions.get(new.key) is not None  # A later request may have removed it already.
-            view = self.view(new.key, now) if exists else ServiceView(new, ServiceState.UPDATING, ())
+            view = self.view(new.key, now) if exists else ServiceView(new, ServiceState.UPDATING, instances=())
             return replace(view, warnings=warnings)
 
         if new == old:
-            return Proposal(self._definitions, None, answer)
+            return Proposal(self._definitions, entry=None, answer=answer)
         if old is not None:
             stopped_replicas = 0 if new.replicas else old.replicas or old.stopped_replicas
             new = replace(new, fallback_replicas=self._fallback_replicas(old, new), stopped_replicas=stopped_replicas)
@@ -302,38 +302,38 @@ class ServiceRequests(Component):
                 replicas=replicas,
                 at_once=at_once,
             )
-        present = old.spec_of(old.version)
-        if differs_only_in_marks(present, event.spec):
+        current_spec = old.spec_of(old.version)
+        if differs_only_in_marks(current_spec, event.spec):
             marked = (
                 replace(version, spec=event.spec) if version.number == old.version else version
                 for version in old.versions
             )
             return replace(old, versions=tuple(marked), replicas=replicas, at_once=at_once)
-        if present == event.spec and not event.force_restart:
+        if current_spec == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
         number = max(old.version, old.failed, *(version.number for version in old.versions)) + 1
         needed = [version for version in old.versions if version.number in (old.version, old.proven, event.retained)]
-        others = [version for version in old.versions if version not in needed and version.spec != event.spec]
+        optional = [version for version in old.versions if version not in needed and version.spec != event.spec]
         free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
-        stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda version: version.number)
+        stored = sorted([*needed, *optional[len(optional) - free_slots :]], key=lambda version: version.number)
         versions = (*stored, ServiceVersion(number, event.spec))
         stored_bytes = sum(len(msgspec.msgpack.encode(version.spec)) for version in stored)
         check_total_size(event.spec, OBJECT_BYTES_MAX, "The stored versions of a service", stored_bytes)
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
     def _check_ports(self, key: str, event: DeployService) -> None:
-        wanted = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
-        for other in self._definitions.all():
-            if other.key == key:
+        requested_ports = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
+        for service in self._definitions.all():
+            if service.key == key:
                 continue
-            for version in other.versions:
-                if version.number != other.version:
+            for version in service.versions:
+                if version.number != service.version:
                     continue
                 for port in version.spec.networking.publish:
-                    if (port.protocol, port.host_port) in wanted:
+                    if (port.protocol, port.host_port) in requested_ports:
                         raise OperationNotAllowed(
                             f"Port {port.host_port}/{port.protocol.value} is already published by "
-                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
+                            f"{_as_visible_to(event, service)}. Choose another with --publish PORT:CONTAINER_PORT, "
                             "or under `ports` in a Compose file."
                         )
 
@@ -342,16 +342,16 @@ class ServiceRequests(Component):
 
         Docker Compose gives each project its own volumes, so users do not expect shared files.
         """
-        before = old.spec_of(old.version) if old is not None else None
-        after = service.spec_of(service.version)
+        old_spec = old.spec_of(old.version) if old is not None else None
+        new_spec = service.spec_of(service.version)
         warnings = self._shared_file_warnings(service)
-        if after is not None and after.deploy.aliases and not after.project:
+        if new_spec is not None and new_spec.deploy.aliases and not new_spec.project:
             warnings = ("aliases have no effect outside a project; add --project", *warnings)
-        elif after is not None:
+        elif new_spec is not None:
             warnings = (*alias_conflicts(service, self._definitions.all(service.owner))[:WARNINGS_MAX], *warnings)
-        if before is not None and after is not None and untagged(before.image) != untagged(after.image):
+        if old_spec is not None and new_spec is not None and untagged(old_spec.image) != untagged(new_spec.image):
             rollback_hint = f"run `fofoca service rollback {service.name}` to restore it"
-            warnings = (f"{service.name} previously ran {before.image or 'no image'}; {rollback_hint}", *warnings)
+            warnings = (f"{service.name} previously ran {old_spec.image or 'no image'}; {rollback_hint}", *warnings)
         return warnings
 
     def _shared_file_warnings(self, service: Service) -> tuple[str, ...]:
@@ -373,26 +373,30 @@ class ServiceRequests(Component):
         if old is None:
             return ServiceView(new, ServiceState.UPDATING, (), starts=new.replicas)
         controller = self._controller
-        seen = controller.observer.instances(old, controller.local_jobs(old.key), now)
-        unchanged = [instance for instance in seen if instance.version == new.version and not instance.leaving]
+        instances = controller.observer.instances(old, controller.local_jobs(old.key), now)
+        unchanged = [instance for instance in instances if instance.version == new.version and not instance.leaving]
         surplus = {instance.job for instance in pick_surplus(unchanged, len(unchanged) - new.replicas)}
-        others = [instance.job for instance in seen if instance.version != new.version and not instance.leaving]
-        replaced = max(0, new.replicas - len(unchanged))
+        outdated_jobs = [
+            instance.job for instance in instances if instance.version != new.version and not instance.leaving
+        ]
+        missing_count = max(0, new.replicas - len(unchanged))
         actions = {}
         for instance in unchanged:
             actions[instance.job] = "stop" if instance.job in surplus else "keep"
-        for position, job_id in enumerate(others):
-            actions[job_id] = "replace" if position < replaced else "stop"
+        for position, job_id in enumerate(outdated_jobs):
+            actions[job_id] = "replace" if position < missing_count else "stop"
         existing = self.view(old.key, now).instances
         planned = tuple(replace(instance, action=actions.get(instance.job, "stop")) for instance in existing)
-        starts = max(0, replaced - len(others))
-        before = old.spec_of(old.version)
-        after = new.spec_of(new.version)
+        starts = max(0, missing_count - len(outdated_jobs))
+        old_spec = old.spec_of(old.version)
+        new_spec = new.spec_of(new.version)
         changes = tuple(
-            name for name in JobSpec.__struct_fields__ if getattr(before, name, None) != getattr(after, name, None)
+            name for name in JobSpec.__struct_fields__ if getattr(old_spec, name, None) != getattr(new_spec, name, None)
         )
-        first = "each old instance stops before its replacement starts, because both would write to the same volumes"
-        activity = first if replaced and others and conflicting_versions(new, seen) else ""
+        order_note = (
+            "each old instance stops before its replacement starts, because both would write to the same volumes"
+        )
+        activity = order_note if missing_count and outdated_jobs and conflicting_versions(new, instances) else ""
         return ServiceView(new, ServiceState.UPDATING, planned, doing=activity, starts=starts, changes=changes)
 
 
@@ -400,7 +404,8 @@ def replicas_after_deployment(old: Service | None, spec: JobSpec, requested: int
     """Return the number of replicas after a deployment."""
     if requested is None:
         # A deployment runs completed instances again.
-        requested = max(old.replicas, int(spec.deploy.can_finish)) if old else 1
+        replicas_min = 1 if spec.deploy.can_finish else 0
+        requested = max(old.replicas, replicas_min) if old else 1
     return replicas_for_request(spec, requested, old.replicas if old else 0)
 
 
@@ -426,9 +431,9 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 
 def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Emit an event for a change of the desired version or number of instances."""
-    wanted = f"set to version {new.version} with {new.replicas} {pluralize('instance', new.replicas)}"
+    new_text = f"set to version {new.version} with {new.replicas} {pluralize('instance', new.replicas)}"
     if old is not None:
-        before = f" (previously version {old.version} with {old.replicas})"
+        old_text = f" (previously version {old.version} with {old.replicas})"
     else:
-        before = ""
-    emit_service_event(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)
+        old_text = ""
+    emit_service_event(fx, new, NoticeKind.SERVICE_CHANGED, new_text + old_text, by)

@@ -66,13 +66,13 @@ def noting_replicas(old: Service | None, new: Service) -> Service:
 
 def rolled_back(service: Service) -> Service:
     """Return a service at its proven version. No user is present to accept a second writer, so it gets none."""
-    back = replace(service, version=service.proven, fallback_replicas=None)
+    reverted = replace(service, version=service.proven, fallback_replicas=None)
     if service.fallback_replicas is not None:
-        back = replace(back, replicas=min(service.replicas, service.fallback_replicas))
+        reverted = replace(reverted, replicas=min(service.replicas, service.fallback_replicas))
     ran_alone = any(version.ran_alone for version in service.versions if version.number == service.proven)
-    if ran_alone and _shared(back) - _shared(service):
-        return replace(back, replicas=1)
-    return back
+    if ran_alone and _shared(reverted) - _shared(service):
+        return replace(reverted, replicas=1)
+    return reverted
 
 
 def _own_writers(old: Service | None, new: Service) -> Iterator[Risk]:
@@ -85,13 +85,13 @@ def _own_writers(old: Service | None, new: Service) -> Iterator[Risk]:
 
 
 def _other_writers(old: Service | None, new: Service, services: Iterable[Service]) -> Iterator[Risk]:
-    added = _written(new) - _written(old)
+    added_paths = _written(new) - _written(old)
     project = _project(new)
-    if added:
+    if added_paths:
         for other in services:
             if other.name == new.name or (project and project == _project(other)):
                 continue
-            for path in sorted(added):
+            for path in sorted(added_paths):
                 if any(overlap(path, other_path) for other_path in _written(other)):
                     danger = (
                         f"The services {new.name} and {other.name} both write to the volume {path.partition('/')[0]}, "

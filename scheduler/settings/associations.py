@@ -56,7 +56,10 @@ def account_path(settings: ClusterSettings, name: str) -> dict[str, Account]:
     Concurrent changes on different nodes can create a cycle or remove a parent. The path stops at that point.
     """
     path: dict[str, Account] = {}
-    while name not in path and len(path) < ACCOUNT_DEPTH_MAX and (account := settings.get(Account, name)) is not None:
+    while name not in path and len(path) < ACCOUNT_DEPTH_MAX:
+        account = settings.get(Account, name)
+        if account is None:
+            break
         path[name] = account
         name = account.parent
     return path
@@ -65,9 +68,13 @@ def account_path(settings: ClusterSettings, name: str) -> dict[str, Account]:
 @derived
 def association_path(settings: ClusterSettings, owner: str, account: str) -> dict[str, Association | Account]:
     """Return the settings that an association inherits from, by KIND/NAME, starting with its own."""
-    own = settings.get(Association, f"{account}:{owner}")
-    above = {f"account/{name}": setting for name, setting in account_path(settings, account).items()}
-    return {**({f"association/{account}:{owner}": own} if own is not None else {}), **above}
+    path: dict[str, Association | Account] = {}
+    association = settings.get(Association, f"{account}:{owner}")
+    if association is not None:
+        path[f"association/{account}:{owner}"] = association
+    for name, setting in account_path(settings, account).items():
+        path[f"account/{name}"] = setting
+    return path
 
 
 @derived
@@ -117,13 +124,13 @@ def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: 
         return ""
     path = association_path(settings, owner, account).values()
     defined = {DEFAULT_QOS, *(name for name, _ in settings.of_kind(Qos))}
-    listed = next((association.qos for association in path if association.qos), (DEFAULT_QOS,))
-    allowed = sorted(defined.intersection(listed)) or [DEFAULT_QOS]
-    inherited = next((association.default_qos for association in path if association.default_qos in allowed), "")
+    nearest_qos_list = next((association.qos for association in path if association.qos), (DEFAULT_QOS,))
+    allowed = sorted(defined.intersection(nearest_qos_list)) or [DEFAULT_QOS]
+    nearest_default = next((association.default_qos for association in path if association.default_qos in allowed), "")
     if requested:
         name = requested if requested in defined else requested.lower()
-    elif inherited:
-        name = inherited
+    elif nearest_default:
+        name = nearest_default
     elif len(allowed) == 1:
         name = allowed[0]
     else:
@@ -196,13 +203,13 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
         require(path, "parent", value.parent, "There is no such account.")
         require(short_name not in path, "parent", value.parent, "An account cannot be its own ancestor.")
         paths = ([*account_path(settings, account_name)] for account_name, _ in settings.of_kind(Account))
-        below = max((ancestry.index(short_name) for ancestry in paths if short_name in ancestry), default=0)
+        subtree_depth = max((ancestry.index(short_name) for ancestry in paths if short_name in ancestry), default=0)
         expected = f"The account tree can have at most {ACCOUNT_DEPTH_MAX} levels."
-        require(len(path) + below < ACCOUNT_DEPTH_MAX, "parent", value.parent, expected)
+        require(len(path) + subtree_depth < ACCOUNT_DEPTH_MAX, "parent", value.parent, expected)
     if isinstance(value, Account | Association):
         old = settings.get(type(value), short_name)
-        known = {"", DEFAULT_QOS}
+        exempt_names = {"", DEFAULT_QOS}
         if old is not None:
-            known |= {*old.qos, old.default_qos}
+            exempt_names |= {*old.qos, old.default_qos}
         for qos in (*value.qos, value.default_qos):
-            require(qos in known or settings.get(Qos, qos), "qos", qos, f"Create qos/{qos} first.")
+            require(qos in exempt_names or settings.get(Qos, qos), "qos", qos, f"Create qos/{qos} first.")

@@ -14,7 +14,9 @@ MEMORY_PER_CORE_BYTES = 4 << 30
 def billing_weights(settings: ClusterSettings, partition_name: str) -> Mapping[str, float]:
     """Return the weights of the partition or else those of the ranking. They are empty if neither has any."""
     partition = settings.get(Partition, partition_name) if partition_name else None
-    return (partition.billing if partition is not None else None) or settings.ranking.billing
+    if partition is not None and partition.billing:
+        return partition.billing
+    return settings.ranking.billing
 
 
 def billing_milli(settings: ClusterSettings, partition_name: str, amount: Resources) -> int:

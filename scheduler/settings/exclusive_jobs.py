@@ -52,17 +52,18 @@ class ExclusiveJobs:
         largest = NOTHING
         oversized = list[str]()
         for size, names in sizes.items():
-            both = _maximum(largest, size)
-            violations = exceeded_quotas(self._settings, owner, spec, _total(spec, both))
+            candidate_size = _maximum(largest, size)
+            violations = exceeded_quotas(self._settings, owner, spec, _total(spec, candidate_size))
             if any(not violation.quota.startswith("licence/") for violation in violations):
                 oversized += names
             else:
-                largest = both
+                largest = candidate_size
         allowed_nodes = sum(map(len, sizes.values())) - len(oversized)
         needed_nodes = spec.gang.nodes if spec.gang is not None else 1
         if allowed_nodes < needed_nodes:
             # The job must wait for a higher limit. The smallest size that exceeds a limit explains why.
-            size = next((size for size, names in sizes.items() if names[0] in oversized), NOTHING)
+            oversized_sizes = (size for size, names in sizes.items() if names[0] in oversized)
+            size = next(oversized_sizes, NOTHING)
             return ExclusiveDemand(_total(spec, _maximum(largest, size)))
         return ExclusiveDemand(_total(spec, largest), tuple(sorted(oversized)))
 
@@ -82,13 +83,15 @@ class ExclusiveJobs:
         if self._version != self._view.capacity_version or len(self._sizes) > CACHED_MAX:
             self._version = self._view.capacity_version
             self._sizes = {}
-        key = spec.request, requirements(spec)
+        constraints = requirements(spec)
+        key = spec.request, constraints
         if key not in self._sizes:
             sizes: dict[Resources, list[str]] = {}
             for node in self._view.nodes():
-                if node.usable and fits(spec.request, node.largest) and first_unmet(key[1], node.labels) is None:
+                if node.usable and fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None:
                     sizes.setdefault(self._size_of(node.name), []).append(node.name)
-            self._sizes[key] = dict(sorted(sizes.items(), key=lambda entry: list(entry[0].items())))
+            smallest_first = sorted(sizes, key=lambda size: list(size.items()))
+            self._sizes[key] = {size: sizes[size] for size in smallest_first}
         return self._sizes[key]
 
 

@@ -116,16 +116,19 @@ class JobPolicy:
         if queueing.exclusive:
             spec = msgspec.structs.replace(spec, request=spec.request + WHOLE)
         for licence in queueing.licences:
-            known = ", ".join(sorted(licence_name for licence_name, _ in self.settings.of_kind(Licence))) or "none"
+            licence_names = (
+                ", ".join(sorted(licence_name for licence_name, _ in self.settings.of_kind(Licence))) or "none"
+            )
             require(
                 self.settings.get(Licence, licence),
                 "queueing.licences",
                 licence,
-                f"This licence is not defined. Available licences: {known}.",
+                f"This licence is not defined. Available licences: {licence_names}.",
             )
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
-        for violation in self._denied(owner, spec):
-            raise LimitExceeded(f"Cannot accept the job: {violation}", limit=violation.limit)
+        violations = self._denied(owner, spec)
+        if violations:
+            raise LimitExceeded(f"Cannot accept the job: {violations[0]}", limit=violations[0].limit)
         if priority == spec.priority:
             return spec
         return msgspec.structs.replace(spec, priority=priority)
@@ -176,7 +179,10 @@ class JobPolicy:
         limit_s = min(limit_s, partition.time_limit_default_s or partition.time_limit_max_s or inf)
         spec = msgspec.structs.replace(spec, time_limit_s=float(limit_s))
         shape = job_shape(owner, spec, total)
-        if not whole_budget(self.settings, shape) or (spent := self.spent_budgets()) is None:
+        if not whole_budget(self.settings, shape):
+            return spec
+        spent = self.spent_budgets()
+        if spent is None:
             return spec
         return msgspec.structs.replace(
             spec,
@@ -257,9 +263,11 @@ class JobPolicy:
         accounts = sorted(account_name for account_name, _ in self.settings.of_kind(Account))
         if not accounts and (allow_label or not requested):
             return name
-        known = ", ".join(account_name for account_name in accounts if is_member(self.settings, owner, account_name))
-        if known:
-            advice = f"Use one of your accounts: {known}."
+        own_accounts = ", ".join(
+            account_name for account_name in accounts if is_member(self.settings, owner, account_name)
+        )
+        if own_accounts:
+            advice = f"Use one of your accounts: {own_accounts}."
         else:
             advice = "You belong to no account. Ask an operator to add you to one."
         code = NOT_A_MEMBER if name in accounts else ""
@@ -273,9 +281,9 @@ class JobPolicy:
             defaults = [name for name, partition in partitions.items() if partition.default_for_services and is_service]
             defaults += [name for name, partition in partitions.items() if partition.default]
             return (defaults[0], partitions[defaults[0]]) if defaults else ("", None)
-        known = ", ".join(sorted(partitions))
-        if known:
-            expected = f"Use one of these partitions: {known}."
+        partition_names = ", ".join(sorted(partitions))
+        if partition_names:
+            expected = f"Use one of these partitions: {partition_names}."
         else:
             expected = "This cluster has no partitions. Omit this option."
         require(requested in partitions, "queueing.partition", requested, expected)
@@ -318,13 +326,15 @@ class JobPolicy:
         """Return the reason why a job may not use a partition, or ""."""
         path = association_path(self.settings, owner, account)
         is_denied = any(f"account/{denied_account}" in path for denied_account in partition.denied_accounts)
-        if is_denied or ((partition.users or partition.accounts) and not self._admits(partition, owner, account)):
+        is_restricted = partition.users or partition.accounts
+        if is_denied or (is_restricted and not self._admits(partition, owner, account)):
             return "Neither you nor your account may use this partition."
-        if qos in partition.denied_qos or qos not in (partition.allowed_qos or (qos,)):
+        is_qos_allowed = not partition.allowed_qos or qos in partition.allowed_qos
+        if qos in partition.denied_qos or not is_qos_allowed:
             allowed = f" Use one of: {', '.join(partition.allowed_qos)}." if partition.allowed_qos else ""
             return f"The QOS {qos} may not use this partition.{allowed}"
         association = self.settings.get(Association, f"{account}:{owner}")
-        if association is not None and name not in (association.partitions or (name,)):
+        if association is not None and association.partitions and name not in association.partitions:
             return f"In account {account}, you may use only these partitions: {', '.join(association.partitions)}."
         return ""
 
@@ -397,19 +407,19 @@ class JobPolicy:
             if name == spec.queueing.partition:
                 continue
             try:
-                moved = self._in_partition(owner, spec, name)
+                partition_spec = self._in_partition(owner, spec, name)
             except (InvalidSpec, OperationNotAllowed):
                 continue  # The settings or the job have changed since the partition accepted it.
-            if self.may_start_in_partition(owner, moved):
-                specs[name] = moved
+            if self.may_start_in_partition(owner, partition_spec):
+                specs[name] = partition_spec
         return specs
 
     def _in_partition(self, owner: str, spec: JobSpec, name: str) -> JobSpec:
-        moved = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, partition=name))
+        new_spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, partition=name))
         if spec.queueing.has_default_time:
-            moved = msgspec.structs.replace(moved, time_limit_s=None)
-        moved = self._apply_default_time_limit(owner, moved, self.settings.get(Partition, name) or _NO_PARTITION)
-        return self.change_partition(owner, moved, spec.queueing.partition)
+            new_spec = msgspec.structs.replace(new_spec, time_limit_s=None)
+        new_spec = self._apply_default_time_limit(owner, new_spec, self.settings.get(Partition, name) or _NO_PARTITION)
+        return self.change_partition(owner, new_spec, spec.queueing.partition)
 
     def may_start_in_partition(self, owner: str, spec: JobSpec) -> bool:
         """Return whether the job's partition is open, and the job is within the limits on a single job there."""
@@ -430,14 +440,14 @@ class JobPolicy:
         name = spec.queueing.reservation
         if not name:
             return spec
-        value = self.settings.get(Reservation, name)
+        reservation = self.settings.get(Reservation, name)
         account = charged_account(self.settings, owner, account)
-        if value is None or not self._admits(value, owner, account) or value.end_unix_s <= unix_s:
+        if reservation is None or not self._admits(reservation, owner, account) or reservation.end_unix_s <= unix_s:
             expected = "Use a reservation that is for you or your account and has not expired."
-            is_foreign = value is not None and value.end_unix_s > unix_s
+            is_foreign = reservation is not None and reservation.end_unix_s > unix_s
             raise InvalidSpec("queueing.reservation", name, expected, code=NOT_A_MEMBER if is_foreign else "")
         return msgspec.structs.replace(
-            spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
+            spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, reservation.nodes))
         )
 
     def _admits(self, setting: Partition | Reservation, owner: str, account: str) -> bool:
@@ -487,13 +497,13 @@ class JobPolicy:
         if partition is not None and not partition.open:
             yield PendingReason("partition", f"partition {queueing.partition} is closed"), inf
         if queueing.reservation:
-            value = self.settings.get(Reservation, queueing.reservation)
+            reservation = self.settings.get(Reservation, queueing.reservation)
             unix_s = self.wall.unix_s(now)
-            if value is None or value.end_unix_s <= unix_s:
+            if reservation is None or reservation.end_unix_s <= unix_s:
                 yield PendingReason("reservation", f"reservation {queueing.reservation} has expired"), inf
-            elif value.start_unix_s > unix_s:
-                text = f"reservation {queueing.reservation} starts at {format_time(value.start_unix_s)}"
-                yield PendingReason("reservation", text), self.wall.to_monotonic(value.start_unix_s)
+            elif reservation.start_unix_s > unix_s:
+                text = f"reservation {queueing.reservation} starts at {format_time(reservation.start_unix_s)}"
+                yield PendingReason("reservation", text), self.wall.to_monotonic(reservation.start_unix_s)
 
     def constraints(self, spec: JobSpec, now: float) -> tuple[Constraint, ...]:
         """Return the node constraints of a job that starts now: those of its spec, and the exclusion of reserved
@@ -508,9 +518,9 @@ class JobPolicy:
 
     def refusal(self, spec: JobSpec, node: str, now: float) -> str | None:
         """Return a refusal cause if the job would run into another user's reservation of `node`, or else None."""
-        for name, value in self._reserved(spec, now):
-            if node in value.nodes:
-                return f"{RESERVED_AS} {describe_window(name, value)}"
+        for name, reservation in self._reserved(spec, now):
+            if node in reservation.nodes:
+                return f"{RESERVED_AS} {describe_window(name, reservation)}"
         return None
 
     def reserved_nodes(self, spec: JobSpec, now: float) -> Mapping[str, str]:
@@ -577,7 +587,10 @@ def describe_window(name: str, value: Reservation) -> str:
 
 def check_volumes(spec: JobSpec) -> None:
     """Raise InvalidSpec if a job needs a user volume on several nodes."""
-    if spec.gang is not None and spec.gang.nodes > 1 and (volumes := spec.files.personal_volumes):
+    if spec.gang is None or spec.gang.nodes <= 1:
+        return
+    volumes = spec.files.personal_volumes
+    if volumes:
         expected = "A user volume is stored on one node. Run the job on one node, or use a shared host volume."
         raise InvalidSpec("files.volumes", volumes[0], expected)
 
@@ -596,18 +609,20 @@ def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> Job
     if maximum and request.memory_bytes * per_node > maximum:
         expected = f"Partition {name} allows at most {format_size(maximum)} per node."
         raise InvalidSpec("memory_bytes", request.memory_bytes, expected)
+    # Both numbers of cores are rounded up.
+    requested_cores = -(-request.cpu_milli // 1000)
     if partition.memory_per_cpu_bytes_max:
         cores = -(-request.memory_bytes // partition.memory_per_cpu_bytes_max)
     else:
         cores = 0
     if spec.queueing.exclusive and whole_node(spec) in ("memory", "all"):
         per_cpu = partition.memory_per_cpu_bytes_max if whole_node(spec) == "memory" else 0
-        allowed = filter(None, (maximum // per_node, per_cpu * max(cores, -(-request.cpu_milli // 1000))))
+        caps_bytes = maximum // per_node, per_cpu * max(cores, requested_cores)
+        allowed = [cap_bytes for cap_bytes in caps_bytes if cap_bytes]  # 0 means no limit.
         limit = msgspec.structs.replace(spec.limit, memory_bytes=min([spec.limit.memory_bytes, *allowed]))
         spec = msgspec.structs.replace(spec, limit=limit)
-    if cores <= -(-request.cpu_milli // 1000):
+    if cores <= requested_cores:
         return spec
-    limit = msgspec.structs.replace(
-        spec.limit, cpu_milli=spec.limit.cpu_milli and max(spec.limit.cpu_milli, 1000 * cores)
-    )
+    cpu_limit_milli = max(spec.limit.cpu_milli, 1000 * cores) if spec.limit.cpu_milli else 0
+    limit = msgspec.structs.replace(spec.limit, cpu_milli=cpu_limit_milli)
     return msgspec.structs.replace(spec, request=msgspec.structs.replace(request, cpu_milli=1000 * cores), limit=limit)

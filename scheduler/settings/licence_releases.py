@@ -37,7 +37,11 @@ class LicenceReleases:
         """Return `QuotaUsage.releases`. If there are too many, adjacent releases are merged at the later time."""
         if quota not in self._releases:
             return ()
-        releases = sorted(release for release in self._releases[quota].values() if release[0] < inf)
-        size = len(releases) // LICENCE_RELEASES_MAX + 1
-        groups = (releases[start : start + size] for start in range(0, len(releases), size))
-        return tuple((group[-1][0] - now, sum(count for _, count in group)) for group in groups)
+        releases = sorted((end_s, count) for end_s, count in self._releases[quota].values() if end_s < inf)
+        group_size = len(releases) // LICENCE_RELEASES_MAX + 1
+        merged_releases = []
+        for start in range(0, len(releases), group_size):
+            group = releases[start : start + group_size]
+            last_end_s, _ = group[-1]
+            merged_releases.append((last_end_s - now, sum(count for _, count in group)))
+        return tuple(merged_releases)

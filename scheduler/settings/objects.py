@@ -69,7 +69,8 @@ class ObjectTable(Component, Generic[E]):
 
     def share(self, fx: Effects, entries: Iterable[E], *, announce: bool) -> None:
         """Merge entries, and pass the newer ones to the store."""
-        if newer := self.merge(fx, list(entries)):
+        newer = self.merge(fx, list(entries))
+        if newer:
             fx.act(ShareObjects(tuple(self.stored_form(fx, entry) for entry in newer), announce))
 
     def stored_form(self, fx: Effects, entry: E) -> StoredObject:
@@ -78,8 +79,9 @@ class ObjectTable(Component, Generic[E]):
 
     def merge(self, fx: Effects, entries: list[E]) -> list[E]:
         for entry in entries:
-            if old := self.map.evict_tombstone(entry):
-                fx.delete(self.name, old)
+            evicted_key = self.map.evict_tombstone(entry)
+            if evicted_key:
+                fx.delete(self.name, evicted_key)
         newer = self.map.merge(entries, self._wall.unix_s(fx.now))
         for entry in newer:
             fx.put(self.name, entry.name, fx.row(entry))

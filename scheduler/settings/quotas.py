@@ -148,10 +148,10 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         return {TASKS: (settings.get(Licence, short_name) or Licence(count=0)).count}
     group, _, owner = short_name.partition(":")
     if kind == "qos" and "@" in group:
-        of_accounts = settings.get(Qos, group.partition("@")[0]) or Qos()
-        counts = {JOBS: of_accounts.account_running_jobs_max, SUBMITTED: of_accounts.account_submitted_jobs_max}
+        account_qos = settings.get(Qos, group.partition("@")[0]) or Qos()
+        counts = {JOBS: account_qos.account_running_jobs_max, SUBMITTED: account_qos.account_submitted_jobs_max}
         job_limits = {dimension: count for dimension, count in counts.items() if count is not None}
-        return job_limits | _scaled(of_accounts.account_resources_max)
+        return job_limits | _scaled(account_qos.account_resources_max)
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
@@ -172,8 +172,8 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
         for dimension, total in totals.items():
             if total:
-                other = limits.get(dimension)
-                limits[dimension] = total if other is None else min(total, other)
+                resource_limit = limits.get(dimension)
+                limits[dimension] = total if resource_limit is None else min(total, resource_limit)
     return {dimension: maximum for dimension, maximum in limits.items() if maximum is not None}
 
 
@@ -208,9 +208,9 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
     if account:
         names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
     quotas = {name: quota_limits(settings, name) for name in names}
-    of_partition = partition_qos(settings, partition)
-    if of_partition:
-        for name in _qos_quotas(of_partition, owner, account):
+    partition_qos_name = partition_qos(settings, partition)
+    if partition_qos_name:
+        for name in _qos_quotas(partition_qos_name, owner, account):
             # Usage is not recorded by partition, so a budget cannot apply.
             limits = quota_limits(settings, name)
             without_budgets = {dimension: limits[dimension] for dimension in limits if not _is_budget(dimension)}
@@ -224,6 +224,7 @@ def _qos_quotas(qos: str, owner: str, account: str) -> tuple[str, ...]:
 
 def is_of_account(quota: str) -> bool:
     """Return whether a quota from `quotas_of` depends on the job's account."""
+    # The pattern matches qos/NAME@ACCOUNT, but not qos/NAME:USER for a user name that contains "@".
     return quota.startswith(("account/", "association/")) or re.match("qos/[^:]*@", quota) is not None
 
 
@@ -337,11 +338,11 @@ def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> 
     resources = _resource_amounts(settings, shape, tasks)
     run_s = shape.time_limit_s or UNTIMED_S
     run_s *= usage_factor(settings, shape.qos)
-    budgets = {
-        name + suffix: ceil(run_s * (amount >> 20 if name == "memory" else amount))
-        for name, amount in resources.items()
-        for suffix in (MINUTES, RUN + MINUTES)
-    }
+    budgets = {}
+    for name, amount in resources.items():
+        amount_per_s = amount >> 20 if name == "memory" else amount  # Budgets count memory in MiB.
+        for suffix in (MINUTES, RUN + MINUTES):
+            budgets[name + suffix] = ceil(run_s * amount_per_s)
     jobs = min(1, tasks) if shape.gang_size else tasks
     return {**resources, **budgets, TASKS: tasks, JOBS: jobs, USER_JOBS: jobs, NODES: jobs * shape.nodes}
 
@@ -361,22 +362,30 @@ def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, 
 
 def as_resources(amounts: Mapping[str, int]) -> Resources:
     """Convert amounts by dimension to their wire form."""
-    rest = {name: min(amount, AMOUNT_MAX) for name, amount in amounts.items() if amount}
-    return Resources(rest.pop("cpu", 0), rest.pop("memory", 0), tuple(sorted(rest.items())))
+    extra = {name: min(amount, AMOUNT_MAX) for name, amount in amounts.items() if amount}
+    cpu_milli = extra.pop("cpu", 0)
+    memory_bytes = extra.pop("memory", 0)
+    return Resources(cpu_milli, memory_bytes, tuple(sorted(extra.items())))
 
 
 def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws: Draws) -> tuple[int, str, str]:
     """Return how many more times `draws` fits beside the usage `used`, with the limiting quota and dimension."""
-    tightest = UNBOUNDED, "", ""
+    fewest_units = UNBOUNDED
+    limiting_quota = limiting_dimension = ""
     for name, amount in draws:
         taken = used.get(name, NOTHING)
         for dimension, maximum in quota_limits(settings, name).items():
             need = amount.get(dimension)
-            if need and (units := (maximum - taken.get(dimension)) // need) < tightest[0]:
-                if units <= 0:
-                    return 0, name, dimension
-                tightest = units, name, dimension
-    return tightest
+            if not need:
+                continue
+            units = (maximum - taken.get(dimension)) // need
+            if units <= 0:
+                return 0, name, dimension
+            if units < fewest_units:
+                fewest_units = units
+                limiting_quota = name
+                limiting_dimension = dimension
+    return fewest_units, limiting_quota, limiting_dimension
 
 
 # --- Limits on a single job
@@ -487,8 +496,12 @@ def _affordable_s(
 
 def whole_budget(settings: ClusterSettings, shape: JobShape) -> Limit | None:
     """Return the budget that a job's time limit needs entirely, or None."""
-    budgets = _affordable_s(settings, shape, {}) if has_budgets(settings) else []
-    return next((budget for run_s, budget in budgets if run_s == shape.time_limit_s), None)
+    if not has_budgets(settings):
+        return None
+    for run_s, budget in _affordable_s(settings, shape, spent={}):
+        if run_s == shape.time_limit_s:
+            return budget
+    return None
 
 
 def shortened_limit_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> float:
@@ -571,8 +584,9 @@ def _format_number(dimension: str, amount: float) -> str:
 def _format_quota_amount(dimension: str, amount: float) -> str:
     number = _format_number(dimension, amount)
     dimension = dimension.removeprefix("job-").removeprefix("user-")
-    if noun := {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}.get(dimension):
-        return f"{number} {pluralize(noun, amount)}"
+    nouns = {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}
+    if dimension in nouns:
+        return f"{number} {pluralize(nouns[dimension], amount)}"
     if dimension.endswith(MINUTES):
         return f"{number} {dimension}"
     if dimension in ("cpu", "time"):

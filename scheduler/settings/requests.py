@@ -36,8 +36,8 @@ class SettingsTable(ObjectTable[SettingEntry]):
 
     def on_set(self, fx: Effects, event: SetSetting) -> Proposal:
         """Check an operator's change. Raises InvalidSpec if the setting is invalid."""
-        known = self.settings.entry(event.name)
-        old = known.value if known is not None else None
+        old_entry = self.settings.entry(event.name)
+        old = old_entry.value if old_entry is not None else None
         if isinstance(event.value, Reservation):
             self._check_nodes(event.value, old)
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
@@ -56,11 +56,11 @@ class SettingsTable(ObjectTable[SettingEntry]):
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:
         """Raise InvalidSpec if a reservation adds a node that is not known in the cluster."""
-        known = {node.name for node in self._view.nodes()}
-        known_before = old.nodes if isinstance(old, Reservation) else ()
+        node_names = {node.name for node in self._view.nodes()}
+        already_reserved = old.nodes if isinstance(old, Reservation) else ()
         for name in value.nodes:
-            if name not in known and name not in known_before:
-                raise InvalidSpec("nodes", name, f"This cluster has no such node.{did_you_mean(name, known)}")
+            if name not in node_names and name not in already_reserved:
+                raise InvalidSpec("nodes", name, f"This cluster has no such node.{did_you_mean(name, node_names)}")
 
 
 def _describe_changes(old: AnySetting | None, new: AnySetting) -> str:

@@ -86,8 +86,8 @@ class ClusterSettings(VersionedMap[SettingEntry]):
             raise InvalidSpec("name", name, "No setting has this name.")
         if old is None and self.full:
             raise InvalidSpec("name", name, f"The cluster already has the maximum of {ENTRIES_MAX} settings.")
-        forget = unix_s + TOMBSTONE_TTL_S if value is None else _forget_unix_s(value)
-        return SettingEntry(name, next_version(old, unix_s), author, value, forget)
+        forget_unix_s = unix_s + TOMBSTONE_TTL_S if value is None else _forget_unix_s(value)
+        return SettingEntry(name, next_version(old, unix_s), author, value, forget_unix_s)
 
     def accepts(self, entry: SettingEntry) -> bool:
         """Return whether the entry is valid in this release."""

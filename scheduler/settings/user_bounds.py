@@ -33,13 +33,14 @@ def with_strict_defaults(policy: Policy) -> Policy:
 
 def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) -> None:
     """Raise InvalidSpec or OperatorRequired if a user may not submit this kind of work."""
-    if not policy.require_association and (spec.kind is not JobKind.SERVICE or owner in policy.service_users):
+    skips_service_rules = spec.kind is not JobKind.SERVICE or owner in policy.service_users
+    if skips_service_rules and not policy.require_association:
         return
     spec = rules.with_default_account(owner, spec)
     if policy.require_association and not charged_account(rules.settings, owner, spec.queueing.account):
         expected = "This cluster requires an account that you belong to. Ask an operator to add you to one."
         raise InvalidSpec("queueing.account", spec.queueing.account, expected, code=NOT_A_MEMBER)
-    if spec.kind is not JobKind.SERVICE or owner in policy.service_users:
+    if skips_service_rules:
         return
     users = ",".join((*policy.service_users, owner))  # The command replaces the list.
     remedy = f"An operator can allow it with `fofoca settings set policy/default service_users={users}`."
@@ -107,7 +108,8 @@ def clamp_limits(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarnin
     if cpu_milli < spec.limit.cpu_milli or memory_bytes < spec.limit.memory_bytes or spec.limits.swap_bytes:
         warnings.append(_warning("the limits for CPU, memory and swap were lowered to the request"))
     limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits
-    if (limits.cpu_weight or 0) > max(1, request.cpu_milli // 10):
+    request_weight = max(1, request.cpu_milli // 10)  # One core has the weight 100.
+    if (limits.cpu_weight or 0) > request_weight:
         warnings.append(_warning("the CPU weight was lowered to that of the request"))
         limits = replace(limits, cpu_weight=None)
     return replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits), warnings

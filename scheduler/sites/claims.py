@@ -31,6 +31,7 @@ class SiteClaims:
     def __init__(self, me: str) -> None:
         self._me = me
         self._yielded: dict[str, str] = {}
+        """For each site that this node is trying to take, the node to which it has yielded, or ""."""
 
     def start(self, key: str) -> None:
         """Record that this node is trying to become a site's controller. `on_query` resolves competing attempts."""
@@ -58,9 +59,9 @@ class SiteClaims:
         if controllers:
             return min(controllers)
         contenders = [node for node, claim in responses.items() if claim is SiteClaim.WANTED]
-        yielded = self._yielded.get(key, "")
-        if yielded:
-            contenders.append(yielded)
+        yielded_to = self._yielded.get(key, "")
+        if yielded_to:
+            contenders.append(yielded_to)
         return controller_of(key, [self._me, *contenders])
 
     def finish(self, key: str) -> None:

@@ -156,7 +156,7 @@ class SiteController(Component):
         site = event.site
         unix_s = self._wall.unix_s(fx.now)
         state = self._sites.get(site.key)
-        known = state is not None
+        existed = state is not None
         if state is None:
             self._sites.check_site_limits(site)
             site = with_claims(site, None, unix_s)
@@ -165,31 +165,32 @@ class SiteController(Component):
             raise OperationNotAllowed(f"Site {site.key} belongs to another user.")
         else:
             site = with_claims(site, state.site, unix_s)
-            if site.spec != state.site.spec and (refusal := self._refusal(site, state, unix_s)):
+            refusal = self._refusal(site, state, unix_s) if site.spec != state.site.spec else ""
+            if refusal:
                 site = site.with_container_of(state.site)
                 event = replace(event, stale_reason=refusal)
         wake = event.wake or site.always_on
-        asleep = self._steps.can_wake(fx, state, site)
-        if wake and asleep:
+        can_wake = self._steps.can_wake(fx, state, site)
+        if wake and can_wake:
             self._steps.wake(fx, state, site)
         elif state.phase is SitePhase.STARTING and state.site.spec != site.spec:
             self._steps.resubmit(fx, state, site)
-        changed = state.site != site or not known
-        if changed and known:
+        changed = state.site != site or not existed
+        if changed and existed:
             self._sites.drop_hosts(state.site)
         state.site = site
         state.used_s = fx.now
         state.update_error = f"it stays what it was: {event.stale_reason}" if event.stale_reason else ""
         if changed:
-            before = state.desired_version
+            old_version = state.desired_version
             self._sites.put(state)
-            state.desired_since_s = fx.now if state.desired_version != before else state.desired_since_s
+            state.desired_since_s = fx.now if state.desired_version != old_version else state.desired_since_s
             self._cron.arm(fx, site)
         if wake and state.phase is SitePhase.FROZEN:
             self._steps.thaw(fx, state)
         elif wake and state.phase in (SitePhase.FREEZING, SitePhase.LEAVING):
             state.wake_pending = True
-        if changed or asleep:
+        if changed or can_wake:
             self._steps.write(fx, state)
         if changed:
             state.notify_changed(fx, everywhere=True)
@@ -272,13 +273,15 @@ class SiteController(Component):
             spec = convert(state.site.spec)
             if spec is state.site.spec:
                 continue
-            former = state.desired_version
+            old_version = state.desired_version
             state.site = replace(state.site, spec=spec)
             self._sites.put(state)
-            versions = (state.running_version, state.next_version, state.rejected_version)
-            state.running_version, state.next_version, state.rejected_version = (
-                state.desired_version if version == former else version for version in versions
-            )
+            if state.running_version == old_version:
+                state.running_version = state.desired_version
+            if state.next_version == old_version:
+                state.next_version = state.desired_version
+            if state.rejected_version == old_version:
+                state.rejected_version = state.desired_version
             self._steps.write(fx, state)
             state.notify_changed(fx, everywhere=True)
 
@@ -406,8 +409,10 @@ class SiteController(Component):
         care of stopping the job, or False if the caller must stop it.
         """
         state = self._sites.get(self._sites.by_job.get(job_id, ""))
-        if state is None or job_id != state.job or state.phase is SitePhase.STARTING:
-            return state is not None and job_id in state.retired
+        if state is None:
+            return False
+        if job_id != state.job or state.phase is SitePhase.STARTING:
+            return job_id in state.retired
         if state.phase in (SitePhase.AWAKE, SitePhase.THAWING):
             state.moving = True
             self._replacement.reconcile(fx, state)
@@ -507,9 +512,9 @@ class SiteController(Component):
         node that evicted it even if that node has capacity.
         """
         if state.phase in (SitePhase.FROZEN, SitePhase.THAWING):
-            wanted = state.phase is SitePhase.THAWING
+            was_thawing = state.phase is SitePhase.THAWING
             self._steps.stop(fx, state)
-            state.wake_pending = wanted
+            state.wake_pending = was_thawing
             if job.finished:  # no container was left, so no further event will follow
                 self._on_job_finished(fx, state, job)
             self._steps.arm(state)
@@ -519,12 +524,12 @@ class SiteController(Component):
             state.attempt = job.task(0).attempt
             self._steps.write(fx, state)
         if state.phase is SitePhase.STARTING:
-            failed = job.task(0).tries - state.ignored_failures
+            failure_count = job.task(0).tries - state.ignored_failures
         else:
-            failed = 0
-        if failed >= START_FAILURES_MAX:
+            failure_count = 0
+        if failure_count >= START_FAILURES_MAX:
             self._steps.open_breaker(fx, state, job.task(0).reason or "its container keeps exiting")
-        elif failed >= FAILURES_REPORTED:
+        elif failure_count >= FAILURES_REPORTED:
             state.notify_changed(fx)
         self._steps.arm(state)
 

@@ -47,8 +47,11 @@ def with_claims(desired: Site, existing: Site | None, unix_s: float) -> Site:
 
 def sites_of_host_owner(host: str, views: Sequence[SiteView]) -> tuple[SiteView, ...]:
     """Return the sites among `views` whose owner has the winning claim to `host`."""
-    first = min(((_claims_by_host(view.hosts, view.since).get(host, 0.0), view.owner) for view in views), default=None)
-    return tuple(view for view in views if first is not None and view.owner == first[1])
+    if not views:
+        return ()
+    claims = [(_claims_by_host(view.hosts, view.since).get(host, 0.0), view.owner) for view in views]
+    _, winning_owner = min(claims)
+    return tuple(view for view in views if view.owner == winning_owner)
 
 
 def _effective_claim(before: float | None, declared: float | None, unix_s: float) -> float:

@@ -28,7 +28,7 @@ QUANTILE = 0.9
 """The quantile of an application's observed usage that a new site requests."""
 MEMORY_HEADROOM = 1.25
 """Only memory gets headroom, because a shortage kills. CPU is shared by weight, and sites are rarely busy together."""
-BASE_REQUEST = Resources(10, 8 << 20)
+BASE_REQUEST = Resources(cpu_milli=10, memory_bytes=8 << 20)
 
 
 class LearnedSiteNeeds:
@@ -41,7 +41,8 @@ class LearnedSiteNeeds:
         """Record the usage of a container that was frozen after `awake_s` seconds awake."""
         cpu_ns = max(0, use.cpu_ns - state.cpu_ns)
         state.cpu_ns = use.cpu_ns
-        state.needs = Resources(round(cpu_ns / max(1.0, awake_s) / 1e6), use.memory_bytes)
+        cpu_milli = round(cpu_ns / max(1.0, awake_s) / 1e6)  # One millicore is a million nanoseconds per second.
+        state.needs = Resources(cpu_milli, use.memory_bytes)
         self.add_sample(state)
 
     def add_sample(self, state: SiteState) -> None:
@@ -72,7 +73,7 @@ class LearnedSiteNeeds:
             declared.extra,
         )
         limit = replace(spec.limit, memory_bytes=spec.limit.memory_bytes or declared.memory_bytes)
-        weight = spec.limits.cpu_weight or max(1, declared.cpu_milli // 10)
+        weight = spec.limits.cpu_weight or max(1, declared.cpu_milli // 10)  # One core has the weight 100.
         return replace(spec, request=request, limit=limit, limits=replace(spec.limits, cpu_weight=weight))
 
     def _typical_usage(self, application: str) -> Resources | None:

@@ -16,7 +16,8 @@ def controller_of(key: str, members: Iterable[str]) -> str:
     All sites of one user (b:u:USER:1, b:u:USER:2 and so on) have the same controller. Raises ValueError if `members` is
     empty.
     """
-    return rendezvous_choice(key.rpartition(":")[0], members)
+    user_key, _, _ = key.rpartition(":")
+    return rendezvous_choice(user_key, members)
 
 
 def rendezvous_choice(key: str, members: Iterable[str]) -> str:

@@ -59,7 +59,10 @@ class SiteReplacement(Component):
         """
         spec = self._needs.container_spec(site, state)
         jobs = (self._jobs.get(sibling.next_job or sibling.job) for sibling in self._sites.sibling_instances(site))
-        if nodes := sorted({job.task(0).node for job in jobs if job is not None} - {""})[:AVOIDED_NODES_MAX]:
+        sibling_nodes = {job.task(0).node for job in jobs if job is not None}
+        sibling_nodes.discard("")  # A job that has not been placed has no node.
+        nodes = sorted(sibling_nodes)[:AVOIDED_NODES_MAX]
+        if nodes:
             apart = Constraint("node", Operator.NOT_IN, tuple(nodes), soft=True)
             spec = replace(spec, constraints=(*spec.constraints, apart))
         # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
@@ -108,7 +111,7 @@ class SiteReplacement(Component):
                 RolloutInstance(state.next_job, state.next_version, ready=False, failures=failures, why=reason)
             )
         is_proven = state.desired_version == state.running_version
-        goal = RolloutGoal(state.desired_version, 1, 1, proven=is_proven, served=1)
+        goal = RolloutGoal(state.desired_version, replicas=1, at_once=1, proven=is_proven, served=1)
         return next_step(goal, instances)
 
     def _start_successor(self, fx: Effects, state: SiteState) -> None:

@@ -38,7 +38,9 @@ class SiteCron(Component):
         key = ("site_cron", site.key)
         if site.cron:
             unix_s = self._wall.unix_s(fx.now)
-            self._timers.set(key, fx.now + site.cron_s - (unix_s - zlib.crc32(site.key.encode())) % site.cron_s)
+            site_offset_s = zlib.crc32(site.key.encode())
+            since_last_run_s = (unix_s - site_offset_s) % site.cron_s
+            self._timers.set(key, fx.now + site.cron_s - since_last_run_s)
         else:
             self._timers.cancel(key)
 
@@ -62,7 +64,7 @@ class SiteCron(Component):
             name=f"cron-{spec.name.removeprefix('site-')}",
             argv=site.cron,
             kind=JobKind.BATCH,
-            env=tuple(variable for variable in spec.env if variable[0] != APPLICATION_VARIABLE),
+            env=tuple((name, value) for name, value in spec.env if name != APPLICATION_VARIABLE),
             attempts_max=1,
             time_limit_s=max(LIMIT_S, site.cron_s),
             life=Life(),

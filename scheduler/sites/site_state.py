@@ -127,8 +127,8 @@ class HomeJobs:
     def running_job(self, id_: int) -> Job | None:
         """Return the job if its container is running and its address is known."""
         job = self.get(id_) if id_ else None
-        known = job is not None and phase_of(job.task(0)) is Phase.RUNNING and 0 in job.endpoints
-        return job if known else None
+        is_reachable = job is not None and phase_of(job.task(0)) is Phase.RUNNING and 0 in job.endpoints
+        return job if is_reachable else None
 
 
 def definition_hash(site: Site) -> int:
@@ -150,7 +150,8 @@ def address_of(endpoint: Endpoint, port: int) -> tuple[str, int]:
 
     The address is "" if there is none yet.
     """
-    return next(iter(endpoint.routes_to(Protocol.TCP, port)), ("", port))
+    routes = endpoint.routes_to(Protocol.TCP, port)
+    return routes[0] if routes else ("", port)
 
 
 def running_application(job: Job | None, site: Site) -> tuple[str, int]:

@@ -42,7 +42,8 @@ class SiteTable(dict[str, SiteState]):
         return state
 
     def put(self, state: SiteState) -> None:
-        self[state.site.key] = self._by_owner.setdefault(state.site.owner, {})[state.site.key] = state
+        self[state.site.key] = state
+        self._by_owner.setdefault(state.site.owner, {})[state.site.key] = state
         state.fingerprint = zlib.crc32(_encode(state.site))
         state.desired_version = definition_hash(state.site)
         for host in state.site.hosts:
@@ -57,8 +58,10 @@ class SiteTable(dict[str, SiteState]):
 
     def drop_hosts(self, site: Site) -> None:
         for host in site.hosts:
-            if keys := tuple(key for key in self._by_host.pop(host, ()) if key != site.key):
-                self._by_host[host] = keys
+            old_keys = self._by_host.pop(host, ())
+            remaining_keys = tuple(key for key in old_keys if key != site.key)
+            if remaining_keys:
+                self._by_host[host] = remaining_keys
 
     def check_site_limits(self, site: Site) -> None:
         if len(self) >= self._config.sites_max:
@@ -74,8 +77,8 @@ class SiteTable(dict[str, SiteState]):
             )
 
     def check_wake_limit(self, site: Site) -> None:
-        up = sum(state.phase in UP_PHASES for state in self._by_owner.get(site.owner, {}).values())
-        if up >= self._config.sites_up_per_owner_max:
+        running_count = sum(state.phase in UP_PHASES for state in self._by_owner.get(site.owner, {}).values())
+        if running_count >= self._config.sites_up_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {self._config.sites_up_per_owner_max:,} running sites "
                 "(gateway.sites_up_per_user_max). One must go to sleep before this site can wake."

@@ -53,15 +53,15 @@ def _not_ready_reason(state: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool
         return "", False, False
     task = job.task(0)
     if phase_of(task) is Phase.RUNNING:
-        port = running_application(job, state.site)[1]
+        _, port = running_application(job, state.site)
         return f"its container is running on {task.node}, but port {port} is not responding yet", False, False
-    failed = task.tries - state.ignored_failures
-    if failed >= FAILURES_REPORTED and task.reason:
-        return f"its container exited {failed} times, most recently with: {task.reason}", False, True
+    exit_count = task.tries - state.ignored_failures
+    if exit_count >= FAILURES_REPORTED and task.reason:
+        return f"its container exited {exit_count} times, most recently with: {task.reason}", False, True
     if job.waiting:
         explanation = jobs.explain(job.id)
-        never = max((dimension.never for dimension in explanation.short), default=0) + sum(
-            count for _, count in explanation.constraints
-        )
-        return explanation.summary, 0 < explanation.nodes <= never, False
+        too_small_nodes = max((dimension.never for dimension in explanation.short), default=0)
+        excluded_nodes = sum(count for _, count in explanation.constraints)
+        is_unschedulable = 0 < explanation.nodes <= too_small_nodes + excluded_nodes
+        return explanation.summary, is_unschedulable, False
     return task.reason, False, False

@@ -81,12 +81,13 @@ class SiteSteps(Component):
         job = self._jobs.get(state.job)
         if job is None or not job.waiting or state.next_job:
             return
-        old, state.job = state.job, self._replacement.submit(fx, state, site)
+        old_job = state.job
+        state.job = self._replacement.submit(fx, state, site)
         state.attempt = 0
         state.ignored_failures = 0
         state.running_version = definition_hash(site)
-        self._sites.by_job.pop(old, None)
-        self._jobs.cancel_unfinished(fx, old)
+        self._sites.by_job.pop(old_job, None)
+        self._jobs.cancel_unfinished(fx, old_job)
 
     def wake_again(self, fx: Effects, state: SiteState) -> None:
         """Wake a site that got a request while its container was stopping, or that is always on."""
@@ -116,7 +117,7 @@ class SiteSteps(Component):
         job = self._jobs.running_job(job_id)
         if job is None:
             return
-        id_ = AllocationId(job_id, 0, job.task(0).attempt)
+        id_ = AllocationId(job_id, index=0, attempt=job.task(0).attempt)
         if id_ in state.probed:
             return
         state.probed = (*(allocation_id for allocation_id in state.probed if allocation_id.job != job_id), id_)
@@ -176,8 +177,8 @@ class SiteSteps(Component):
             if state.phase is not SitePhase.ASLEEP:
                 self._timers.cancel(key)
             return
-        frozen = state.phase is SitePhase.FROZEN or state.unfreezable
-        due_s = state.used_s + site.idle_s + (site.frozen_s if frozen else 0.0)
+        stops_next = state.phase is SitePhase.FROZEN or state.unfreezable
+        due_s = state.used_s + site.idle_s + (site.frozen_s if stops_next else 0.0)
         self._timers.set(key, max(due_s, state.busy_until_s))
 
     def write(self, fx: Effects, state: SiteState) -> None:

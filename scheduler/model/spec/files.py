@@ -36,6 +36,7 @@ BYTES_MAX = 1 << 50
 PATH_LENGTH_MAX = 1024
 USER_ID_MAX = 65_535
 
+# An absolute path of up to 16 components. The lookahead rejects the components "." and "..".
 _TARGET = re.compile(r"(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+@-]{1,128}){1,16}")
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 _SECRET_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
@@ -166,7 +167,10 @@ class Files(Part, frozen=True):
     @property
     def root_volume(self) -> str:
         """The name of the user volume that holds the writable layer of the root file system, or ""."""
-        return next((volume.folder for volume in self.volumes if volume.target == ROOT_TARGET), "")
+        for volume in self.volumes:
+            if volume.target == ROOT_TARGET:
+                return volume.folder
+        return ""
 
     @property
     def is_nested(self) -> bool:
@@ -183,11 +187,8 @@ class Files(Part, frozen=True):
     @property
     def personal_volumes(self) -> list[str]:
         """The names of the personal volumes that the task uses."""
-        return [
-            *dict.fromkeys(
-                volume.folder.partition("/")[0] for volume in self.volumes if volume.name == PERSONAL_VOLUMES_ROOT
-            )
-        ]
+        names = (volume.folder.partition("/")[0] for volume in self.volumes if volume.name == PERSONAL_VOLUMES_ROOT)
+        return list(dict.fromkeys(names))
 
 
 def check(files: Files) -> None:
@@ -211,9 +212,9 @@ def check(files: Files) -> None:
             "Use the name of a volume that an operator has defined.",
         )
         _check_subdirectory(volume.folder)
-    with_paths = [volume.target for volume in files.volumes if volume.folder]
+    subpath_targets = [volume.target for volume in files.volumes if volume.folder]
     for target in files.volume_files:
-        valid = target in with_paths and len(files.volume_files) <= MOUNTS_MAX
+        valid = target in subpath_targets and len(files.volume_files) <= MOUNTS_MAX
         require(
             valid,
             "files.volume_files",
@@ -273,9 +274,11 @@ def needs(files: Files) -> Iterator[Need]:
 
 def _check_subdirectory(directory: str) -> None:
     components = directory.split("/") if directory else []
-    plain = all(word not in ("", ".", "..") for word in components) and len(directory) <= PATH_LENGTH_MAX
+    is_normalized = all(word not in ("", ".", "..") for word in components) and len(directory) <= PATH_LENGTH_MAX
     expected = "Use a path relative to the volume's root, without '..' or a leading '/'."
-    require(plain and "\0" not in directory and "\n" not in directory, "files.volumes.folder", directory, expected)
+    require(
+        is_normalized and "\0" not in directory and "\n" not in directory, "files.volumes.folder", directory, expected
+    )
 
 
 def _check_secrets(secrets: tuple[Secret, ...]) -> None:
@@ -327,21 +330,21 @@ def _check_targets(files: Files) -> None:
     roots = [volume.name for volume in files.volumes if volume.target == ROOT_TARGET]
     expected = "Only one user volume can be mounted at /."
     require(roots in ([], [PERSONAL_VOLUMES_ROOT]), "files.volumes.target", ROOT_TARGET, expected)
-    nestable = {volume.target for volume in files.volumes if volume.name == PERSONAL_VOLUMES_ROOT} - set(
-        files.volume_files
-    )
+    personal_targets = {volume.target for volume in files.volumes if volume.name == PERSONAL_VOLUMES_ROOT}
+    nestable = personal_targets - set(files.volume_files)
     nestable |= {tmpfs.target for tmpfs in files.tmpfs}
-    taken = list(_KERNEL_PATHS)
+    used_paths = list(_KERNEL_PATHS)
     for field, target in _targets(files):
         expected = "Use an absolute path of letters, digits, '_', '.', '+', '@' and '-', such as /data/in."
         require(_TARGET.fullmatch(target) and len(target) <= PATH_LENGTH_MAX, field, target, expected)
-        for other in taken:
-            outer, inner = sorted((target, other), key=len)
-            disjoint = not f"{inner}/".startswith(f"{outer}/") or (outer != inner and outer in nestable)
+        for used_path in used_paths:
+            outer, inner = sorted((target, used_path), key=len)
+            overlaps = f"{inner}/".startswith(f"{outer}/")
+            may_nest = outer != inner and outer in nestable
             require(
-                disjoint,
+                not overlaps or may_nest,
                 field,
                 target,
-                f"The path overlaps {other}. Use a path that neither contains it nor is inside it.",
+                f"The path overlaps {used_path}. Use a path that neither contains it nor is inside it.",
             )
-        taken.append(target)
+        used_paths.append(target)

@@ -20,6 +20,7 @@ SWITCH = "switch"
 """The node label that names a node's leaf switch."""
 _WORD = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}"
 _RESOURCE = re.compile(_WORD)
+# One label, or 2 to 64 alternatives of the form LABEL or LABEL=VALUE that are separated by "|".
 _DOMAINS = re.compile(rf"{_WORD}|{_WORD}(={_WORD})?(\|{_WORD}(={_WORD})?){{1,63}}")
 
 
@@ -114,7 +115,8 @@ def _check_components(gang: Gang, request: Resources) -> None:
         for name in component.extra:
             is_valid = _RESOURCE.fullmatch(name) and name not in ("cpu", "memory", WHOLE_NODE, EXCLUSIVE_CORES)
             require(is_valid, f"{field}.extra", name, "Use the name of a custom resource, such as gpu.")
-        for name in dict((*request.items(), *component.request.items())).keys() - {WHOLE_NODE}:
+        dimensions = dict((*request.items(), *component.request.items())).keys()
+        for name in dimensions - {WHOLE_NODE}:
             amount = component.request.get(name)
             expected = f"Use at least the job's own request of {name}."
             require(request.get(name) <= amount <= AMOUNT_MAX, field, amount, expected)

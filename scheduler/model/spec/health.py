@@ -80,9 +80,8 @@ class ImageHealth(Part, frozen=True):
 
     def apply_to(self, image_check: Health) -> Health:
         """Return the image's check with these overrides applied."""
-        return replace(
-            image_check, **{name: value for name, value in asdict(self).items() if name != "off" and value is not None}
-        )
+        overrides = {name: value for name, value in asdict(self).items() if name != "off" and value is not None}
+        return replace(image_check, **overrides)
 
 
 def check(health: Health) -> None:
@@ -112,9 +111,9 @@ def needs(health: Health) -> Iterator[Need]:
 
 def _check_command(command: tuple[str, ...]) -> None:
     size = sum(len(word.encode()) for word in command)
-    plain = size <= COMMAND_BYTES_MAX and not any("\0" in word for word in command)
+    is_valid = size <= COMMAND_BYTES_MAX and not any("\0" in word for word in command)
     require(
-        plain,
+        is_valid,
         "life.health.command",
         f"{size} bytes",
         f"The command must not contain NUL bytes or exceed {COMMAND_BYTES_MAX} bytes.",

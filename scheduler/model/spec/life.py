@@ -60,7 +60,8 @@ class Life(Part, frozen=True):
         """
         first_s = self.backoff_s or first_s
         longest_s = max(first_s, self.backoff_max_s or longest_s)
-        return min(first_s * 2.0 ** min(tries, 30), longest_s)
+        doublings = min(tries, 30)  # An unbounded exponent would overflow the float.
+        return min(first_s * 2.0**doublings, longest_s)
 
 
 def check(life: Life) -> None:
@@ -72,7 +73,9 @@ def check(life: Life) -> None:
     if life.health is not None:
         health.check(life.health)
     if life.image_health is not None:
-        health.check(life.image_health.apply_to(Health(("true",))))
+        # The spec does not contain the image's check, so validate the overrides on a placeholder.
+        placeholder = Health(command=("true",))
+        health.check(life.image_health.apply_to(placeholder))
     _check_signals(life)
 
 

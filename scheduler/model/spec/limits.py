@@ -157,7 +157,7 @@ def _check_disks(limits: Limits) -> None:
             disk.disk,
             "Use the name of a disk that an operator has defined.",
         )
-        rates = {"read_bytes": 1, "write_bytes": 1, "read_ops": 1, "write_ops": 1}
+        rates = ("read_bytes", "write_bytes", "read_ops", "write_ops")
         for field in rates:
             value = getattr(disk, field)
             require(
@@ -216,7 +216,8 @@ def _check_rlimits(rlimits: tuple[Rlimit, ...]) -> None:
 
 def cpu_limit_milli_min(period_us: int) -> int:
     """Return the minimum CPU limit for a period. The kernel rejects quotas below one millisecond."""
-    return max(CPU_LIMIT_MILLI_MIN, -(-1_000_000 // period_us))
+    one_millisecond_milli = -(-1_000_000 // period_us)  # The division rounds up.
+    return max(CPU_LIMIT_MILLI_MIN, one_millisecond_milli)
 
 
 def parse_cpu_list(text: str) -> tuple[int, ...]:
@@ -225,14 +226,19 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
         return ()
     numbers: set[int] = set()
     for part in text.split(","):
-        first, _, last = part.partition("-")
-        if int(last or first) >= CORES_MAX or int(last or first) < int(first):
+        first_text, _, last_text = part.partition("-")
+        first = int(first_text)
+        last = int(last_text or first_text)
+        if last >= CORES_MAX or last < first:
             return ()
-        numbers.update(range(int(first), int(last or first) + 1))
+        numbers.update(range(first, last + 1))
     return tuple(sorted(numbers))
 
 
 def class_number(text: str) -> int:
     """Convert a traffic class such as "1:10" into the kernel's class ID, 0x00010010."""
     match = _CLASS.fullmatch(text)
-    return (int(match[1], 16) << 16 | int(match[2], 16)) if match else 0
+    if match is None:
+        return 0
+    major, minor = match.groups()
+    return int(major, 16) << 16 | int(minor, 16)

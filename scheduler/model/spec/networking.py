@@ -61,7 +61,12 @@ class Publish(Part, frozen=True):
 
     @property
     def text(self) -> str:
-        return f"{self.host_port}:{self.port}/{self.protocol.value}{':local' * self.local}{':loopback' * self.loopback}"
+        text = f"{self.host_port}:{self.port}/{self.protocol.value}"
+        if self.local:
+            text += ":local"
+        if self.loopback:
+            text += ":loopback"
+        return text
 
 
 class Networking(Part, frozen=True):
@@ -176,14 +181,17 @@ def _check_published(ports: tuple[Publish, ...]) -> None:
             port.host_port,
             "Use a port from 1 to 65535, or 0 to let the node pick one.",
         )
-    chosen = [f"{port.host_port}/{port.protocol.value}" for port in ports if port.host_port]
-    duplicates = ", ".join(sorted({host_port for host_port in chosen if chosen.count(host_port) > 1}))
+    fixed_ports = [f"{port.host_port}/{port.protocol.value}" for port in ports if port.host_port]
+    duplicates = ", ".join(sorted({host_port for host_port in fixed_ports if fixed_ports.count(host_port) > 1}))
     require(not duplicates, "networking.publish.host_port", duplicates, "Use each host port only once.")
 
 
 def _is_local_unicast(mac: str) -> bool:
     """Return whether a MAC address is a locally administered unicast address."""
-    return _MAC.fullmatch(mac) is not None and int(mac[:2], 16) & (LOCAL_BIT | GROUP_BIT) == LOCAL_BIT
+    if _MAC.fullmatch(mac) is None:
+        return False
+    first_byte = int(mac[:2], 16)
+    return first_byte & (LOCAL_BIT | GROUP_BIT) == LOCAL_BIT
 
 
 def needs(networking: Networking, service_ports: Iterable[Publish] = ()) -> Iterator[Need]:

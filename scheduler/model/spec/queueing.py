@@ -93,12 +93,18 @@ class Queueing(Part, frozen=True):
         """The partitions that a request names, where "" is the default. A new `partition` replaces a stored list."""
         if self.partitions and self.partition in ("", *self.partitions):
             return tuple(dict.fromkeys(self.partitions))
-        return tuple(dict.fromkeys(filter(None, self.partition.split(",")))) or ("",)
+        names = [name for name in self.partition.split(",") if name]
+        if not names:
+            return ("",)
+        return tuple(dict.fromkeys(names))
 
     @property
     def corresponding(self) -> Dependency | None:
         """The `aftercorr` dependency, which releases this job's tasks individually, or None."""
-        return next((dependency for dependency in self.after if dependency.kind is After.CORRESPONDING), None)
+        for dependency in self.after:
+            if dependency.kind is After.CORRESPONDING:
+                return dependency
+        return None
 
 
 def check(queueing: Queueing) -> None:

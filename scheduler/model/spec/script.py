@@ -131,14 +131,18 @@ def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:
         name += before
         if not percent:
             break
-        digits = rest[: len(rest) - len(rest.lstrip("0123456789"))]
-        letter = rest[len(digits) : len(digits) + 1]
+        after_digits = rest.lstrip("0123456789")
+        digits = rest.removesuffix(after_digits)
+        letter = after_digits[:1]
         if letter == "%":
             name += "%"
         elif letter and letter in values:
             value = values[letter]
-            name += value.zfill(min(int(digits or 0), WIDTH_MAX)) if value.isdigit() else value
+            if value.isdigit():
+                width = min(int(digits or 0), WIDTH_MAX)
+                value = value.zfill(width)
+            name += value
         else:
             name += f"%{digits}{letter}"
-        rest = rest[len(digits) + 1 :]
+        rest = after_digits[1:]
     return name

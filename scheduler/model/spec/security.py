@@ -40,6 +40,7 @@ a task impersonate its neighbors on the bridge.
 _ACCOUNT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 USER_PATTERN = re.compile(f"{_ACCOUNT.pattern}(:{_ACCOUNT.pattern})?")
 _PROFILE = re.compile(r"[a-z0-9]([a-z0-9_-]{0,40}[a-z0-9])?")
+# A path under /proc or /sys. The lookaheads reject the directories of processes, and the components "." and "..".
 _MASKED = re.compile(r"/(proc(?!/(\d|self|thread-self))|sys)(/(?!\.{1,2}(/|$))[A-Za-z0-9_.:-]{1,128}){1,12}")
 
 
@@ -104,7 +105,7 @@ def capabilities(security: Security) -> tuple[str, ...]:
     return tuple(sorted(retained | set(security.capabilities_add)))
 
 
-def _check_capabilities(field: str, names: tuple[str, ...], known: frozenset[str]) -> None:
+def _check_capabilities(field: str, names: tuple[str, ...], valid_names: frozenset[str]) -> None:
     require(len(names) <= CAPABILITIES_MAX, field, len(names), f"List at most {CAPABILITIES_MAX} capabilities.")
     for name in names:
-        require(name in known, field, name, "Use a lowercase capability name without CAP_, such as net_raw.")
+        require(name in valid_names, field, name, "Use a lowercase capability name without CAP_, such as net_raw.")
