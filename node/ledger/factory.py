@@ -131,10 +131,10 @@ async def repair_record(
     """
     reserve = SpaceReserve(path.with_name("ledger.spare"))
     async with open_ledger(settings, path, owner, reserve, locator=locator, accept_loss=accept_loss) as record:
-        bad = list(find_bad_rows(await record.load()))
-        if bad and accept_loss:
-            await record.commit([*(Delete(row.table, row.key) for row in bad), origin("repair").row()])
-    return bad
+        bad_rows = list(find_bad_rows(await record.load()))
+        if bad_rows and accept_loss:
+            await record.commit([*(Delete(row.table, row.key) for row in bad_rows), origin("repair").row()])
+    return bad_rows
 
 
 def configured_etcd(settings: LedgerSection) -> EtcdAccess:

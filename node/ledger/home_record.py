@@ -143,7 +143,9 @@ class HomeRecord:
         rows = self._preloaded if self._preloaded is not None else await self._file.load()
         self._preloaded = None
         if self._etcd is not None:
-            rows = {**await self._etcd.load(), **{name: rows[name] for name in HOST_LOCAL_TABLES & rows.keys()}}
+            etcd_rows = await self._etcd.load()
+            local_rows = {name: rows[name] for name in HOST_LOCAL_TABLES & rows.keys()}
+            rows = {**etcd_rows, **local_rows}
         return {name: table for name, table in rows.items() if name != LOCATION_TABLE}
 
     async def commit(self, changes: Sequence[Change]) -> None:
@@ -214,14 +216,14 @@ class HomeRecord:
 
     async def _find(self, accept_loss: bool) -> None:
         self._preloaded = await self._file.load()
-        stored = self._preloaded.get(LOCATION_TABLE, {}).get(ETCD)
-        former = None if stored is None else msgspec.json.decode(stored, type=EtcdAccess)
+        stored_location = self._preloaded.get(LOCATION_TABLE, {}).get(ETCD)
+        former = None if stored_location is None else msgspec.json.decode(stored_location, type=EtcdAccess)
         in_file = bool(_rows(self._preloaded))
         await self._find_in_etcd(former, is_new=not in_file and former is None)
         if self._etcd is not None and self._access is not None:
             if in_file and former is None:
                 await self._etcd.commit(rows_to_merge(await self._etcd.load(), self._preloaded))
-            if stored != _location_row(self._access).value:
+            if stored_location != _location_row(self._access).value:
                 await self._file.commit([_location_row(self._access)])
             if in_file:
                 await self._clear_file()
@@ -359,9 +361,9 @@ class HomeRecord:
 
     async def _clear_file(self) -> None:
         """Delete the file's copy of the ledger's rows, except for the host-local tables."""
-        left = [Delete(row.table, row.key) for row in _rows(await self._file.load())]
-        for first in range(0, len(left), FILE_ROWS):
-            await self._file.commit(left[first : first + FILE_ROWS])
+        deletions = [Delete(row.table, row.key) for row in _rows(await self._file.load())]
+        for first in range(0, len(deletions), FILE_ROWS):
+            await self._file.commit(deletions[first : first + FILE_ROWS])
 
 
 def _rows(content: Content) -> list[Put]:
@@ -391,15 +393,17 @@ def rows_to_merge(record: Content, since: Content) -> list[Put]:
     `since` are an older copy of `record`.
     """
     last = last_sequence(record)
-    known = stored_timelines(record)
-    new = [timeline for timeline in stored_timelines(since) if timeline.first > last and timeline not in known]
-    jobs = {key for key in since.get(JOBS, {}) if any(timeline.covers(int(key)) for timeline in new)}
+    known_timelines = stored_timelines(record)
+    new_timelines = [
+        timeline for timeline in stored_timelines(since) if timeline.first > last and timeline not in known_timelines
+    ]
+    jobs = {key for key in since.get(JOBS, {}) if any(timeline.covers(int(key)) for timeline in new_timelines)}
     if not jobs:
         return []
-    ended = [msgspec.structs.replace(timeline, last=timeline.last or last) for timeline in known]
+    closed_timelines = [msgspec.structs.replace(timeline, last=timeline.last or last) for timeline in known_timelines]
     return [
         *(Put(ENVIRONMENTS, key, row) for key, row in since.get(ENVIRONMENTS, {}).items()),
         *(Put(JOBS, key, since[JOBS][key]) for key in jobs),
         *(Put(TASKS, key, row) for key, row in since.get(TASKS, {}).items() if str(parse_task_key(key)[0]) in jobs),
-        Put(META, TIMELINES, msgspec.json.encode([*new, *ended])),
+        Put(META, TIMELINES, msgspec.json.encode([*new_timelines, *closed_timelines])),
     ]

@@ -48,13 +48,13 @@ class Repair(NamedTuple):
 
 def read_backup(path: Path) -> Backup:
     """Read a backup, or the ledger of a stopped agent. Raises InvalidValue unless it is intact."""
-    with _temporary_copy(path, None) as copy:
+    with _temporary_copy(path, directory=None) as copy:
         return _read(path, copy)
 
 
 def read_download(path: Path) -> Backup:
     """Like `read_backup`, but accept any release. It verifies the checksums, and the agent has validated the rows."""
-    with _temporary_copy(path, None) as copy:
+    with _temporary_copy(path, directory=None) as copy:
         return _read(path, copy, allow_newer=True)
 
 
@@ -64,15 +64,15 @@ def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
     Raises InvalidValue if the backup is damaged or belongs to another node, and LedgerError on other failures.
     """
     with closing(LedgerLock(path)) as lock, _temporary_copy(backup, path.parent) as copy:
-        read = _read(backup, copy)
-        backup_origin = read.origin or origin("backup")
+        contents = _read(backup, copy)
+        backup_origin = contents.origin or origin("backup")
         if backup_origin.node and backup_origin.node != node:
             raise InvalidValue(
                 "FILE", str(backup), f"This is a backup of {backup_origin.node}. Use a backup of {node}."
             )
         with closing(database_file.connect(copy)) as connection:
             database_file.mark_origin(connection, backup_origin)
-        return read, _install(path, copy, lock)
+        return contents, _install(path, copy, lock)
 
 
 def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
@@ -83,7 +83,7 @@ def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
     with closing(LedgerLock(path)) as lock:
         reason = _damage(path, lock.watermark, used)
         if not reason:
-            return Repair("", {})
+            return Repair(why="", rows={})
         with _temporary_copy(path, path.parent) as copy:
             salvaged = _readable(salvage(copy))
             if not accept_loss:
@@ -184,7 +184,8 @@ def _temporary_copy(path: Path, directory: Path | None) -> Iterator[Path]:
 def _install(path: Path, new: Path, lock: LedgerLock) -> Path | None:
     """Install `new` as the ledger. Return the new path of the previous file, or None if there was none."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    names = (path.with_name(f"{path.name}.{stamp}{more}") for more in chain([""], map("-{}".format, count(2))))
+    suffixes = chain([""], (f"-{number}" for number in count(2)))
+    names = (path.with_name(f"{path.name}.{stamp}{suffix}") for suffix in suffixes)
     former = next(name for name in names if not name.exists() and not database_file.log_path(name).exists())
     for source, target in ((path, former), (database_file.log_path(path), database_file.log_path(former))):
         with suppress(FileNotFoundError):

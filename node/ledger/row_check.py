@@ -91,20 +91,20 @@ class BadRow(NamedTuple):
 
 def check_rows(rows: Content, where: str) -> None:
     """Raise LedgerCorrupt if any row cannot be decoded. `where` describes the ledger in the message."""
-    if bad := list(find_bad_rows(rows)):
-        named = abbreviate_list([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
+    if bad_rows := list(find_bad_rows(rows)):
+        named = abbreviate_list([f"{row.table}/{row.key} ({row.why})" for row in bad_rows], ROWS_NAMED_MAX)
         raise LedgerCorrupt(f"Cannot load {where}: these rows are damaged: {named}. {RECOVERY_ADVICE}")
 
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:
     """Yield the rows that cannot be decoded."""
-    shared = {*rows.get(ENVIRONMENTS, ()), *rows.get(ALLOCATION_SPECS, ())}
+    shared_keys = {*rows.get(ENVIRONMENTS, ()), *rows.get(ALLOCATION_SPECS, ())}
     for table in _KINDS:
-        if not _table_error(rows, table, shared):  # check single rows only if the table fails
+        if not _table_error(rows, table, shared_keys):  # check single rows only if the table fails
             continue
         for key, row in rows[table].items():
-            if reason := _table_error({table: {key: row}}, table, shared):
-                shared.discard(key)
+            if reason := _table_error({table: {key: row}}, table, shared_keys):
+                shared_keys.discard(key)
                 yield BadRow(table, key, reason)
     for table, key in _NUMBERS:
         value = rows.get(table, {}).get(key)
@@ -112,14 +112,15 @@ def find_bad_rows(rows: Content) -> Iterator[BadRow]:
             yield BadRow(table, key, reason)
 
 
-def _table_error(rows: Content, table: str, shared: Container[str]) -> str:
+def _table_error(rows: Content, table: str, shared_keys: Container[str]) -> str:
     kind, has_own_key = _KINDS[table]
     try:
         if table == TASKS:  # There can be a million, so they are decoded job by job.
-            deque(read_tasks_by_job(rows), maxlen=0)
+            deque(read_tasks_by_job(rows), maxlen=0)  # Consume the iterator only for its errors.
             return ""
         records: dict[str, Any] = read_table(rows, table, kind)
-        if any(key not in shared for key in filter(None, map(_shared_key, records.values()))):
+        referenced_keys = map(_shared_key, records.values())
+        if any(key and key not in shared_keys for key in referenced_keys):
             return "the row with its environment is missing or damaged"
         if all(has_own_key(key, record) for key, record in records.items()):
             return ""

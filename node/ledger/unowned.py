@@ -35,12 +35,12 @@ class UnownedLedgers:
         try:
             homes = await list_homes(etcd, self._prefix, self._cluster, skip=known)
             prefixes = {home: home_prefix(self._prefix, self._cluster, home) for home in homes}
-            free = [home for home in homes if not await has_holder(etcd, prefixes[home])]
-            self._has_work = {home: self._has_work[home] for home in free if home in self._has_work}
-            for home in free:
+            unowned_homes = [home for home in homes if not await has_holder(etcd, prefixes[home])]
+            self._has_work = {home: self._has_work[home] for home in unowned_homes if home in self._has_work}
+            for home in unowned_homes:
                 if home not in self._has_work:
                     rows = await read_record(etcd, prefixes[home])
                     self._has_work[home] = rows is not None and await trio.to_thread.run_sync(any_unfinished, rows)
         finally:
             await etcd.close()
-        return {home for home in free if self._has_work[home]}, len(free) < len(homes)
+        return {home for home in unowned_homes if self._has_work[home]}, len(unowned_homes) < len(homes)

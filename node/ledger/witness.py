@@ -88,22 +88,22 @@ class LedgerWitness:
 
         This may block for a sync, and raises OSError on failure.
         """
-        fresh = self._path.with_name(f"{self._path.name}.new")  # a new inode per start, unlike any backup's
-        fresh.unlink(missing_ok=True)
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        new_path = self._path.with_name(f"{self._path.name}.new")  # a new inode per start, unlike any backup's
+        new_path.unlink(missing_ok=True)
+        descriptor = os.open(new_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             facts = {"inode": os.fstat(descriptor).st_ino, "ledger": _inode(self._ledger), "machine": _machine_id()}
             os.write(descriptor, json.dumps(facts).encode())
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        fresh.replace(self._path_for(sequence))
+        new_path.replace(self._path_for(sequence))
         self._ledger_inode = _inode(self._ledger)
         self._written = sequence
         self._number = number
-        for name, other in self._names().items():
-            if name != sequence:
-                other.unlink()
+        for file_sequence, path in self._names().items():
+            if file_sequence != sequence:
+                path.unlink()
         sync_directory(self._path.parent)
 
     def on_commit(self, changes: Sequence[Change]) -> None:

@@ -146,12 +146,17 @@ def bridge_mtu(bridge: str) -> int:
 
 def uplink_mtu(routes: Path = Path("/proc/net/route")) -> int:
     """Return the MTU of the default route's interface. Larger packets may be dropped silently."""
-    if routes.exists():
-        lines = [line.split() for line in routes.read_text().splitlines()[1:]]
-    else:
-        lines = []
-    defaults = [(int(words[6]), words[0]) for words in lines if words[1] == words[7] == "00000000"]
-    return bridge_mtu(min(defaults)[1]) if defaults else MTU_DEFAULT
+    if not routes.exists():
+        return MTU_DEFAULT
+    default_routes = []
+    for line in routes.read_text().splitlines()[1:]:
+        interface, destination, _gateway, _flags, _references, _uses, metric, mask, *_ = line.split()
+        if destination == mask == "00000000":
+            default_routes.append((int(metric), interface))
+    if not default_routes:
+        return MTU_DEFAULT
+    _, interface = min(default_routes)
+    return bridge_mtu(interface)
 
 
 def has_ipv6() -> bool:
@@ -185,11 +190,13 @@ def _preserve_default_routes() -> None:
     only if it already has such a route, because containers could advertise one on other bridges. Raises OSError on
     failure.
     """
-    learned = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
+    route_words = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
     for path in (SYSCTL_NET / "ipv6/conf").glob("*/accept_ra"):
         name = path.parent.name
-        inner = any((INTERFACES / name / entry).exists() for entry in ("bridge", "brport"))
-        if name not in ("all", "default", "lo") and path.read_text().strip() == "1" and (not inner or name in learned):
+        is_bridged = any((INTERFACES / name / entry).exists() for entry in ("bridge", "brport"))
+        if name in ("all", "default", "lo") or path.read_text().strip() != "1":
+            continue
+        if not is_bridged or name in route_words:
             path.write_text("2")
 
 

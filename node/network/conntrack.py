@@ -24,6 +24,11 @@ _REPLY = 2
 _FILTER = 25
 _IP = 1
 _PROTOCOL = 2
+_IPV4_SOURCE = 1
+_IPV4_DESTINATION = 2
+_IPV6_SOURCE = 3
+_IPV6_DESTINATION = 4
+_PROTOCOL_NUMBER = 1
 _SOURCE_PORT = 2
 _DESTINATION_PORT = 3
 _ORIGINAL_FLAGS = 1
@@ -49,11 +54,12 @@ def delete_udp_flows(backends: Collection[Endpoint]) -> None:
     """Delete the flows that lead to these backends. Port 0 matches every port. Raises OSError."""
     for address in {address for address, _ in backends}:
         packed = ip_address(address).packed
-        family, source_kind = (socket.AF_INET, 1) if len(packed) == 4 else (socket.AF_INET6, 3)
+        family, source_kind = (socket.AF_INET, _IPV4_SOURCE) if len(packed) == 4 else (socket.AF_INET6, _IPV6_SOURCE)
         source = attribute(_IP | NESTED, attribute(source_kind, packed))
         wanted = attribute(_REPLY | NESTED, source + _udp()) + _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
         for flow in _flows(family, wanted):
-            if flow.backend in backends or (flow.backend[0], 0) in backends:
+            backend_address, _ = flow.backend
+            if flow.backend in backends or (backend_address, 0) in backends:
                 _delete(flow)
 
 
@@ -62,23 +68,29 @@ def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:
     for (port, backends), family in product(ports.items(), (socket.AF_INET, socket.AF_INET6)):
         wanted = attribute(_ORIGINAL | NESTED, _udp(attribute(_DESTINATION_PORT, port.to_bytes(2, "big"))))
         for flow in _flows(family, wanted + _filter(_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT)):
-            if flow.destination[1] == port and flow.backend not in backends and _is_local(family, flow.destination[0]):
+            flow_address, flow_port = flow.destination
+            if flow_port == port and flow.backend not in backends and _is_local(family, flow_address):
                 _delete(flow)
 
 
 def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
     """Yield tracked UDP flows. Kernels before 5.8 ignore the filter `wanted`, so callers must check each flow."""
     head = struct.pack("=BBH", family, 0, 0)
-    source, destination = (1, 2) if family == socket.AF_INET else (3, 4)
+    if family == socket.AF_INET:
+        source, destination = _IPV4_SOURCE, _IPV4_DESTINATION
+    else:
+        source, destination = _IPV6_SOURCE, _IPV6_DESTINATION
 
-    def endpoint(parts: Mapping[int, bytes], address: int, port: int) -> Endpoint:
-        return str(ip_address(_nested(parts[_IP])[address])), int.from_bytes(_nested(parts[_PROTOCOL])[port], "big")
+    def endpoint(parts: Mapping[int, bytes], address_kind: int, port_kind: int) -> Endpoint:
+        address = ip_address(_nested(parts[_IP])[address_kind])
+        port = int.from_bytes(_nested(parts[_PROTOCOL])[port_kind], "big")
+        return str(address), port
 
     for message in [*query_netlink(NETFILTER, _GET, DUMP, head + wanted)]:
-        tuples = _nested(message[4:])
+        tuples = _nested(message[len(head) :])
         original = _nested(tuples[_ORIGINAL])
         reply = _nested(tuples[_REPLY])
-        if _nested(original[_PROTOCOL])[1][0] == socket.IPPROTO_UDP:
+        if _nested(original[_PROTOCOL])[_PROTOCOL_NUMBER][0] == socket.IPPROTO_UDP:
             key = head + attribute(_ORIGINAL | NESTED, tuples[_ORIGINAL])
             yield _Flow(endpoint(original, destination, _DESTINATION_PORT), endpoint(reply, source, _SOURCE_PORT), key)
 
@@ -98,7 +110,7 @@ def _is_local(family: int, address: str) -> bool:
 
 
 def _udp(ports: bytes = b"") -> bytes:
-    return attribute(_PROTOCOL | NESTED, attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
+    return attribute(_PROTOCOL | NESTED, attribute(_PROTOCOL_NUMBER, bytes([socket.IPPROTO_UDP])) + ports)
 
 
 def _filter(direction: int, flags: int) -> bytes:

@@ -71,18 +71,18 @@ class ContainerNetwork:
         self._settings = settings
         self._local = LocalNetworks(settings)
         self._records = AttachmentRecords(directory)
-        held = self._records.attachments.values()
+        attachments = self._records.attachments.values()
         quarantined = self._records.quarantined()
         self._pools = {
-            name: AddressPool(range_, _addresses_in(name, held), _within(range_, quarantined))
+            name: AddressPool(range_, _addresses_in(name, attachments), _within(range_, quarantined))
             for name, (_, range_) in settings.networks.items()
         }
-        keys = [port.key for attachment in held for port in attachment.ports]
+        keys = [port.key for attachment in attachments for port in attachment.ports]
         self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
         self._exited: set[str] = set()
         self._saved_peers = SavedPeers(directory / "peers")
         self.book = AddressBook(tuple(self.local_pools), time.time_ns(), self._saved_peers.load())
-        for attachment in held:
+        for attachment in attachments:
             self._enter_in_book(attachment)
         self._gang_nodes: set[str] = set()
         self._firewall = Firewall(
@@ -139,10 +139,10 @@ class ContainerNetwork:
         self._firewall.probe_kernel()
         wanted_names = set(wanted)
         for attachment in [*self._records.attachments.values()]:
-            living = tuple(name for name in attachment.containers if name in wanted_names)
-            if not living:
+            remaining = tuple(name for name in attachment.containers if name in wanted_names)
+            if not remaining:
                 self._forget(attachment.name)
-            elif living != attachment.containers:
+            elif remaining != attachment.containers:
                 self._remove_members(attachment, set(attachment.containers) - wanted_names)
         self.load_rules()
 
@@ -173,8 +173,8 @@ class ContainerNetwork:
         self._firewall.add_rules(*attachments)
         self._notify_subscribers()
         self.before_start(allocations[0])
-        common = self._spec(allocations[0], attachments[0])
-        return [common.with_addresses(attachment.interfaces) for attachment in attachments]
+        template = self._spec(allocations[0], attachments[0])
+        return [template.with_addresses(attachment.interfaces) for attachment in attachments]
 
     def detach_all(self, names: Iterable[str]) -> None:
         """Undo `attach_all` for these containers with one change of the rules. Unknown names are ignored."""
@@ -379,11 +379,13 @@ class ContainerNetwork:
                 mac = requested.mac if index == 0 else ""
                 interfaces.append(self._interface(name, network, index, mac, link_owner_of(allocation)))
             if any(port.host_port for port in requested.publish):
-                busy = listening_ports()
+                busy_ports = listening_ports()
             else:
-                busy = frozenset[PortKey]()
+                busy_ports = frozenset[PortKey]()
             for published in (*requested.publish, *self._service_ports(allocation)):
-                port = self._ports.allocate(published.protocol.value, published.host_port, busy, self._firewall.routes)
+                port = self._ports.allocate(
+                    published.protocol.value, published.host_port, busy_ports, self._firewall.routes
+                )
                 ports += (PublishedPort(published.protocol.value, port, published.port),)
             attachment = Attachment(
                 name=name,
@@ -438,17 +440,17 @@ class ContainerNetwork:
         if network not in self._pools:
             raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
-        end = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
+        host_interface = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
         address = pool.allocate(name, time.time())
         # The next container with this address gets the same MAC address, so its neighbours' caches stay valid.
         mac = mac or mac_address(f"{address}/{network}")
-        others = (
+        active_attachments = (
             attachment for attachment in self._records.attachments.values() if attachment.name not in self._exited
         )
-        used = [interface.mac for other in others for interface in other.interfaces]
-        if mac in used:
+        used_macs = [interface.mac for attachment in active_attachments for interface in attachment.interfaces]
+        if mac in used_macs:
             raise NetworkError(f"The MAC address {mac} is already in use on this node.")
-        return Interface(network, end, address, pool.range.address6(address), mac)
+        return Interface(network, host_interface, address, pool.range.address6(address), mac)
 
     def _forget(self, name: str) -> None:
         for pool in self._pools.values():
@@ -465,8 +467,8 @@ class ContainerNetwork:
 
 
 def _without(attachment: Attachment, removed: set[str]) -> Attachment:
-    living = tuple(name for name in attachment.members if name not in removed)
-    return msgspec.structs.replace(attachment, members=living, left=(*attachment.left, *sorted(removed)))
+    remaining = tuple(name for name in attachment.members if name not in removed)
+    return msgspec.structs.replace(attachment, members=remaining, left=(*attachment.left, *sorted(removed)))
 
 
 def _addresses_in(network: str, attachments: Iterable[Attachment]) -> dict[str, str]:

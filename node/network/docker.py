@@ -27,13 +27,14 @@ def allow_bridges(bridges: Iterable[str]) -> bool:
     Return whether any were added. Raises NetworkError on failure.
     """
     changed = False
-    groups = [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
+    groups = [list(_rules(bridge)) for bridge in bridges]
+    groups.append([FORWARDED])
     if has_interface(LINK):
-        for program, present in _chains():
+        for program, installed_rules in _chains():
             for rules in groups:
-                if not all(f"-A {CHAIN} {rule}" in present for rule in rules):
-                    _remove(program, present, rules)
-                    for rule in reversed(rules):
+                if not all(f"-A {CHAIN} {rule}" in installed_rules for rule in rules):
+                    _remove(program, installed_rules, rules)
+                    for rule in reversed(rules):  # -I inserts at the top
                         run(program, "-w", "-I", CHAIN, *rule.split())
                     changed = True
     return changed
@@ -42,13 +43,13 @@ def allow_bridges(bridges: Iterable[str]) -> bool:
 def remove(bridges: Iterable[str]) -> None:
     """Remove the rules from Docker's chain. Raises NetworkError on failure."""
     rules = [*(rule for bridge in bridges for rule in _rules(bridge)), FORWARDED]
-    for program, present in _chains():
-        _remove(program, present, rules)
+    for program, installed_rules in _chains():
+        _remove(program, installed_rules, rules)
 
 
-def _remove(program: str, present: Iterable[str], rules: Iterable[str]) -> None:
+def _remove(program: str, installed_rules: Iterable[str], rules: Iterable[str]) -> None:
     for rule in rules:
-        if f"-A {CHAIN} {rule}" in present:
+        if f"-A {CHAIN} {rule}" in installed_rules:
             run(program, "-w", "-D", CHAIN, *rule.split())
 
 
@@ -57,10 +58,10 @@ def _chains() -> Iterator[tuple[str, list[str]]]:
     for program in PROGRAMS:
         if shutil.which(program) is not None:
             try:
-                present = run(program, "-w", "-S", CHAIN).splitlines()
+                installed_rules = run(program, "-w", "-S", CHAIN).splitlines()
             except NetworkError:  # the chain does not exist
                 continue
-            yield program, present
+            yield program, installed_rules
 
 
 def _rules(bridge: str) -> Iterator[str]:

@@ -150,25 +150,25 @@ class Firewall:
 
     def update_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
         """Update the pools and addresses of all nodes, including this one. Raises NetworkError on failure."""
-        known = KnownCluster(frozenset(pools), frozenset(hosts))
+        cluster = KnownCluster(frozenset(pools), frozenset(hosts))
         if time.monotonic() < self._saved_until_s:
-            known = KnownCluster(known.pools | self._saved_cluster.pools, known.hosts | self._saved_cluster.hosts)
+            cluster = KnownCluster(cluster.pools | self._saved_cluster.pools, cluster.hosts | self._saved_cluster.hosts)
         with self._rules_lock:
-            context = self._context_for(known)
+            context = self._context_for(cluster)
             if context != self._context:
                 self._rule_loader.run(rules.cluster_changed(context))
                 self._context = context
-                self._save_cluster(known)
+                self._save_cluster(cluster)
 
-    def _context_for(self, known: KnownCluster) -> rules.RuleContext:
+    def _context_for(self, cluster: KnownCluster) -> rules.RuleContext:
         local_pools = {str(subnet) for range_ in self._context.ranges for subnet in range_ if subnet is not None}
-        pools4, pools6 = _by_version(_merge_overlapping(known.pools | local_pools))
-        hosts4, hosts6 = _by_version(known.hosts)
+        pools4, pools6 = _by_version(_merge_overlapping(cluster.pools | local_pools))
+        hosts4, hosts6 = _by_version(cluster.hosts)
         return replace(self._context, pools4=pools4, pools6=pools6, hosts4=hosts4, hosts6=hosts6)
 
-    def _save_cluster(self, known: KnownCluster) -> None:
+    def _save_cluster(self, cluster: KnownCluster) -> None:
         try:
-            known_cluster.write(self._directory, known)
+            known_cluster.write(self._directory, cluster)
         except OSError as error:
             log.warning("cannot save the cluster's network state", why=str(error))
 
@@ -226,7 +226,8 @@ class Firewall:
         new_udp = udp_backends(routes)
         # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
         removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
-        removed = {backend for backend in removed if (backend[0], 0) not in new_backends}
+        # Port 0 stands for every port of an address.
+        removed = {(address, port) for address, port in removed if (address, 0) not in new_backends}
         self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
         try:
             delete_udp_flows(removed)
@@ -284,11 +285,11 @@ def _merge_overlapping(pools: Iterable[str]) -> frozenset[str]:
     The kernel would otherwise reject the whole set, which would block all cluster updates.
     """
     networks = [ip_network(pool) for pool in pools]
-    four = collapse_addresses(network for network in networks if isinstance(network, IPv4Network))
-    six = collapse_addresses(network for network in networks if isinstance(network, IPv6Network))
-    return frozenset(map(str, (*four, *six)))
+    ipv4_pools = collapse_addresses(network for network in networks if isinstance(network, IPv4Network))
+    ipv6_pools = collapse_addresses(network for network in networks if isinstance(network, IPv6Network))
+    return frozenset(map(str, (*ipv4_pools, *ipv6_pools)))
 
 
 def _by_version(texts: frozenset[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    six = {text for text in texts if ":" in text}
-    return tuple(sorted(texts - six)), tuple(sorted(six))
+    ipv6_texts = {text for text in texts if ":" in text}
+    return tuple(sorted(texts - ipv6_texts)), tuple(sorted(ipv6_texts))

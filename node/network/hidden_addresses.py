@@ -106,7 +106,7 @@ def _labels() -> dict[tuple[int, IPv4Interface], str]:
     return labels
 
 
-def _relabel(bridge: str, address: IPv4Interface, new: str) -> None:
+def _relabel(bridge: str, address: IPv4Interface, new_label: str) -> None:
     """Change an address's label, which requires deleting the address. An operator's own label is preserved.
 
     A temporary /32 copy preserves the bridge's routes and the connections of running containers.
@@ -114,11 +114,11 @@ def _relabel(bridge: str, address: IPv4Interface, new: str) -> None:
     index = socket.if_nametoindex(bridge)
     copy = IPv4Interface(address.ip)
     own_labels = (bridge, _hidden_label(bridge), FALLBACK_LABEL)
-    old = _labels().get((index, address), "")
-    if old in own_labels and old != new:
-        _change(_NEW_ADDRESS, index, copy, new)
-        _change(_DELETE_ADDRESS, index, address, old)
-        _change(_NEW_ADDRESS, index, address, new)
+    old_label = _labels().get((index, address), "")
+    if old_label in own_labels and old_label != new_label:
+        _change(_NEW_ADDRESS, index, copy, new_label)
+        _change(_DELETE_ADDRESS, index, address, old_label)
+        _change(_NEW_ADDRESS, index, address, new_label)
     copy_label = _labels().get((index, copy), "")
     if copy_label in own_labels:  # The copy may also be from an agent that was killed here.
         _change(_DELETE_ADDRESS, index, copy, copy_label)
@@ -130,4 +130,4 @@ def _change(kind: int, index: int, address: IPv4Interface, label: str) -> None:
     body += attribute(_LOCAL, address.ip.packed) + attribute(_ADDRESS, address.ip.packed)
     body += attribute(_LABEL, label.encode() + b"\0")
     flags = ACKNOWLEDGED | (_CREATE_OR_REPLACE if kind == _NEW_ADDRESS else 0)
-    list(query_netlink(ROUTE, kind, flags, body))
+    list(query_netlink(ROUTE, kind, flags, body))  # The generator sends nothing until it is consumed.

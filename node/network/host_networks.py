@@ -47,8 +47,8 @@ class HostBridge(NamedTuple):
         """Describe the host's conflicting use of this bridge, or return "" if the agent may use it with `addresses`."""
         if self.is_marked or self.has_containers:
             return ""
-        if others := self.addresses - set(addresses):
-            return f"has the host address {min(others)}"
+        if host_addresses := self.addresses - set(addresses):
+            return f"has the host address {min(host_addresses)}"
         if self.ports and not self.addresses and not may_have_ports:
             return f"includes the host interface {min(self.ports)}"
         return ""
@@ -69,9 +69,11 @@ def find_bridge(name: str) -> HostBridge | None:
     directory = INTERFACES / name
     if not (directory / "bridge").exists():
         return None
-    known = [address for link in _ip_json("address", "show", "dev", name) for address in link.get("addr_info", ())]
+    address_entries = [
+        address for link in _ip_json("address", "show", "dev", name) for address in link.get("addr_info", ())
+    ]
     addresses = frozenset(
-        f"{address['local']}/{address['prefixlen']}" for address in known if address["scope"] != "link"
+        f"{address['local']}/{address['prefixlen']}" for address in address_entries if address["scope"] != "link"
     )
     return HostBridge(is_agent_bridge(name), addresses, frozenset(os.listdir(directory / "brif")))
 
@@ -92,7 +94,10 @@ def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
 def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_have_ports: bool = False) -> None:
     """Raise NetworkError, naming `setting`, if the host uses the bridge for something else."""
     bridge = find_bridge(name)
-    if bridge is not None and (use := bridge.conflicting_use(addresses, may_have_ports=may_have_ports)):
+    if bridge is None:
+        return
+    use = bridge.conflicting_use(addresses, may_have_ports=may_have_ports)
+    if use:
         raise NetworkError(
             f"{setting}: Cannot use bridge {name}: it {use}, which the container firewall would cut off. "
             "Choose an unused name, such as fofoca0, and the agent will create the bridge."
@@ -131,8 +136,8 @@ def _release_from_old_bridge(former: str, address: str) -> bool:
 
 def host_routes(*, every_table: bool = False) -> list[HostRoute]:
     """Return the non-default routes in the host's main table, or in all tables. Raises NetworkError on failure."""
-    where = ("table", "all") if every_table else ()
-    lines = [route for version in ("-4", "-6") for route in _ip_json(version, "route", "show", *where)]
+    table_arguments = ("table", "all") if every_table else ()
+    lines = [route for version in ("-4", "-6") for route in _ip_json(version, "route", "show", *table_arguments)]
     return [_route(route) for route in lines if route["dst"] != "default" and route.get("type", "unicast") == "unicast"]
 
 
@@ -141,12 +146,12 @@ def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostR
 
     A route through a router to a larger network is not a conflict, because a VPN may route all of 10.0.0.0/8.
     """
-    others = (
+    foreign_routes = (
         route for route in routes if route.protocol != str(AGENTS_PROTOCOL) and route.network.version == pool.version
     )
     return [
         route
-        for route in others
+        for route in foreign_routes
         if route.network.overlaps(pool) and (route.connected or route.network.prefixlen >= pool.prefixlen)
     ]
 
@@ -154,7 +159,8 @@ def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostR
 def _route(line: dict[str, Any]) -> HostRoute:
     via = line.get("gateway", "")
     protocol = str(line.get("protocol", ""))
-    return HostRoute(ip_network(line["dst"]), line.get("dev", ""), via, protocol, protocol == "kernel" and not via)
+    connected = protocol == "kernel" and not via
+    return HostRoute(ip_network(line["dst"]), line.get("dev", ""), via, protocol, connected)
 
 
 def _ip_json(*words: str) -> list[dict[str, Any]]:

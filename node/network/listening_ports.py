@@ -28,20 +28,18 @@ PORTS_NAMED_MAX = 3
 
 def unreachable_port_hint(port: int, proc_net: Path) -> str:
     """Return a hint about why a TCP port is unreachable, based on the listening sockets, or "" if there is none."""
-    listened: dict[int, bool] = {}
+    loopback_only: dict[int, bool] = {}
     for table in ("tcp", "tcp6"):
         for address, number in _listening(proc_net / table, LISTENING):
-            listened[number] = listened.get(number, True) and LOOPBACK.fullmatch(address) is not None
-    if port in listened:
-        if not listened[port]:
+            loopback_only[number] = loopback_only.get(number, True) and LOOPBACK.fullmatch(address) is not None
+    if port in loopback_only:
+        if not loopback_only[port]:
             return ""
         return "the program listens only on 127.0.0.1 but must listen on 0.0.0.0"
-    others = [str(other_port) for other_port, is_loopback_only in sorted(listened.items()) if not is_loopback_only][
-        :PORTS_NAMED_MAX
-    ]
-    if not others:
+    reachable_ports = [str(number) for number in sorted(loopback_only) if not loopback_only[number]]
+    if not reachable_ports:
         return ""
-    return f"nothing listens on that port, but a program listens on port {', '.join(others)}"
+    return f"nothing listens on that port, but a program listens on port {', '.join(reachable_ports[:PORTS_NAMED_MAX])}"
 
 
 def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
@@ -53,7 +51,7 @@ def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
     ports = set()
     dns_sockets = {(_proc_format(gateway), DNS_PORT) for gateway in gateways}
     for table in ("tcp", "tcp6", "udp", "udp6"):
-        protocol = table[:3]
+        protocol = table.removesuffix("6")
         state = LISTENING if table.startswith("tcp") else UNCONNECTED
         ports |= {(protocol, number) for _, number in set(_listening(PROC_NET / table, state)) - dns_sockets}
     return frozenset(ports)
@@ -67,7 +65,8 @@ def _proc_format(address: str) -> str:
 def _listening(table: Path, state: str) -> Iterator[tuple[str, int]]:
     """Yield the address, in the format of /proc/net, and the port of each socket in `state`."""
     lines = read_text_or_empty(table).splitlines()[1:]
-    for words in map(str.split, lines):
-        if words[3] == state:
-            address, _, number = words[1].rpartition(":")
+    for line in lines:
+        _slot, local_endpoint, _remote_endpoint, socket_state = line.split()[:4]
+        if socket_state == state:
+            address, _, number = local_endpoint.rpartition(":")
             yield address, int(number, 16)

@@ -81,11 +81,11 @@ class LocalNetworks:
             features.append("rates")
         if shutil.which("unshare") and shutil.which("nsenter"):
             features.append("shared")
-        named = sorted(set(self._networks) - {DEFAULT_NETWORK})
+        extra_networks = sorted(set(self._networks) - {DEFAULT_NETWORK})
         mtu = bridge_mtu(self._default_bridge)
         labels = {"network": ",".join(sorted(features)), "max.mtu": str(mtu)}
-        if named:
-            labels["networks"] = ",".join(named)
+        if extra_networks:
+            labels["networks"] = ",".join(extra_networks)
         if self._settings.classes:
             labels["classes"] = ",".join(sorted(self._settings.classes))
         return labels
@@ -131,9 +131,13 @@ def _check_networks(networks: Mapping[str, tuple[str, AddressRange]]) -> None:
     """Reject bridges and pools that the host uses for something else."""
     routes = host_routes(every_table=True)
     for name, (bridge, range_) in networks.items():
-        named = f"network.networks.{name}" if name != DEFAULT_NETWORK else ""
-        pool_settings = (named or "runtime.address_pool", named or "network.address_pool6")
-        check_bridge(named or "runtime.bridge", bridge, range_.gateways, may_have_ports=bool(named))
+        if name == DEFAULT_NETWORK:
+            bridge_setting = "runtime.bridge"
+            pool_settings = ("runtime.address_pool", "network.address_pool6")
+        else:
+            bridge_setting = f"network.networks.{name}"
+            pool_settings = (bridge_setting, bridge_setting)
+        check_bridge(bridge_setting, bridge, range_.gateways, may_have_ports=name != DEFAULT_NETWORK)
         for setting, address in zip(pool_settings, range_.gateways, strict=False):
             check_pool(setting, address, bridge, routes)
 

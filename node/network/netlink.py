@@ -46,7 +46,7 @@ def table_handle(family: int, name: str) -> int:
         (response,) = query_netlink(NETFILTER, _GET_TABLE, REQUEST, struct.pack("=BBH", family, 0, 0) + wanted)
     except FileNotFoundError:
         return 0
-    table_attributes = dict(attributes(response[4:]))
+    table_attributes = dict(attributes(response[4:]))  # after struct nfgenmsg
     return int.from_bytes(table_attributes.get(_TABLE_HANDLE, b""), "big")
 
 
@@ -55,17 +55,20 @@ def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
         index = socket.if_nametoindex(interface)
     except OSError:
         return False
-    request = struct.pack("=4BI", _family(address.version), 0, 0, 0, index)
+    request = struct.pack("=4BI", _family(address.version), 0, 0, 0, index)  # struct ifaddrmsg
     for response in query_netlink(ROUTE, _GET_ADDRESS, DUMP, request):
-        if any(value == address.packed for _, value in attributes(response[8:])):
+        if any(value == address.packed for _, value in attributes(response[len(request) :])):
             return True
     return False
 
 
 def count_routes(protocol: int) -> int:
     """Count the IPv4 and IPv6 routes with this protocol in the main table. Raises OSError on failure."""
-    requests = (struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0) for version in (4, 6))
-    return sum(1 for request in requests for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, request))
+    count = 0
+    for version in (4, 6):
+        request = struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0)  # struct rtmsg
+        count += sum(1 for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, request))
+    return count
 
 
 def _family(version: int) -> int:
@@ -83,14 +86,16 @@ def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[b
             piece = connection.recv(_PIECE_BYTES)
             offset = 0
             while offset < len(piece):
-                length, kind, *_ = HEADER.unpack_from(piece, offset)
+                length, response_kind, *_ = HEADER.unpack_from(piece, offset)
                 content = piece[offset + HEADER.size : offset + length]
-                if kind == _ERROR and (number := -struct.unpack_from("=i", content)[0]):
-                    raise OSError(number, os.strerror(number))
-                if kind == _DONE:
+                if response_kind == _ERROR:
+                    error_number = -struct.unpack_from("=i", content)[0]
+                    if error_number:  # 0 is an acknowledgement
+                        raise OSError(error_number, os.strerror(error_number))
+                if response_kind == _DONE:
                     return
                 yield content
-                offset += (length + 3) & ~3
+                offset += (length + 3) & ~3  # Messages are aligned to four bytes.
             if flags != DUMP:
                 return
 
@@ -107,12 +112,13 @@ def raise_reported_error(connection: socket.socket) -> None:
         return
     _, kind, *_ = HEADER.unpack_from(response)
     if kind == _ERROR:
-        connection.recv(1)
+        connection.recv(1)  # Remove the peeked datagram from the socket.
         number = -struct.unpack_from("=i", response, HEADER.size)[0]
         raise OSError(number, os.strerror(number))
 
 
 def attribute(kind: int, value: bytes) -> bytes:
+    """Encode an attribute as a four-byte header, the value, and padding to a multiple of four bytes."""
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 

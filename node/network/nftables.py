@@ -79,4 +79,6 @@ def _run_with_command(text: str) -> str | None:
     done = subprocess.run(
         ["nft", "-f", "-"], input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
-    return done.stderr or "nft failed" if done.returncode else None
+    if done.returncode == 0:
+        return None
+    return done.stderr or "nft failed"

@@ -44,7 +44,8 @@ _NAME = 1
 _DATA = 2
 _REVISION = 2
 _OPTIONS = 3
-_LIST_ITEM = _BYPASS = 1
+_LIST_ITEM = 1
+_BYPASS = 1
 
 
 class HeldPacket(NamedTuple):
@@ -89,7 +90,8 @@ class PacketQueue:
             await trio.lowlevel.wait_readable(self._socket)
             content = self._socket.recv(4096)
             # The other messages report the release of a packet that the kernel has dropped with its interface.
-            if HEADER.unpack_from(content)[1] == _PACKET:
+            _, kind, *_ = HEADER.unpack_from(content)
+            if kind == _PACKET:
                 return _decode(content)
 
     def release(self, packet: HeldPacket) -> None:
@@ -119,9 +121,12 @@ class PacketQueue:
 
 
 def _decode(content: bytes) -> HeldPacket:
-    fields = dict(attributes(content[HEADER.size + 4 :]))
+    fields = dict(attributes(content[HEADER.size + 4 :]))  # after struct nfgenmsg, which begins with the family
     id_ = int.from_bytes(fields[_PACKET_HEADER][:4], "big")
     family = content[HEADER.size]
-    header = fields[_PAYLOAD]
-    source, destination = (header[12:16], header[16:20]) if family == socket.AF_INET else (header[8:24], header[24:40])
+    ip_header = fields[_PAYLOAD]
+    if family == socket.AF_INET:
+        source, destination = ip_header[12:16], ip_header[16:20]
+    else:
+        source, destination = ip_header[8:24], ip_header[24:40]
     return HeldPacket(id_, socket.inet_ntop(family, source), socket.inet_ntop(family, destination))

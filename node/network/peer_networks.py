@@ -98,7 +98,7 @@ class PeerNetworks:
     def apply_status(self, name: str, value: bytes) -> None:
         try:
             status = decode_status(value)
-            usable(dict.fromkeys(status.pools, status.address))
+            usable(dict.fromkeys(status.pools, status.address))  # Raises ValueError for a malformed pool or address.
         except (msgspec.MsgspecError, ValueError) as error:
             log.warning("cannot decode a node's network status", node=name, why=str(error))
             return
@@ -117,7 +117,8 @@ class PeerNetworks:
             is_polled = not status.can_exchange or self._network.packet_queue is None
             changed = book.set_peer(name, status.pools, is_polled=is_polled)
             if is_polled:
-                self._version += name not in self._polling.statuses  # Changes may not have been counted.
+                if name not in self._polling.statuses:
+                    self._version += 1  # Changes may not have been counted.
                 self._polling.statuses[name] = status
             else:
                 self._polling.forget(name)
@@ -185,9 +186,9 @@ class PeerNetworks:
             log.error("cannot apply the cluster's network state", why=str(error))
 
     def _sync_routes(self, wanted: Routes) -> None:
-        possible = sync_routes(wanted)
-        self.routes = len(possible)
-        unrouted = frozenset(usable(wanted).keys() - possible.keys())
+        installed = sync_routes(wanted)
+        self.routes = len(installed)
+        unrouted = frozenset(usable(wanted).keys() - installed.keys())
         if unrouted - self._unrouted_pools:
             log.warning("not routing to other nodes' address pools that overlap this host's networks", pools=unrouted)
         self._unrouted_pools = unrouted

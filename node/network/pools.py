@@ -30,17 +30,17 @@ class AddressRange(NamedTuple):
     def parse(cls, network: str, network6: str = "") -> AddressRange:
         """Parse networks such as "10.77.1.0/24" and "fd77:0:0:1::/64". Raises NetworkError if either is invalid."""
         try:
-            four = ip_network(network)
-            six = ip_network(network6) if network6 else None
+            ipv4 = ip_network(network)
+            ipv6 = ip_network(network6) if network6 else None
         except ValueError as error:
             raise NetworkError(f"The address pool {network} {network6} is not valid: {error}.") from None
-        if not isinstance(four, IPv4Network) or four.num_addresses < 4:
+        if not isinstance(ipv4, IPv4Network) or ipv4.num_addresses < 4:
             raise NetworkError(f"The address pool {network} is not valid. Use an IPv4 network of size /30 or larger.")
-        if six is not None and (not isinstance(six, IPv6Network) or six.num_addresses < four.num_addresses):
+        if ipv6 is not None and (not isinstance(ipv6, IPv6Network) or ipv6.num_addresses < ipv4.num_addresses):
             raise NetworkError(
                 f"The address pool {network6} is not valid. Use an IPv6 network at least as large as {network}."
             )
-        return cls(four, six)
+        return cls(ipv4, ipv6)
 
     @property
     def gateway(self) -> str:
@@ -54,10 +54,10 @@ class AddressRange(NamedTuple):
     @property
     def gateways(self) -> tuple[str, ...]:
         """The bridge's addresses in CIDR notation."""
-        four = f"{self.gateway}/{self.network.prefixlen}"
+        ipv4_gateway = f"{self.gateway}/{self.network.prefixlen}"
         if not self.network6:
-            return (four,)
-        return (four, f"{self.gateway6}/{self.network6.prefixlen}")
+            return (ipv4_gateway,)
+        return (ipv4_gateway, f"{self.gateway6}/{self.network6.prefixlen}")
 
     def address6(self, address: str) -> str:
         """Return the IPv6 address that corresponds to an IPv4 address, or "" without IPv6."""
@@ -101,26 +101,30 @@ class AddressPool:
     def free_count(self, now_s: float) -> int:
         """Return the number of addresses that `allocate` could return now."""
         reusable_until_s = now_s + QUARANTINE_S - QUARANTINE_MIN_S
-        resting = sum(until_s > reusable_until_s for until_s in self._quarantined.values())
-        return max(0, self.range.network.num_addresses - 2 - len(self._taken) - resting)
+        quarantined_count = sum(until_s > reusable_until_s for until_s in self._quarantined.values())
+        host_count = self.range.network.num_addresses - 2  # without the network and broadcast addresses
+        return max(0, host_count - len(self._taken) - quarantined_count)
 
     def _find_free(self, now_s: float) -> int:
         first = int(self.range.network[1])
-        count = self.range.network.num_addresses - 2
-        for step in range(count):
-            candidate = first + (self._next - first + step) % count
+        host_count = self.range.network.num_addresses - 2
+        for step in range(host_count):
+            candidate = first + (self._next - first + step) % host_count
             if candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s:
                 return candidate
-        longest = min(self._quarantined, key=self._quarantined.__getitem__, default=None)
-        if longest is not None and self._quarantined[longest] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S:
-            return longest
+        earliest_released = min(self._quarantined, key=self._quarantined.__getitem__, default=None)
+        if (
+            earliest_released is not None
+            and self._quarantined[earliest_released] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S
+        ):
+            return earliest_released
         quarantined = sum(until_s > now_s for until_s in self._quarantined.values())
         if quarantined:
-            rest = f", and {quarantined} will be available again in a few seconds"
+            hint = f", and {quarantined} will be available again in a few seconds"
         else:
-            rest = ""
+            hint = ""
         raise PoolExhausted(
-            f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{rest}."
+            f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{hint}."
         )
 
 

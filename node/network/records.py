@@ -96,11 +96,11 @@ class Attachment(msgspec.Struct, frozen=True):
 
         It must belong to the same gang and not be a later attempt.
         """
-        known = [AllocationId.parse(member) for member in (*self.members, *self.left)]
+        member_ids = [AllocationId.parse(member) for member in (*self.members, *self.left)]
         return (
             bool(self.members)
-            and known[0].job == id_.job
-            and id_.index not in [allocation_id.index for allocation_id in known]
+            and member_ids[0].job == id_.job
+            and id_.index not in [allocation_id.index for allocation_id in member_ids]
         )
 
 
@@ -161,15 +161,15 @@ class AttachmentRecords:
             return
         for address in attachment.addresses:
             self._names_by_address.pop(address, None)
-        first, *others = (interface.address for interface in attachment.interfaces)
+        first_address, *other_addresses = (interface.address for interface in attachment.interfaces)
         with suppress(OSError):  # if the disk is full, the quarantine is only in memory
-            for address in others:
+            for address in other_addresses:
                 Path(self._marker_path(address)).touch()
         path = f"{self._directory}/{name}.json"
         with suppress(OSError):  # otherwise the next agent removes it
             os.utime(path)
-            os.replace(path, self._marker_path(first))
-            self._released[first] = time.time() + QUARANTINE_S
+            os.replace(path, self._marker_path(first_address))
+            self._released[first_address] = time.time() + QUARANTINE_S
 
     def quarantined(self) -> dict[str, float]:
         """Return the addresses that may not be reused yet, and until when (wall clock)."""

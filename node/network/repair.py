@@ -43,11 +43,8 @@ def _missing(network: ContainerNetwork) -> str:
         for address in addresses:
             if not has_address(bridge, ip_interface(address).ip):
                 return f"{address} on {bridge}"
-    return ", ".join(
-        disabled_forwarding_sysctls(
-            any(":" in address for addresses in network.links.values() for address in addresses)
-        )
-    )
+    has_ipv6 = any(":" in address for addresses in network.links.values() for address in addresses)
+    return ", ".join(disabled_forwarding_sysctls(has_ipv6))
 
 
 def check(network: ContainerNetwork, since_s: float) -> None:
@@ -55,13 +52,15 @@ def check(network: ContainerNetwork, since_s: float) -> None:
 
     Raises OSError if the check fails.
     """
-    if missing := "its firewall rules" if 0 in _tables(network) else _missing(network):
+    missing = "its firewall rules" if 0 in _tables(network) else _missing(network)
+    if missing:
         raise NetworkMissing(f"This host's network is missing {missing}. The agent is restoring it.")
     if network.last_missing_s >= since_s:
         raise NetworkMissing("This host's container network was rebuilt while the container was starting.")
 
 
 def _tables(network: ContainerNetwork) -> tuple[int, int]:
+    """Return the handles of the agent's two nftables tables. A missing table has the handle 0."""
     return table_handle(FAMILY_NUMBERS["bridge"], network.table), table_handle(FAMILY_NUMBERS["inet"], network.table)
 
 
@@ -89,8 +88,12 @@ class NetworkRepairer:
         """Describe the missing part of the network, or return "". Old rules restored by another program count as
         missing.
         """
-        previous, self._loaded = self._loaded, (self._network.load_count, _tables(self._network))
-        if 0 in self._loaded[1] or (previous[0] == self._loaded[0] and previous != self._loaded):
+        previous_load_count, previous_handles = self._loaded
+        load_count = self._network.load_count
+        handles = _tables(self._network)
+        self._loaded = (load_count, handles)
+        replaced_externally = load_count == previous_load_count and handles != previous_handles
+        if 0 in handles or replaced_externally:
             return "its firewall rules"
         return _missing(self._network)
 
@@ -115,8 +118,10 @@ class NetworkRepairer:
         """Retry missing routes. A link that comes back up may make previously rejected routes possible."""
         wanted = self._peer_networks.routes
         installed = count_routes(AGENTS_PROTOCOL) if wanted else 0
-        previous, self._routes = self._routes, (installed, count_routes(KERNEL_PROTOCOL) if installed < wanted else 0)
-        late = time.monotonic() > self._routes_synced_s + ROUTE_RETRY_S
-        if installed < wanted and (self._routes != previous or late):
+        connected = count_routes(KERNEL_PROTOCOL) if installed < wanted else 0
+        previous = self._routes
+        self._routes = (installed, connected)
+        is_retry_due = time.monotonic() > self._routes_synced_s + ROUTE_RETRY_S
+        if installed < wanted and (self._routes != previous or is_retry_due):
             self._routes_synced_s = time.monotonic()
             self._peer_networks.request_sync()

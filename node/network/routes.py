@@ -45,14 +45,18 @@ def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str
 
     The agent's route would replace the host's, so a node with a misconfigured pool could cut off other hosts.
     """
-    others = [route for route in existing if route.protocol != str(PROTOCOL)]
-    taken = {str(route.network) for route in others}
-    near = [route.network for route in others if route.connected]
+    foreign_routes = [route for route in existing if route.protocol != str(PROTOCOL)]
+    taken = {str(route.network) for route in foreign_routes}
+    connected_networks = [route.network for route in foreign_routes if route.connected]
     result = {}
     for pool, node in routes.items():
         network = ipaddress.ip_network(pool)
-        around = (other for other in near if other.version == network.version and other.prefixlen <= network.prefixlen)
-        if pool not in taken and not any(other.overlaps(network) for other in around):
+        larger_networks = (
+            other
+            for other in connected_networks
+            if other.version == network.version and other.prefixlen <= network.prefixlen
+        )
+        if pool not in taken and not any(other.overlaps(network) for other in larger_networks):
             result[pool] = node
     return result
 
@@ -61,7 +65,8 @@ def sync_routes(wanted: Routes) -> dict[str, str]:
     """Install as many of the `wanted` routes as possible, and return them. Raises NetworkError on failure."""
     existing = host_routes()
     possible = without_conflicts(usable(wanted), existing)
-    apply(changes({str(route.network): route.via for route in existing if route.protocol == str(PROTOCOL)}, possible))
+    current = {str(route.network): route.via for route in existing if route.protocol == str(PROTOCOL)}
+    apply(changes(current, possible))
     return possible
 
 
@@ -71,7 +76,8 @@ def has_route_to(pool: str) -> bool:
     family = socket.AF_INET if network.version == 4 else socket.AF_INET6
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((str(network[min(1, network.num_addresses - 1)]), 9))
+            first_host = network[min(1, network.num_addresses - 1)]
+            probe.connect((str(first_host), 9))  # the discard port
     except OSError:
         return False
     return True
@@ -79,7 +85,7 @@ def has_route_to(pool: str) -> bool:
 
 def apply(lines: list[str]) -> None:
     """Apply every change that is possible. Raises NetworkError for the changes that failed."""
-    for version, mark in (("-4", "."), ("-6", ":")):
-        batch = [line for line in lines if mark in line.split()[2]]
+    for version, address_separator in (("-4", "."), ("-6", ":")):
+        batch = [line for line in lines if address_separator in line.split()[2]]
         if batch:
             run_ip(version, "-force", "-batch", "-", text="\n".join(batch) + "\n")

@@ -104,13 +104,12 @@ def all_rules(
     routes: Routes | None = None,
     addresses: AddressRoutes | None = None,
 ) -> str:
-    begin = [f"table {family} {context.table} {{}}\ndelete table {family} {context.table}" for family in FAMILIES]
     contents = [
         add_attachments(context.table, attachments),
         remote_rules.entries_changed(context.table, (), remotes),
-        services_changed(context, ({}, {}), (routes or {}, addresses or {})),
+        services_changed(context, before=({}, {}), after=(routes or {}, addresses or {})),
     ]
-    return "\n".join([*begin, _bridge(context), _inet(context), *map(str, contents)])
+    return "\n".join([remove_all(context.table), _bridge(context), _inet(context), *map(str, contents)])
 
 
 def probe(table: str, part: str) -> str:
@@ -152,10 +151,11 @@ def services_changed(
 ) -> str:
     """Return a script that updates the backends of published ports and service addresses."""
     rules = partial(address_rules, has_syn_timeout=context.has_syn_timeout)
-    addresses = chains_changed(context.table, "addresses", before[1], after[1], rules)
-    return "\n".join(
-        [routes_changed(context.table, before[0], after[0], has_syn_timeout=context.has_syn_timeout), *addresses]
-    )
+    old_routes, old_addresses = before
+    new_routes, new_addresses = after
+    port_script = routes_changed(context.table, old_routes, new_routes, has_syn_timeout=context.has_syn_timeout)
+    address_commands = chains_changed(context.table, "addresses", old_addresses, new_addresses, rules)
+    return "\n".join([port_script, *address_commands])
 
 
 def separation_changed(table: str, before: frozenset[tuple[str, str]], after: frozenset[tuple[str, str]]) -> Script:
@@ -378,7 +378,7 @@ def _bridge(context: RuleContext) -> str:
 
 def _inet(context: RuleContext) -> str:
     ranges = context.ranges
-    fixed: tuple[tuple[str, str, str, list[str]], ...] = (
+    set_definitions: tuple[tuple[str, str, str, list[str]], ...] = (
         ("bridges", "ifname", "", [f'"{name}"' for name in context.bridges]),
         ("own4", "ipv4_addr", "flags interval;", [str(address_range.network) for address_range in ranges]),
         (
@@ -393,11 +393,11 @@ def _inet(context: RuleContext) -> str:
         ("gateways6", "ipv6_addr", "", [address_range.gateway6 for address_range in ranges if address_range.network6]),
     )
     sets = "".join(
-        f"\n  set {name} {{ type {kind}; {flags} {_members(values)} }}" for name, kind, flags, values in fixed
+        f"\n  set {name} {{ type {kind}; {flags} {_members(values)} }}" for name, kind, flags, values in set_definitions
     )
     ports = f"{context.published.start}-{context.published.stop - 1}"
-    closed = ", ".join(map(str, context.blocked_ports))
-    block_rule = f"meta l4proto {{ tcp, udp }} th dport {{ {closed} }} drop" if closed else ""
+    blocked_ports = ", ".join(map(str, context.blocked_ports))
+    block_rule = f"meta l4proto {{ tcp, udp }} th dport {{ {blocked_ports} }} drop" if blocked_ports else ""
     to_host = f"""
   chain to_host {{
     {block_rule}
@@ -419,10 +419,10 @@ def _inet(context: RuleContext) -> str:
     chains = chains.replace("SERVICE_POOLS", f"pools{version}").replace("SERVICE_POOL", context.services)
     chains = chains.replace("SERVICE_IP", "ip6" if version == "6" else "ip")
     if context.internal_port:
-        inside = f"iifname @bridges ip daddr @gateways4 tcp dport {context.internal_port} accept"
+        internal_port_rule = f"iifname @bridges ip daddr @gateways4 tcp dport {context.internal_port} accept"
     else:
-        inside = ""
-    chains = chains.replace("INSIDE", inside)
+        internal_port_rule = ""
+    chains = chains.replace("INSIDE", internal_port_rule)
     chains = chains.replace("NAMES_ELSEWHERE", "\n    ".join(_dns_redirect_rules(context)))
     chains = chains.replace("NAMES_STAY", "\n    ".join(_dns_exemption_rules()))
     chains = chains.replace("NAMES_PORT", str(context.dns_port))

@@ -221,10 +221,11 @@ class AwaitContainer(Step, frozen=True):
         while _state(status) != goal:
             if bool(status["replicas"]) != self.running:
                 raise problem(f"The container {name} was {'stopped' if self.running else 'started'} meanwhile.", FAILED)
-            if self.running and (reason := (yield from _exit_reason(status, memo["earlier_jobs"]))):
-                yield API.scale_service(name, {"replicas": 0}, owner=self.owner)
-                raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
             if self.running:
+                reason = yield from _exit_reason(status, memo["earlier_jobs"])
+                if reason:
+                    yield API.scale_service(name, {"replicas": 0}, owner=self.owner)
+                    raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
                 activity = next((instance["reason"] for instance in status["instances"]), "")
             else:
                 activity = ""
@@ -274,7 +275,7 @@ def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Progra
 
 
 def _stop(name: str, owner: str | None) -> list[Step]:
-    return [SetRunning(name, False, owner=owner), AwaitContainer(name, False, quiet=True, owner=owner)]
+    return [SetRunning(name, running=False, owner=owner), AwaitContainer(name, running=False, quiet=True, owner=owner)]
 
 
 def _while_stopped(
@@ -295,8 +296,8 @@ def _while_stopped(
         yield API.update_service(name, {}, plan=1, owner=owner)
     except ApiProblem as error:
         raise reworded(error, f"Cannot stop {name}, because it could not be started again: {error}") from None
-    start = SetRunning(name, True, owner=owner, when=When.ALWAYS)
-    wait = AwaitContainer(name, True, owner=owner)
+    start = SetRunning(name, running=True, owner=owner, when=When.ALWAYS)
+    wait = AwaitContainer(name, running=True, owner=owner)
     return Plan([*_stop(name, owner), *steps, start, *later, wait], [name])
 
 
@@ -353,14 +354,15 @@ def plan_restart(name: str, owner: str | None) -> Program[Plan]:
         steps.append(RefreshSecrets(name, owner=owner))
     if container.started:
         return (yield from _while_stopped(container, "restart", steps))
-    start = yield from plan_running(name, owner, True)
+    start = yield from plan_running(name, owner, running=True)
     return Plan([*steps, *start.steps], [name])
 
 
 def plan_snapshot(name: str, owner: str | None, snapshot: str | None) -> Program[Plan]:
     container = yield from find(name, owner)
     if snapshot is None:
-        numbers = [int(existing[4:]) for existing in container.snapshots if re.fullmatch(r"snap[0-9]+", existing)]
+        numbered_names = [existing for existing in container.snapshots if re.fullmatch(r"snap[0-9]+", existing)]
+        numbers = [int(existing.removeprefix("snap")) for existing in numbered_names]
         snapshot = f"snap{max(numbers, default=-1) + 1}"
     if SNAPSHOT_NAME.fullmatch(snapshot) is None:
         expected = "Use 1 to 63 letters, digits, underscores or hyphens."
@@ -392,18 +394,20 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
     """Plan to move a container's volumes as a whole or not at all. Its snapshots follow once it runs."""
     container = yield from find(name, owner)
     target = yield from require_node(node)
-    nodes = {key: volume["node"] for key, volume in (yield from volumes_of(owner)).items() if volume["node"] != node}
+    source_nodes = {
+        key: volume["node"] for key, volume in (yield from volumes_of(owner)).items() if volume["node"] != node
+    }
     if unavailable := container.unavailable_snapshots:
         yield warning(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}.")
     snapshots = (
         snapshot_volume_name(name, snapshot) for snapshot in container.snapshots if snapshot not in unavailable
     )
-    later = [MoveVolume(volume, node, owner=owner) for volume in snapshots if volume in nodes]
-    mounted = [volume for volume in container.volumes if volume in nodes]
+    snapshot_moves = [MoveVolume(volume, node, owner=owner) for volume in snapshots if volume in source_nodes]
+    mounted = [volume for volume in container.volumes if volume in source_nodes]
     if not mounted:
-        if not later:
+        if not snapshot_moves:
             yield result(f"{name}: already on {node}")
-        return Plan(later, [name])
+        return Plan(snapshot_moves, [name])
     if container.started and (
         target["state"] != "alive" or not target.get("accepting", True) or target.get("draining")
     ):
@@ -416,12 +420,13 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
     if busy := [volume for volume in mounted if len(stored[volume]["used_by"]) > own_tasks]:
         raise problem(f"Cannot move {name}: other tasks use its volume {busy[0]}. Stop them first.")
     moves: list[Step] = [MoveVolume(volume, node, owner=owner) for volume in mounted]
-    undo: list[Step] = [MoveVolume(volume, nodes[volume], owner=owner) for volume in mounted]
+    undo: list[Step] = [MoveVolume(volume, source_nodes[volume], owner=owner) for volume in mounted]
     if container.started:
-        moves += SetRunning(name, True, owner=owner), AwaitContainer(name, True, True, needs_room=True, owner=owner)
+        moves.append(SetRunning(name, running=True, owner=owner))
+        moves.append(AwaitContainer(name, running=True, quiet=True, needs_room=True, owner=owner))
         undo = [*_stop(name, owner), *undo]
     undo = [replace(step, when=When.FAILURE) for step in undo]
-    return (yield from _while_stopped(container, "move", [*moves, *undo], later))
+    return (yield from _while_stopped(container, "move", [*moves, *undo], snapshot_moves))
 
 
 def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None) -> Program[Plan]:
@@ -432,8 +437,10 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
     yield from _check_new(create)
     if root in (yield from volumes_of(owner)):
         raise problem(f"Cannot create {new_name}: the volume {root} exists. Delete it, or choose another name.")
-    if shared := [volume for volume in container.volumes if volume != root_volume_name(name)]:
-        yield warning(f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared)}.")
+    if shared_volumes := [volume for volume in container.volumes if volume != root_volume_name(name)]:
+        yield warning(
+            f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared_volumes)}."
+        )
     later = [create, DeleteVolume(root, quiet=True, owner=owner, when=When.FAILURE)]
     if snapshot in container.unavailable_snapshots:
         raise problem(f"Cannot copy the snapshot {snapshot}: {UNAVAILABLE}. Run `fofoca volume ls`.")
@@ -475,7 +482,7 @@ def plan_removal(name: str, owner: str | None, snapshot: str | None, *, force: b
 
 def _snapshot_volume(container: Container, snapshot: str) -> str:
     if snapshot not in container.snapshots:
-        known = ", ".join(container.snapshots) or "none"
-        detail = f"The container {container.name} has no snapshot {snapshot[:80]!r}. Its snapshots: {known}."
+        snapshot_names = ", ".join(container.snapshots) or "none"
+        detail = f"The container {container.name} has no snapshot {snapshot[:80]!r}. Its snapshots: {snapshot_names}."
         raise problem(detail, "not-found", 404)
     return snapshot_volume_name(container.name, snapshot)

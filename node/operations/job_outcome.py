@@ -12,11 +12,13 @@ def describe_outcome(job: JobDocument) -> str:
     """Summarize a finished job, such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`."""
     unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
     parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
-    if not parts and (last := job.get("last_failure")):  # the failed task is not on the first page
-        parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
-    count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
-    if count > len(parts):
-        parts.append(f"and {count - len(parts)} more")
+    failure = job.get("last_failure")
+    if not parts and failure:  # the failed task is not on the first page
+        parts = [f"task {failure['task']} on {failure['node']}: {printable(failure['reason'])}"]
+    reported_count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded")
+    unsuccessful_count = reported_count or len(unsuccessful)
+    if unsuccessful_count > len(parts):
+        parts.append(f"and {unsuccessful_count - len(parts)} more")
     details = ": " + "; ".join(parts) if parts else ""
     return f"job {job['id']} ({job['name']}) {job['state']}" + details
 

@@ -16,7 +16,7 @@ from node.base.errors import ApiProblem, UserSuspended
 
 FAILED = "operation-failed"
 TEMPORARY = "try-again"
-"""The codes of a step that did not reach its goal, and of an obstacle that may pass."""
+"""The codes of a step that did not reach its goal, and of a temporary error."""
 PATIENCE_S = 600.0
 """How long a step is retried while a node is unreachable or a volume is locked."""
 RETRY_S = 2.0
@@ -115,21 +115,22 @@ def is_temporary(error: ApiProblem) -> bool:
 
 def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:
     """Run a program, and repeat it after temporary errors. Raises the last ApiProblem after `PATIENCE_S`."""
-    first_s = None
+    first_retry_s = None
     reported = ""
     while True:
         try:
             return (yield from attempt())
         except ApiProblem as error:
-            if not is_temporary(error) and not (forever and error.code == UserSuspended.error_code):
+            awaits_reinstatement = forever and error.code == UserSuspended.error_code
+            if not is_temporary(error) and not awaits_reinstatement:
                 raise
             if str(error) != reported:
                 reported = str(error)
                 yield progress(f"Retrying: {reported}")
             now_s = yield Pause(RETRY_S)
-            if first_s is None:
-                first_s = now_s
-            if now_s - first_s > PATIENCE_S and not forever:
+            if first_retry_s is None:
+                first_retry_s = now_s
+            if now_s - first_retry_s > PATIENCE_S and not forever:
                 raise
 
 
@@ -150,4 +151,7 @@ def unless_missing(request: Request[T]) -> Program[T | None]:
 
 def user_name(owner: str | None) -> Program[str]:
     """Return the owner, or by default the caller. Without a name, an operator's lists would include all users."""
-    return owner or str((yield from call(API.get_identity()))["user"])
+    if owner:
+        return owner
+    identity = yield from call(API.get_identity())
+    return str(identity["user"])

@@ -30,10 +30,11 @@ class Member(msgspec.Struct, frozen=True):
 
     def stored_version(self, service: Service | None) -> int:
         """Return the number of the service's version with this definition, or 0 if it is no longer stored."""
-        later = service.versions if service is not None and service.born == self.born else ()
+        if service is None or service.born != self.born:
+            return 0
         numbers = [
             version.number
-            for version in later
+            for version in service.versions
             if version.number >= self.version and self._matches(version.number, version.spec)
         ]
         return min(numbers, default=0)
@@ -83,8 +84,8 @@ class Project(msgspec.Struct, frozen=True):
 def _fingerprint(spec: JobSpec) -> bytes:
     files = spec.files  # A key rotation changes the encrypted contents.
     paths = [secret.path for secret in files.secrets] + [config.path for config in files.configs]
-    stable = replace(spec, files=replace(files, secrets=(), configs=()))
-    return hashlib.blake2b(msgspec.msgpack.encode((stable, paths)), digest_size=16).digest()
+    stable_spec = replace(spec, files=replace(files, secrets=(), configs=()))
+    return hashlib.blake2b(msgspec.msgpack.encode((stable_spec, paths)), digest_size=16).digest()
 
 
 def recorded(
@@ -92,7 +93,7 @@ def recorded(
 ) -> Project | None:
     """Return the project with the current state of its services as its newest version, or None if it has none."""
     versions = list(project.versions) if project is not None else []
-    last = versions[-1] if versions else ProjectVersion(0, 0.0, {})
+    last = versions[-1] if versions else ProjectVersion(number=0, unix_s=0.0, members={})
     dependencies = {**last.depends_on, **depends_on}
     members = {}
     for name, service in services.items():
@@ -144,13 +145,14 @@ def plan_rollback(
         missing = f"version {number}" if number else "other version"
         raise problem(f"Cannot roll back project {name}: it has no {missing}. The stored versions are: {stored}.")
     numbers = {key: member.stored_version(services.get(key)) for key, member in target.members.items()}
-    if gone := [key for key, stored_number in numbers.items() if not stored_number]:
+    if unrestorable := [key for key, stored_number in numbers.items() if not stored_number]:
         raise problem(
-            f"Cannot roll back project {name} to version {target.number}: that version of {', '.join(gone[:10])} is no "
-            "longer stored. Deploy the earlier file instead. Nothing was changed."
+            f"Cannot roll back project {name} to version {target.number}: that version of "
+            f"{', '.join(unrestorable[:10])} is no longer stored. Deploy the earlier file instead. Nothing was changed."
         )
     added = [key for key in services if key not in target.members]
-    steps: list[Step] = [Scale(key, 0, owner=owner) for key in added]  # They may have the ports of other services.
+    # They may have the ports of other services.
+    steps: list[Step] = [Scale(key, replicas=0, owner=owner) for key in added]
     if added:
         steps.append(AwaitServices(tuple(added), owner=owner))
     steps += [RemoveService(key, owner=owner) for key in added]

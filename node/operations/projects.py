@@ -167,9 +167,9 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
         if body.require_nodes and plan.get("would_fail")
     ]
     if failures or len(bodies) == 1:
-        return ProjectPlan(plans, {}, failures)
+        return ProjectPlan(plans, volumes={}, would_fail=failures)
     placed = yield from call(API.post_volume_plans({"services": bodies}, owner=owner, plan=1))
-    return ProjectPlan(plans, placed["nodes"], [])
+    return ProjectPlan(plans, volumes=placed["nodes"], would_fail=[])
 
 
 def require_feasible(plan: ProjectPlan) -> None:
@@ -188,14 +188,21 @@ def _check_service(
     except ApiProblem as error:
         if error.status != 409 or service.runs_once or not (service.ports and replaced):
             raise
-    others = yield from call(API.list_services(owner=owner))
-    freed = {port for other in others if other["name"] in replaced for port in _ports_of(other)}
-    networking = body["networking"] | {"publish": [port for key, port in service.ports.items() if key not in freed]}
+    existing_services = yield from call(API.list_services(owner=owner))
+    freed_ports = {port for other in existing_services if other["name"] in replaced for port in _ports_of(other)}
+    networking = body["networking"] | {
+        "publish": [port for key, port in service.ports.items() if key not in freed_ports]
+    }
     return (yield from call(API.deploy_service(service.name, body | {"networking": networking}, **query)))
 
 
 def _ports_of(service: ServiceDocument) -> set[tuple[int, str]]:
-    return {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in service["publish"]}
+    ports = set()
+    for text in service["publish"]:
+        host_port, _, _ = text.partition(":")
+        protocol = "udp" if "/udp" in text else "tcp"
+        ports.add((int(host_port), protocol))
+    return ports
 
 
 def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
@@ -231,14 +238,16 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
         steps.append(Deploy(service.name, service.definition, body.shared_volumes, service.force_recreate, owner=owner))
         if service.awaited == "service_healthy" or (service.awaited and not body.detach):
             steps.append(AwaitServices((service.name,), only_started=service.awaited == "service_started", owner=owner))
-    names = {service.name: checked.services[service.name]["name"] for service in body.services if not service.runs_once}
-    steps.append(AwaitServices(tuple(names), detach=body.detach, owner=owner))
+    full_names = {
+        service.name: checked.services[service.name]["name"] for service in body.services if not service.runs_once
+    }
+    steps.append(AwaitServices(tuple(full_names), detach=body.detach, owner=owner))
     depends_on = {}
     for service in body.services:
         if not service.runs_once:
-            dependencies = [names.get(other) or qualified_name(project, other) for other in service.depends_on]
-            depends_on[names[service.name]] = dependencies
-    changed = (*removed, *names.values())
+            dependencies = [full_names.get(other) or qualified_name(project, other) for other in service.depends_on]
+            depends_on[full_names[service.name]] = dependencies
+    changed = (*removed, *full_names.values())
     if body.rollback_on_failure:
         steps = [NoteServices(changed, owner=owner), *steps, RestoreServices(project, owner=owner, when=When.ERROR)]
     steps += [RemoveService(name, owner=owner) for name in deferred]
@@ -274,7 +283,7 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
             yield from check_deletion(name, owner, list(selected), force=body.force)
         steps.append(DeleteVolume(name, is_given_up or bool(listed[name].get("missing")), owner=owner))
     if steps:
-        steps.append(RecordProject(project, {}, owner=owner))
+        steps.append(RecordProject(project, depends_on={}, owner=owner))
     return Plan(steps, list(selected))
 
 

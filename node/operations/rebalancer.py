@@ -105,16 +105,16 @@ class Rebalancer:
 
         Two consecutive checks must select the same source, so that a brief peak or a restart moves nothing.
         """
-        previous: set[str] = set()
+        previous_sources: set[str] = set()
         while True:
             await trio.sleep(CHECK_S)
             try:
                 plan = await self._plan_if_due()
                 sources = {move.source for move in plan.moves} if plan else set()
-                if plan is not None and sources and sources <= previous:
+                if plan is not None and sources and sources <= previous_sources:
                     await self._start(plan)
                     sources = set()
-                previous = sources
+                previous_sources = sources
             except NodeError as error:
                 log.warning("cannot rebalance automatically", why=str(error))
 

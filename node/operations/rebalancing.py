@@ -15,7 +15,7 @@ ALL_NODES = "*"
 """The target that all rebalances share, so that only one runs at a time."""
 POLL_S = 0.5
 FIRST_FOR_S = 86_400.0
-"""How long a job for which an operator made room stays first in its tier, unless it starts."""
+"""How long a job for which an operator freed capacity stays first in its tier, unless it starts."""
 
 
 class MoveService(Step, frozen=True):
@@ -90,7 +90,7 @@ class ReleaseRoom(Step, frozen=True):
         return f"release the capacity held for job {self.room.job}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        yield from _hold(msgspec.structs.replace(self.room, nodes=()), 0.0)
+        yield from _hold(msgspec.structs.replace(self.room, nodes=()), first_for_s=0.0)
 
 
 class CheckMoves(Step, frozen=True):
@@ -114,10 +114,10 @@ class CheckMoves(Step, frozen=True):
 def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
     """Return the operation for a plan. `key` is unique. Only an operator's rebalance changes the queue's order."""
     first_for_s = 0.0 if is_automatic or plan.room is None else FIRST_FOR_S
-    last = {move.instance: move for move in plan.moves}
+    last_moves = {move.instance: move for move in plan.moves}
     steps: list[Step] = []
     for move in plan.moves:
-        again = move is not last[move.instance]
+        moves_again = move is not last_moves[move.instance]
         steps.append(
             MoveService(
                 service=move.service,
@@ -127,7 +127,7 @@ def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
                 key=key,
                 room=plan.room,
                 first_for_s=first_for_s,
-                moves_again=again,
+                moves_again=moves_again,
             )
         )
     steps.append(CheckMoves(len(plan.moves)))

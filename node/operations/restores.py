@@ -80,10 +80,10 @@ class RestoreVolume(Step, frozen=True):
         if self.partial:
             body["partial"] = True
         status = yield from run_transfer(self.name, self.owner, body, memo)
-        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
+        backup_time = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
         age = format_duration(max(0, round(time.time() - self.unix_s)))
         restored = describe_volume(self.to or self.name)
-        yield result(f"{restored}: restored on {status['node']}. The data is {age} old ({taken}).")
+        yield result(f"{restored}: restored on {status['node']}. The data is {age} old ({backup_time}).")
 
 
 class BackUpVolume(Step, frozen=True):
@@ -108,7 +108,8 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     if body.node:
         yield from require_node(body.node)
     if body.to:
-        return (yield from _plan_beside(body, (yield from user_name(owner))))
+        user = yield from user_name(owner)
+        return (yield from _plan_new_volume(body, user))
     if body.node:
         for name, volume in (yield from volumes_of(owner)).items():
             if name in body.volumes and volume["node"] != body.node and not volume.get("unreachable"):
@@ -118,7 +119,8 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     if body.lost_host:
         steps = yield from _steps_for_host(body, owner)
     for name in dict.fromkeys(body.volumes):
-        steps.append((yield from _step(name, (yield from user_name(owner)), body)))
+        user = yield from user_name(owner)
+        steps.append((yield from _step(name, user, body)))
     restored = {(step.owner, step.name) for step in steps}
     unavailable = {
         (volume["owner"], volume["name"])
@@ -131,17 +133,20 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
         if service["replicas"] and uses_restored_volume:
             services.append(service)
     # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
-    stop = [Scale(service["name"], 0, owner=service["owner"]) for service in services]
+    stop = [Scale(service["name"], replicas=0, owner=service["owner"]) for service in services]
     has_many_owners = len({service["owner"] for service in services}) > 1
     start: list[Step] = []
     awaited: dict[str, list[str]] = {}
     for service in services:
         key = f"{service['owner']}/{service['name']}" if has_many_owners else service["name"]
-        start.append(Scale(service["name"], service["replicas"], True, key, owner=service["owner"], when=When.ALWAYS))
-        if lacking := [name for name in service["volumes"] if (service["owner"], name) in unavailable - restored]:
+        start.append(
+            Scale(service["name"], service["replicas"], shared=True, key=key, owner=service["owner"], when=When.ALWAYS)
+        )
+        unrestored = [name for name in service["volumes"] if (service["owner"], name) in unavailable - restored]
+        if unrestored:
             yield warning(
-                f"{key} cannot start without the {describe_volume(lacking[0])}, which is not restored. To start it "
-                f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {lacking[0]}`."
+                f"{key} cannot start without the {describe_volume(unrestored[0])}, which is not restored. To start it "
+                f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {unrestored[0]}`."
             )
         else:
             awaited.setdefault(service["owner"], []).append(key)
@@ -151,7 +156,7 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     return Plan([*stop, *steps, *start, *waits, *backups], [service["name"] for service in services])
 
 
-def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
+def _plan_new_volume(body: RestoreBody, owner: str) -> Program[Plan]:
     (name,) = body.volumes
     if body.to in (yield from volumes_of(owner)):
         raise problem(f"Cannot restore {name} as {body.to}: that volume already exists. Choose another name.")
@@ -161,7 +166,7 @@ def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
     host = body.lost_host
     steps = []
-    skipped = []
+    warnings = []
     without_backups = []
     volumes = [volume for volume in (yield from call(API.list_volumes(owner=owner))) if volume["node"] == host]
     lost = [volume for volume in volumes if is_unavailable(volume)]
@@ -177,12 +182,12 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
             if error.status == 404:
                 without_backups.append(f"{volume['owner']}/{volume['name']}")
             else:
-                skipped.append(f"{volume['owner']}'s {describe_volume(volume['name'])} is not restored. {error}")
+                warnings.append(f"{volume['owner']}'s {describe_volume(volume['name'])} is not restored. {error}")
     if without_backups:
-        skipped.append(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
+        warnings.append(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
     if not steps:
-        raise problem(f"No volume of {host} has a reachable backup. {' '.join(skipped[:3])}", FAILED)
-    for text in skipped:
+        raise problem(f"No volume of {host} has a reachable backup. {' '.join(warnings[:3])}", FAILED)
+    for text in warnings:
         yield warning(text)
     return steps
 

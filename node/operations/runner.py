@@ -79,11 +79,13 @@ class Output:
     _warned: set[str] = field(default_factory=set)
 
     def add(self, line: Line) -> None:
-        if line.kind is not LineKind.WARNING or line.text not in self._warned:
-            self._warned |= {line.text} if line.kind is LineKind.WARNING else set()
-            self.number += 1
-            self.lines.append(replace(line, number=self.number))
-            self.on_change()
+        if line.kind is LineKind.WARNING:
+            if line.text in self._warned:
+                return
+            self._warned.add(line.text)
+        self.number += 1
+        self.lines.append(replace(line, number=self.number))
+        self.on_change()
 
 
 async def drive(program: Program[T], send: Send, caller: Caller, output: Output) -> T:
@@ -181,8 +183,8 @@ class Operations:
         if operation is None:
             raise NotFound(f"Operation {id_} has expired.", code="unknown-operation")
         output = self._outputs.get(id_) or Output()
-        last = operation.lines[-1].number if operation.lines else 0
-        return operation.with_lines(line for line in output.lines if line.number > last), output.activity
+        last_stored_number = operation.lines[-1].number if operation.lines else 0
+        return operation.with_lines(line for line in output.lines if line.number > last_stored_number), output.activity
 
     async def find(self, id_: str) -> Operation | None:
         """Return an operation, even if its record has not reached this node yet."""
@@ -236,6 +238,7 @@ class Operations:
             nonlocal operation
             self._require_free(targets, busy)
             self._require_capacity(owner)
+            # The operation must sort after those that it overlaps, whatever their nodes' clocks show.
             after_others = [other.created_unix_s + 0.001 for other in overlapping(targets, self.all())]
             operation = replace(operation, created_unix_s=max([unix_s, *after_others]))
             return operation
@@ -316,24 +319,25 @@ class Operations:
 
     async def _run_one(self, id_: str, send: Send, is_mine: Callable[[Operation], bool]) -> None:
         output = self._outputs[id_]
-        claimed = list[Operation]()
+        claimed: Operation | None = None
 
         def claim(stored: Operation | None) -> Operation | None:
-            claimed[:] = [stored.claimed(self._node)] if stored is not None and is_mine(stored) else []
-            return claimed[0] if claimed else stored
+            nonlocal claimed
+            claimed = stored.claimed(self._node) if stored is not None and is_mine(stored) else None
+            return claimed or stored
 
         try:
             await self._update(id_, claim)
-            if claimed and not await self._confirm_turn(claimed[0]):
+            if claimed is None or not await self._confirm_turn(claimed):
                 return
-            output.number = claimed[0].claims * LINES_PER_CLAIM if claimed else 0
-            while claimed and (current := self._owned(claimed[0])) is not None:
+            output.number = claimed.claims * LINES_PER_CLAIM
+            while (current := self._owned(claimed)) is not None:
                 await self._advance(current, send, output)
         finally:
             del self._outputs[id_]
             self._steps.pop(id_, None)
 
-    async def _confirm_turn(self, mine: Operation) -> bool:
+    async def _confirm_turn(self, claimed: Operation) -> bool:
         """Return whether a claimed operation may run. If an earlier one has appeared, withdraw the claim.
 
         Without etcd, two nodes can accept overlapping operations at once. A claim reaches all nodes before this check,
@@ -341,28 +345,29 @@ class Operations:
         """
 
         def withdraw(stored: Operation | None) -> Operation | None:
-            if stored and self._owned(mine):
+            if stored and self._owned(claimed):
                 return replace(stored, claims=0)
             return stored
 
-        if mine.claims > 1:
+        if claimed.claims > 1:
             return True
-        while (current := self._owned(mine)) is not None:
+        while (current := self._owned(claimed)) is not None:
             if predecessors(current, self.all()):
-                await self._update(mine.id, withdraw)
+                await self._update(claimed.id, withdraw)
                 return False
             if not is_overtaken(current, self.all()):
                 return True
             await self._changed.wait()
         return False
 
-    def _owned(self, mine: Operation) -> Operation | None:
+    def _owned(self, claimed: Operation) -> Operation | None:
         """Return the stored operation, unless it has finished or another node has taken over."""
-        stored = self._table.get(mine.id)
-        is_owned = stored is not None and (stored.node, stored.claims) == (mine.node, mine.claims)
-        if is_owned and stored is not None and not stored.is_finished:
-            return stored
-        return None
+        stored = self._table.get(claimed.id)
+        if stored is None or stored.is_finished:
+            return None
+        if (stored.node, stored.claims) != (claimed.node, claimed.claims):
+            return None
+        return stored
 
     async def _advance(self, operation: Operation, send: Send, output: Output) -> None:
         """Perform the current step, and store its result."""
@@ -396,27 +401,33 @@ class Operations:
         caller, steps = self._steps[operation.id]
 
         def must_stop() -> bool:
-            return (current := self._owned(operation)) is None or current.must_interrupt
+            current = self._owned(operation)
+            return current is None or current.must_interrupt
 
         async def watch() -> None:
             while not must_stop():
                 await self._changed.wait()
             nursery.cancel_scope.cancel()
 
-        outcome: list[ApiProblem | None] = []
+        has_succeeded = False
+        failure: ApiProblem | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
             try:
                 if not must_stop():
-                    outcome.append(await drive(perform(steps[operation.position], memo), send, caller, output))
+                    await drive(perform(steps[operation.position], memo), send, caller, output)
+                    has_succeeded = True
             except ApiProblem as error:
-                outcome.append(error)
+                failure = error  # The nursery would wrap it in an exception group.
             nursery.cancel_scope.cancel()
-        if not outcome and (current := self._owned(operation)) is not None:
+        if failure is not None:
+            raise failure
+        if has_succeeded:
+            return
+        current = self._owned(operation)
+        if current is not None:
             await drive(abandon_transfer(memo), send, caller, output)
             raise problem(f"The {operation.kind} of {operation.subject} {current.cancellation}.", CANCELLED)
-        if outcome and outcome[0] is not None:
-            raise outcome[0]
 
     async def _update(self, id_: str, change: Callable[[Operation | None], Operation | None]) -> None:
         await self._store_patiently(id_, partial(self._table.update, id_, change))

@@ -128,7 +128,9 @@ class AwaitServices(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         errors = []  # One unhealthy service must not hide the others.
-        for key in (name for name in self.names if name in memo):
+        for key in self.names:
+            if key not in memo:
+                continue
             try:
                 yield from self._await(memo, key)
             except ApiProblem as error:
@@ -217,7 +219,7 @@ def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[
     """Report a deployment's progress until the service settles, possibly on another version. Return its last status."""
     name = status["name"]
     reported = ""
-    rollback_s = None
+    rollback_started_s = None
     while not _is_settled(status, version):
         activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
         if activity and activity != reported:
@@ -225,9 +227,9 @@ def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[
             yield progress(f"{name}: {activity}")
         if status["version"] != version:
             now_s = yield Pause(0)
-            if rollback_s is None:
-                rollback_s = now_s
-            if now_s - rollback_s > ROLLBACK_S_MAX:
+            if rollback_started_s is None:
+                rollback_started_s = now_s
+            if now_s - rollback_started_s > ROLLBACK_S_MAX:
                 break
         status = yield from call(API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner))
     return status
@@ -243,12 +245,10 @@ def require_deployed(status: ServiceDocument, version: int) -> None:
 
 def _unhealthy_reason(status: ServiceDocument) -> str:
     """Return why an instance of the current version failed a report-only health check, or ""."""
-    unhealthy = (
-        instance
-        for instance in status["instances"]
-        if instance.get("unhealthy") and instance["version"] == status["version"]
-    )
-    return next((printable(instance["reason"]) or "its health checks failed" for instance in unhealthy), "")
+    for instance in status["instances"]:
+        if instance.get("unhealthy") and instance["version"] == status["version"]:
+            return printable(instance["reason"]) or "its health checks failed"
+    return ""
 
 
 def _is_settled(status: ServiceDocument, version: int) -> bool:

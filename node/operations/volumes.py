@@ -47,9 +47,9 @@ TRANSFER = "transfer"
 
 def volumes_of(owner: str | None) -> Program[dict[str, VolumeDocument]]:
     """Return a user's volumes by name."""
-    return {
-        volume["name"]: volume for volume in (yield from call(API.list_volumes(owner=(yield from user_name(owner)))))
-    }
+    user = yield from user_name(owner)
+    volumes = yield from call(API.list_volumes(owner=user))
+    return {volume["name"]: volume for volume in volumes}
 
 
 def await_release(name: str, owner: str | None) -> Program[VolumeDocument | None]:
@@ -247,7 +247,11 @@ class Evacuate(Step, frozen=True):
     def perform(self, memo: Memo) -> Program[None]:
         failed: list[str] = []
         awaited: set[str] = set()
-        while remaining := [volume for volume in (yield from stored_on(self.nodes)) if describe(volume) not in failed]:
+        while True:
+            volumes = yield from stored_on(self.nodes)
+            remaining = [volume for volume in volumes if describe(volume) not in failed]
+            if not remaining:
+                break
             for volume in remaining:
                 if volume["used_by"] and describe(volume) not in awaited:
                     awaited.add(describe(volume))
@@ -285,13 +289,13 @@ class AwaitRepositories(Step, frozen=True):
         return f"move the backups of {abbreviate_list(self.nodes, 5)}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        stored = yield from repositories_on(self.nodes)
-        while stored:
+        policies = yield from repositories_on(self.nodes)
+        while policies:
             yield Pause(REPOSITORY_POLL_S)
-            stored = yield from repositories_on(self.nodes)
-            if not any(map(_is_still_moving, stored)):
+            policies = yield from repositories_on(self.nodes)
+            if not any(map(_is_still_moving, policies)):
                 break
-        for policy in stored:
+        for policy in policies:
             if policy["is_moving"]:
                 reason = policy["error"]
             else:
@@ -322,13 +326,15 @@ class Regroup(Step, frozen=True):
         if memo.get("continues"):
             return
         for service in (yield from call(API.list_services())):
-            if len(service.get("volumes", ())) > 1:
-                stored = yield from volumes_of(service["owner"])
-            else:
-                stored = {}
-            nodes = {name: stored[name]["node"] for name in service.get("volumes", ()) if name in stored}
-            if targets := sorted(set(nodes.values()) - set(self.nodes)):
-                for name in (name for name, node in nodes.items() if node in self.nodes):
+            if len(service.get("volumes", ())) <= 1:
+                continue
+            volumes = yield from volumes_of(service["owner"])
+            nodes = {name: volumes[name]["node"] for name in service["volumes"] if name in volumes}
+            targets = sorted(set(nodes.values()) - set(self.nodes))
+            if not targets:
+                continue
+            for name, node in nodes.items():
+                if node in self.nodes:
                     yield from MoveVolume(name, targets[0], owner=service["owner"]).perform(memo)
 
 

@@ -30,12 +30,13 @@ class _Connection(BufferedStream):
         head = await take_head(self)
         if head is None:
             raise Malformed("the connection closed without a response")
-        status = head.line.split(" ")[1:2]
-        if not head.line.startswith("HTTP/1.1 ") or not (status and status[0].isdigit()):
+        version, _, status_and_reason = head.line.partition(" ")
+        status, _, _ = status_and_reason.partition(" ")
+        if version != "HTTP/1.1" or not status.isdigit():
             raise Malformed("the response is not HTTP")
         if head.length() > response_bytes_max:
             raise Malformed(f"the response exceeds {response_bytes_max:,} bytes")
-        return int(status[0]), await take_body(self, head.length())
+        return int(status), await take_body(self, head.length())
 
 
 class ConnectionPool:

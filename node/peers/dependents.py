@@ -98,7 +98,7 @@ class Dependents:
         self, method: Method[Request, Labels], request: Request, timeout_s: float = QUERY_TIMEOUT_S
     ) -> Findings:
         nodes = [self._peers.name, *self._alive()]
-        findings = Findings({}, sorted({*self._homes()} - {*nodes}), [])
+        findings = Findings(values={}, silent=sorted(set(self._homes()) - set(nodes)), unsupported=[])
 
         async def query(node: str) -> dict[str, list[str]]:
             try:

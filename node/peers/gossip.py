@@ -90,19 +90,18 @@ class GossipSettings(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         check_name(self.name)
-        for name in ("host", "advertise"):
-            value = getattr(self, name)
-            if name == "host" or value:
-                _parse_ip(name, value)
+        host = _parse_ip("host", self.host)
+        if self.advertise:
+            _parse_ip("advertise", self.advertise)  # Raises if it is invalid.
         if not 0 <= self.port <= 65535:
             raise InvalidConfig("port", self.port, "Use a port between 0 and 65535.")
-        if _parse_ip("host", self.host).is_unspecified and not self.advertise:
+        if host.is_unspecified and not self.advertise:
             raise InvalidConfig(
                 "advertise",
                 self.advertise,
                 f"Set the address at which other nodes reach this node, because it listens on {self.host}.",
             )
-        if self.cluster_key is None and not _parse_ip("host", self.host).is_loopback:
+        if self.cluster_key is None and not host.is_loopback:
             raise InvalidConfig(
                 "cluster_key", None, f"A cluster key is required, because {self.host} is not a loopback address."
             )
@@ -215,10 +214,11 @@ class GossipService:
         return [self._member_document(member, now_s) for member in self.members()]
 
     def _member_document(self, member: Member, now_s: float) -> dict[str, Any]:
+        host, port = member.address
         return {
             "name": member.name,
-            "host": member.address[0],
-            "port": member.address[1],
+            "host": host,
+            "port": port,
             "state": STATE_NAMES[member.state],
             "host_id": self.state_of(member.name).get(HOST_ID_KEY, b"").decode(errors="replace"),
             "incarnation": member.incarnation,
@@ -253,11 +253,11 @@ class GossipService:
         lower one.
         """
         peers = self._identity.last().peers
-        known = await self._name_check().query(name, [*self.settings.seeds, *peers])
+        name_info = await self._name_check().query(name, [*self.settings.seeds, *peers])
         if name == self.settings.name:
-            self._known_boot = max(self._known_boot, known.boot_epoch)
-            self._name_checked = known.response_count > 0
-        return known
+            self._known_boot = max(self._known_boot, name_info.boot_epoch)
+            self._name_checked = name_info.response_count > 0
+        return name_info
 
     @property
     def peer_responded(self) -> bool:
@@ -277,7 +277,8 @@ class GossipService:
 
     def last_start(self) -> tuple[str, int]:
         """Return the node name and boot epoch of the data directory's last use, or ("", 0) if it is unused."""
-        return self._identity.last()[:2]
+        saved = self._identity.last()
+        return saved.name, saved.boot_epoch
 
     @property
     def moved(self) -> bool:
@@ -321,13 +322,16 @@ class GossipService:
 
     async def _join_after_name_check(self, contacts: Sequence[Address]) -> None:
         backoff_s = NAME_CHECK_BACKOFF_MIN_S
-        while not (known := await self._name_check().query(self.settings.name, contacts)).response_count:
+        while True:
+            name_info = await self._name_check().query(self.settings.name, contacts)
+            if name_info.response_count:
+                break
             await trio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, NAME_CHECK_BACKOFF_MAX_S)
-        if known.alive_at is None:
+        if name_info.alive_at is None:
             self._perform(self.machine.join(trio.current_time(), contacts))
         else:
-            self._report_name_taken(known.alive_at)
+            self._report_name_taken(name_info.alive_at)
 
     async def _run_timers(self) -> None:
         machine = self.machine

@@ -49,7 +49,9 @@ class GossipIdentity:
     def load(self, wall_s: int) -> tuple[int, tuple[Address, ...]]:
         """Return the boot epoch for this start and the last known peers."""
         last = self.last()
-        return max(wall_s, last.boot_epoch + 1) if last.name == self._name else wall_s, last.peers
+        if last.name != self._name:
+            return wall_s, last.peers
+        return max(wall_s, last.boot_epoch + 1), last.peers
 
     def save(self, identity: Identity, peers: tuple[Address, ...]) -> None:
         if self.path is None:

@@ -33,6 +33,7 @@ def read_refusals(udp: socket.socket) -> list[Address]:
         except OSError:
             break
         for _, kind, data in ancillary:
+            # `data` is a struct sock_extended_err, whose first field is the error number.
             if kind in (IP_RECVERR, IPV6_RECVERR) and struct.unpack_from("=I", data)[0] == errno.ECONNREFUSED:
                 refused.append((target[0], target[1]))
     return refused
@@ -41,7 +42,7 @@ def read_refusals(udp: socket.socket) -> list[Address]:
 def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     """Return a UDP socket and a TCP listener on the same port. Raises OSError if binding fails."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    attempts = 20 if port == 0 else 1
+    attempts = 20 if port == 0 else 1  # The UDP port that the system chooses may be in use for TCP.
     while True:
         attempts -= 1
         udp = socket.socket(family, socket.SOCK_DGRAM)
@@ -84,14 +85,14 @@ async def send_frame(stream: trio.SocketStream, frame: bytes) -> None:
 async def receive_frame(stream: trio.SocketStream) -> bytes:
     """Return one frame, or empty bytes if the stream closed early or the frame is too long."""
     received = bytearray()
-    length = _LENGTH.size
-    while len(received) < length:
+    expected_bytes = _LENGTH.size
+    while len(received) < expected_bytes:
         chunk = await stream.receive_some(65536)
         if not chunk:
             return b""
         received += chunk
-        if length == _LENGTH.size and len(received) >= length:
-            length += _LENGTH.unpack_from(received)[0]
-            if length > _LENGTH.size + FRAME_BYTES_MAX:
+        if expected_bytes == _LENGTH.size and len(received) >= expected_bytes:
+            expected_bytes += _LENGTH.unpack_from(received)[0]
+            if expected_bytes > _LENGTH.size + FRAME_BYTES_MAX:
                 return b""
-    return bytes(received[_LENGTH.size : length])
+    return bytes(received[_LENGTH.size : expected_bytes])

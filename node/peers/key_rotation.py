@@ -90,6 +90,7 @@ class KeyRotation:
     # --- Operator commands
 
     async def table(self) -> KeyTable:
+        """Synchronize the keys with all live nodes, and return each node's keys."""
         responses: dict[str, ClusterKeys | str] = {}
         for _ in range(ROUNDS_MAX):
             current = self._keys
@@ -108,7 +109,7 @@ class KeyRotation:
         """
         key = key or secrets.token_bytes(KEY_BYTES)
         async with self._command_lock:
-            await self.table()
+            await self.table()  # Adopt any newer keys first.
             scratch = self._copy_ring()
             try:
                 key_id = scratch.add(key)
@@ -128,9 +129,9 @@ class KeyRotation:
                 scratch.use(key_id)
             except InvalidKey as error:
                 raise InvalidValue("use", key_id, str(error)) from None
-            without = [row for row in before.nodes if key_id not in row.ids]
-            if without:
-                reason = ", ".join(f"{row.node} ({row.why})" if row.why else row.node for row in without)
+            nodes_without_key = [row for row in before.nodes if key_id not in row.ids]
+            if nodes_without_key:
+                reason = ", ".join(f"{row.node} ({row.why})" if row.why else row.node for row in nodes_without_key)
                 raise KeysNotInSync(
                     f"Cannot switch to key {key_id} yet, because these nodes may not have it: {reason}."
                 )
@@ -139,7 +140,7 @@ class KeyRotation:
     async def remove(self, key_id: str) -> KeyTable:
         """Remove a key from every node. This is idempotent, so the command can be repeated."""
         async with self._command_lock:
-            await self.table()
+            await self.table()  # Adopt any newer keys first.
             scratch = self._copy_ring()
             if key_id in [known_id for known_id, _ in scratch.list()]:
                 try:
@@ -174,7 +175,8 @@ class KeyRotation:
                 self._peers.unknown_key = trio.Event()
                 await call_all(self._alive(), self._compare)
             elif self._keys.version and (nodes := self._alive()):
-                await self._compare(min(nodes, key=lambda node: (node < self._peers.name, node)))
+                next_by_name = min(nodes, key=lambda node: (node < self._peers.name, node))
+                await self._compare(next_by_name)
             await trio.sleep(SYNC_INTERVAL_S)
 
     async def sync_with(self, node: str) -> None:
@@ -188,16 +190,16 @@ class KeyRotation:
     async def _compare(self, node: str) -> ClusterKeys | str:
         """Exchange keys with a node. Return its resulting keys, or the reason for the failure."""
         try:
-            theirs = await self._peers.call(node, METHOD, self._keys, CALL_TIMEOUT_S)
-            await self._apply(theirs)
+            peer_keys = await self._peers.call(node, METHOD, self._keys, CALL_TIMEOUT_S)
+            await self._apply(peer_keys)
         except PeerError as error:
             return error.why
         except (Busy, KeysNotInSync) as error:
             return str(error)
-        return theirs
+        return peer_keys
 
-    async def _on_keys(self, sender: str, theirs: ClusterKeys) -> ClusterKeys:
-        await self._apply(theirs)
+    async def _on_keys(self, sender: str, peer_keys: ClusterKeys) -> ClusterKeys:
+        await self._apply(peer_keys)
         return self._keys
 
     async def _apply(self, keys: ClusterKeys) -> None:
@@ -206,7 +208,7 @@ class KeyRotation:
             if keys <= self._keys:
                 return
             try:
-                KeyRing(*keys.keys)
+                KeyRing(*keys.keys)  # Validate the keys before saving them.
                 await trio.to_thread.run_sync(write_keys, self._path, keys)
             except InvalidKey as error:
                 raise KeysNotInSync(f"Node {self._peers.name} cannot use these keys. {error}") from None
@@ -223,7 +225,7 @@ class KeyRotation:
     @staticmethod
     def _row(node: str, response: ClusterKeys | str) -> NodeKeys:
         if isinstance(response, str):
-            return NodeKeys(node, (), response)
+            return NodeKeys(node, ids=(), why=response)
         return NodeKeys(node, _ids(response))
 
 

@@ -44,10 +44,10 @@ async def take_head(stream: BufferedStream) -> Head | None:
         if stream.buffer:
             raise Malformed("the connection closed in the middle of the headers")
         return None
-    named = {name.lower(): value for name, value in fields}
-    if len(named) != len(fields):
+    fields_by_name = {name.lower(): value for name, value in fields}
+    if len(fields_by_name) != len(fields):
         raise Malformed("a header is repeated")
-    return Head(line, named)
+    return Head(line, fields_by_name)
 
 
 async def take_body(stream: BufferedStream, length: int) -> bytes:

@@ -74,11 +74,10 @@ class NameCheck:
     async def find(self, name: str, addresses: Iterable[Address]) -> Address | None:
         """Return the first of `addresses` at which the node `name` responds, skipping this node's own address."""
         inquiry = self._inquiry
-        others = set(addresses) - {self._local_address}
-        if others:
-            results = await _query_all(others, lambda: inquiry.identity_request(name), inquiry.confirms_identity)
-        else:
-            results = {}
+        contacts = set(addresses) - {self._local_address}
+        if not contacts:
+            return None
+        results = await _query_all(contacts, lambda: inquiry.identity_request(name), inquiry.confirms_identity)
         return next((address for address, confirmed in results.items() if confirmed), None)
 
 

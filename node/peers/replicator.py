@@ -57,8 +57,8 @@ class Replicator:
         try:
             self._planner.set_goal(self._goal())
             if holders is None:
-                counted = await self._content.holders([item])
-                holders = counted.get(item, ())
+                holders_by_item = await self._content.holders([item])
+                holders = holders_by_item.get(item, ())
             self._planner.on_counted(item, holders, trio.current_time())
             while (host := self._planner.next_target(item)) is not None:
                 await self._copy(item, host)
@@ -83,11 +83,11 @@ class Replicator:
         return [item for item in self._planner.due(trio.current_time()) if item not in self._rounds]
 
     async def _check(self, items: Sequence[str], nursery: trio.Nursery) -> None:
-        counted = await self._content.holders(items)
+        holders_by_item = await self._content.holders(items)
         for item in items:
             if item in self._rounds:
                 continue
-            holders = counted.get(item, ())
+            holders = holders_by_item.get(item, ())
             self._planner.on_counted(item, holders, trio.current_time())
             if self._planner.next_target(item) is not None:
                 await self._repairs.acquire()

@@ -269,7 +269,8 @@ class Peers:
         """
         if ticket is not None:
             with suppress(BadPacket, binascii.Error, UnicodeEncodeError):
-                if self._cipher.decrypt(base64.b64decode(ticket.encode("ascii"), validate=True))[1] == TICKET:
+                _sender, plaintext = self._cipher.decrypt(base64.b64decode(ticket.encode("ascii"), validate=True))
+                if plaintext == TICKET:
                     return BODY_BYTES_MAX
         return UNTRUSTED_BODY_BYTES_MAX
 
@@ -312,7 +313,7 @@ class Peers:
         if handler is None:
             return _Response(f"there is no method {call.method[:80]!r}", b"", UNKNOWN_METHOD)
         try:
-            return _Response("", await handler(sender, call.payload))
+            return _Response(refusal="", payload=await handler(sender, call.payload))
         except (CallerError, Busy, PeerError, OutcomeUnknown, LedgerUnreachable, DiskFull) as error:
             return _Response(str(error), b"", error.error_code)
         except (InvalidSpec, OperationNotAllowed, Overloaded) as error:
@@ -329,9 +330,9 @@ class Peers:
 
 
 @contextmanager
-def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], busy: str) -> Iterator[None]:
+def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], busy_message: str) -> Iterator[None]:
     if counter[key] >= CALLS_PER_METHOD_MAX:
-        raise Busy(busy)
+        raise Busy(busy_message)
     counter[key] += 1
     try:
         yield

@@ -124,7 +124,8 @@ class AgentClient(DocumentApi):
         owner, _, lab_socket = os.environ.get(LAB_USERS, "").partition(":")
         in_lab = bool(lab_socket) and owner != str(os.geteuid())
         self._socket = lab_socket.removeprefix("unix://") if in_lab else USERS_SOCKET
-        self._direct = in_lab or not ("FOFOCA_API" in os.environ or lab_socket or not os.path.exists(USERS_SOCKET))
+        has_other_target = "FOFOCA_API" in os.environ or bool(lab_socket)
+        self._direct = in_lab or (not has_other_target and os.path.exists(USERS_SOCKET))
 
     def get(self, path: str, **query: Any) -> Any:
         return self.request("GET", target(path, {name: value for name, value in query.items() if value != ""}))
@@ -156,14 +157,14 @@ class AgentClient(DocumentApi):
 
     def _pages_before(self, newest: list[ListedJob], query: dict[str, QueryValue]) -> Iterator[list[ListedJob]]:
         """Yield the jobs of a query merged with `newest`, which overlaps with it, in the order of submission."""
-        known = {job["id"] for job in newest}
+        newest_ids = {job["id"] for job in newest}
         while True:
             page = cast("list[ListedJob]", list(self.list_jobs(**query, limit=JOBS_PER_PAGE)))
             query["after"] = self._headers.get(NEXT_AFTER)
             due = [job for job in newest if not query["after"] or _position(job) <= _position(page[-1])]
             newest = newest[len(due) :]
             self.missing = ""  # `newest` has the jobs of all ledgers, and has reported the missing ones.
-            older = self._with_all_tasks([job for job in page if job["id"] not in known], query)
+            older = self._with_all_tasks([job for job in page if job["id"] not in newest_ids], query)
             yield sorted([*older, *due], key=_position)
             if not query["after"]:
                 return
@@ -186,8 +187,8 @@ class AgentClient(DocumentApi):
                     yield selector, result
             selectors = list(unreachable)
             if selectors and monotonic() > until_s:
-                others = f" ({len(selectors):,} jobs)" if len(selectors) > 1 else ""
-                raise ClusterUnreachable(f"{unreachable[selectors[0]]}{others}")
+                count_note = f" ({len(selectors):,} jobs)" if len(selectors) > 1 else ""
+                raise ClusterUnreachable(f"{unreachable[selectors[0]]}{count_note}")
             if selectors:
                 sleep(PAUSE_S)
 
@@ -216,12 +217,12 @@ class AgentClient(DocumentApi):
         first = 0
         while True:
             page = self.get_queue(count=QUEUED_PER_PAGE, first=first or None)["jobs"]
-            known = len(queue)
+            previous_count = len(queue)
             queue |= {row["job"]: row for row in page}
             if len(page) < QUEUED_PER_PAGE:
                 return queue
-            if len(queue) == known:  # Releases before 0.7 ignore `first`.
-                warn(f"the queue leader reports only its first {known:,} jobs")
+            if len(queue) == previous_count:  # Releases before 0.7 ignore `first`.
+                warn(f"the queue leader reports only its first {previous_count:,} jobs")
                 return queue
             first += QUEUED_PER_PAGE * 9 // 10  # Pages overlap, because jobs leave the queue between requests.
 
@@ -239,35 +240,37 @@ class AgentClient(DocumentApi):
         for job in listed:
             if job["asked"].get("array") and any(text.endswith(",...") for text in job.get("untried", {}).values()):
                 warn(f"job {job['id']} has too many ranges of elements that have not run: only the first are listed")
-        failed: set[str] = set()  # each of them has already cost all retries
-        for job in (job for job in listed if len(job["listed"]) >= TASKS_PER_PAGE):
+        failed_homes: set[str] = set()  # each of them has already cost all retries
+        for job in listed:
+            if len(job["listed"]) < TASKS_PER_PAGE:
+                continue
             try:
-                if job["home"] not in failed:
+                if job["home"] not in failed_homes:
                     job["listed"] += self._further_tasks(job, FINAL if query["tasks"] == "all" else ())
                     continue
             except ClusterUnreachable:
                 if "ids" in query:
                     raise
-                failed.add(job["home"])
+                failed_homes.add(job["home"])
             warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
-        self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed}))
+        self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed_homes}))
         return listed
 
     def _further_tasks(self, job: ListedJob, final_states: Iterable[str]) -> list[TaskDocument]:
         """Return the tasks after a job's first page that have had an attempt, and are unfinished or in these states."""
-        last = job["listed"][-1]["index"]
+        last_index = job["listed"][-1]["index"]
         states = (*UNFINISHED, *final_states)
-        others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
-        return [task for task in others if task["index"] > last and task["attempt"] and task["state"] in states]
+        tasks = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
+        return [task for task in tasks if task["index"] > last_index and task["attempt"] and task["state"] in states]
 
     def _list_whole(self, query: Mapping[str, QueryValue]) -> list[ListedJob]:
         """Return the jobs that match a query. A long list of `ids` takes several requests."""
         ids = list(dict.fromkeys(str(query.get("ids", "")).split(",")))
         if len(ids) <= IDS_PER_REQUEST:
-            whole: dict[str, QueryValue] = {"whole": 1, **query}
+            full_query: dict[str, QueryValue] = {"whole": 1, **query}
             if "ids" in query:
-                whole["ids"] = ",".join(ids)
-            return cast("list[ListedJob]", list(self.list_jobs(**whole)))
+                full_query["ids"] = ",".join(ids)
+            return cast("list[ListedJob]", list(self.list_jobs(**full_query)))
         jobs: dict[int, ListedJob] = {}
         missing: set[str] = set()
         for start in range(0, len(ids), IDS_PER_REQUEST):
@@ -349,12 +352,12 @@ class AgentClient(DocumentApi):
             self._notes[headers[HISTORY]] = None
 
     def _by_socket(self, method: str, path: str, content: bytes) -> tuple[int, bytes, Mapping[str, str]]:
-        connected = socket(AF_UNIX, SOCK_STREAM)
-        connection = Connection(connected)
+        unix_socket = socket(AF_UNIX, SOCK_STREAM)
+        connection = Connection(unix_socket)
         try:
-            connected.settimeout(TIMEOUT_S)
+            unix_socket.settimeout(TIMEOUT_S)
             try:
-                connected.connect(self._socket)
+                unix_socket.connect(self._socket)
             except OSError as error:
                 raise NoAgent(self._socket, error.strerror or str(error)) from None
             headers = {"Content-Type": "application/json"} if content else {}

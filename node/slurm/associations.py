@@ -71,17 +71,21 @@ class AccountTree:
         """Return the fields of an account or an association. A user without associations has those of the user."""
         if not user:
             return self.fields("account", account)
-        of_user = self.fields("user", user)
+        user_fields = self.fields("user", user)
         if self.has("association", f"{account}:{user}"):
             fields = self.fields("association", f"{account}:{user}")
-            return fields | {"shares": fields.get("shares") or of_user.get("shares", 1)}
-        moved = {f"user_{key}": of_user.pop(key, None) for key in ("running_jobs_max", "submitted_jobs_max")}
-        return of_user | moved
+            return fields | {"shares": fields.get("shares") or user_fields.get("shares", 1)}
+        renamed_limits = {
+            f"user_{key}": user_fields.pop(key, None) for key in ("running_jobs_max", "submitted_jobs_max")
+        }
+        return user_fields | renamed_limits
 
     def effective(self, account: str, user: str) -> dict[str, Any]:
         """Return `own`, completed with the fields that are inherited from the accounts above."""
         fields = self.own(account, user)
-        for above in (self.fields("account", name) for name in self.path(account)):
-            fields |= {key: above[key] for key in _INHERITED if key in above and fields.get(key) in (None, "", [])}
-            fields["job_resources_max"] = above.get("job_resources_max", {}) | fields.get("job_resources_max", {})
+        for ancestor in (self.fields("account", name) for name in self.path(account)):
+            fields |= {
+                key: ancestor[key] for key in _INHERITED if key in ancestor and fields.get(key) in (None, "", [])
+            }
+            fields["job_resources_max"] = ancestor.get("job_resources_max", {}) | fields.get("job_resources_max", {})
         return fields | {"qos": fields.get("qos") or ["normal"]}

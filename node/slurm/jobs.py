@@ -61,7 +61,9 @@ _FAILURE_REASONS = {
 CRASHES = (4, 6, 7, 8, 11)
 """SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
 
-_BY_NAME = ("node=", "node in (", "node!=", "node not in (")
+_REQUESTED_BY_NAME = ("node=", "node in (")
+_EXCLUDED_BY_NAME = ("node!=", "node not in (")
+_BY_NAME = _REQUESTED_BY_NAME + _EXCLUDED_BY_NAME
 """The prefixes of constraints that select nodes by name."""
 
 
@@ -159,8 +161,9 @@ class JobRow:
 
     def _changed_request(self) -> AskedDocument:
         spec: AskedDocument = self.job["asked"]
-        if own := self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}:
-            spec = cast("AskedDocument", {**spec, **own})
+        overrides = self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}
+        if overrides:
+            spec = cast("AskedDocument", {**spec, **overrides})
         if "time_limit_s" not in self.task:
             return spec
         return {**spec, "time_limit_s": self.task["time_limit_s"]}
@@ -172,8 +175,8 @@ class JobRow:
 
     @property
     def partition(self) -> str:
-        if self.state == "PENDING" and (listed := self.asked.get("partitions")):
-            return ",".join(listed)
+        if self.state == "PENDING" and (partitions := self.asked.get("partitions")):
+            return ",".join(partitions)
         return self.asked.get("partition") or DEFAULT_PARTITION
 
     @property
@@ -198,10 +201,10 @@ class JobRow:
         is_gang = self.index is None and len(listed) > 1 and not self.asked.get("components")
         if not is_gang or len(self.nodes) < len({task["node"] for task in listed}):
             return []
-        own = [(self._result_of(task) or {}).get("asked") or task.get("resize") for task in listed]
-        if not any(own):
+        overrides = [(self._result_of(task) or {}).get("asked") or task.get("resize") for task in listed]
+        if not any(overrides):
             return []
-        return [cast("AskedDocument", terms) or self.job["asked"] for terms in own]
+        return [cast("AskedDocument", terms) or self.job["asked"] for terms in overrides]
 
     def _requests(self) -> list[tuple[AskedDocument | GangComponentDocument, int]]:
         """Return each different request among the row's nodes, with the number of nodes that have it."""
@@ -288,11 +291,11 @@ class JobRow:
     def memory_bytes(self) -> int:
         """The job's memory per node."""
         requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
-        whole = self.asked.get("whole_node", "")
+        whole_node = self.asked.get("whole_node", "")
         sizes = self._sizes()
-        if whole in ("memory", "all") and sizes:
+        if whole_node in ("memory", "all") and sizes:
             return min(size for _, size in sizes)
-        if whole != "cores":
+        if whole_node != "cores":
             return requested_bytes
         return requested_bytes * self.cpus // self.requested_cpus
 
@@ -350,10 +353,12 @@ class JobRow:
 
     def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
-        forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
+        prefixes = _EXCLUDED_BY_NAME if excluded else _REQUESTED_BY_NAME
         for constraint in self._own_constraints():
-            if constraint.startswith(forms) and "|" not in constraint:
-                return compress_hosts(constraint.split("(" if "(" in constraint else "=")[1].rstrip(")").split(", "))
+            if constraint.startswith(prefixes) and "|" not in constraint:
+                separator = "(" if "(" in constraint else "="
+                names = constraint.split(separator)[1].rstrip(")")
+                return compress_hosts(names.split(", "))
         return ""
 
     @property
@@ -409,7 +414,8 @@ class JobRow:
     def run_s(self, now_unix_s: float | None = None) -> float:
         """Return the run time in seconds, so far or in total. As in Slurm, it excludes suspensions."""
         if self.part is not None:
-            return self.part[0]
+            run_s, _, _ = self.part
+            return run_s
         if not self.start_unix_s or (self.state == "NODE_FAIL" and not self.end_unix_s):
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
@@ -437,7 +443,8 @@ class JobRow:
     def suspended_s(self, now_unix_s: float | None = None) -> float:
         """Return the time for which the job was suspended or frozen by preemption."""
         if self.part is not None:
-            return self.part[2]
+            _, _, suspended_s = self.part
+            return suspended_s
         if "started_unix_s" in self.result or self.end_unix_s:
             return float(self.result.get("frozen_s", 0.0))
         now_unix_s = now_unix_s or time.time()
@@ -450,7 +457,8 @@ class JobRow:
         The time in which a member of a gang had already finished does not count.
         """
         if self.part is not None:
-            return self.part[1]
+            _, cpu_s, _ = self.part
+            return cpu_s
         if not self.end_unix_s:
             tasks = [self.task] if self.index is not None else self.job.get("listed") or ()
             resizes = () if self.is_exclusive else (task["resize"] for task in tasks if "resize" in task)
@@ -551,10 +559,10 @@ def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) ->
     indices = _expand_steps(indices)
     if limits := job.get("task_time_limits_s"):
         ranges = parse_ranges(indices.removesuffix(",..."))
-        own = sorted(index for index in map(int, limits) if ranges_contain(ranges, index))
-        for index in own:
+        indices_with_limit = sorted(index for index in map(int, limits) if ranges_contain(ranges, index))
+        for index in indices_with_limit:
             yield JobRow(job, "PENDING", held=held, task={"time_limit_s": limits[str(index)]}).only_element(index)
-        rest = subtract_ranges(ranges, union_ranges((index, index) for index in own))
+        rest = subtract_ranges(ranges, union_ranges((index, index) for index in indices_with_limit))
         ellipsis = ",..." if indices.endswith(",...") else ""
         indices = format_ranges(rest) + ellipsis
     if indices:
@@ -588,10 +596,10 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
         if attempt.get("unconfirmed"):
             continue
         result = _result_or_empty(attempt)
-        same = [
+        member_attempts = [
             other for task in members for other in task.get("previous", ()) if other["attempt"] == attempt["attempt"]
         ]
-        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *same))
+        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *member_attempts))
         if _was_preempted(attempt):
             state = "PREEMPTED"
         elif is_lost:
@@ -600,7 +608,7 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
             state = "REQUEUED"
         yield line.replace(
             state=state,
-            nodes=tuple(dict.fromkeys(other["node"] for other in same)),
+            nodes=tuple(dict.fromkeys(other["node"] for other in member_attempts)),
             start_unix_s=result.get("started_unix_s", 0.0),
             end_unix_s=result.get("ended_unix_s", 0.0),
             result=result,
@@ -640,12 +648,12 @@ def _of_all_members(
     result: PartialResultDocument, members: list[PartialResultDocument | None]
 ) -> PartialResultDocument:
     """Return a job's result with the CPU time of all its tasks, their highest memory peak, and any OOM kill."""
-    known = [member for member in members if member]
-    if not result or len(known) < 2:
+    results = [member for member in members if member]
+    if not result or len(results) < 2:
         return result
-    peak_bytes = max(member.get("memory_peak_bytes", 0) for member in known)
-    cpu_ns = sum(member.get("cpu_ns", 0) for member in known)
-    oom_killed = any(member.get("oom_killed") for member in known)
+    peak_bytes = max(member.get("memory_peak_bytes", 0) for member in results)
+    cpu_ns = sum(member.get("cpu_ns", 0) for member in results)
+    oom_killed = any(member.get("oom_killed") for member in results)
     return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
 
 

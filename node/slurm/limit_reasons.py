@@ -44,21 +44,21 @@ def limit_reason(limit: Sequence[str] | None) -> str:
     if dimension in _REASONS:
         return _REASONS[dimension].format(prefix, "PerUser" if kind == "qos" else "")
     resource = _RESOURCES.get(re.sub("^(job|min)-|(-run)?-minutes$", "", dimension), "GRES")
-    short = "Mem" if resource == "Memory" else resource
+    abbreviation = "Mem" if resource == "Memory" else resource
     if dimension.startswith("min-"):
         suffix = "NotSatisfied" if resource in ("Cpu", "Node") else ""
         return f"QOSMin{resource}{suffix}"
     if dimension.endswith("-run-minutes"):
-        return f"{prefix}GrpCPURunMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{short}RunMinutes"
+        return f"{prefix}GrpCPURunMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{abbreviation}RunMinutes"
     if is_per_account:
         return f"Max{resource}PerAccount"
-    spelling = resource if kind == "qos" else short
+    spelling = resource if kind == "qos" else abbreviation
     if dimension.endswith("-minutes"):
         return f"{prefix}GrpCPUMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{spelling}Minutes"
     if dimension.startswith("job-"):
         reason = f"Max{spelling}PerJob"
     else:
-        reason = f"Max{resource}PerUser" if kind == "qos" and ":" in name else f"Grp{short}"
+        reason = f"Max{resource}PerUser" if kind == "qos" and ":" in name else f"Grp{abbreviation}"
     if _IRREGULAR.search(reason):
         reason += "Limit"
     return prefix + reason

@@ -109,12 +109,14 @@ NO_QOS_LEFT = "An empty list would allow the inherited QOS. To prevent submissio
 
 def find_word(kind: str, name: str) -> Word:
     """Look up a word for a kind of setting. It may be abbreviated. Raises InvalidValue if it cannot be set."""
-    known: dict[str, Word | str] = {keyword.lower(): advice for keyword, advice in UNSUPPORTED.items()}
-    known |= {spelling.lower(): word for word in WORDS if kind in word.kinds for spelling in word.names.split()}
-    if name.lower() in known:
-        matches = {known[name.lower()]}
+    words_or_advice: dict[str, Word | str] = {keyword.lower(): advice for keyword, advice in UNSUPPORTED.items()}
+    words_or_advice |= {
+        spelling.lower(): word for word in WORDS if kind in word.kinds for spelling in word.names.split()
+    }
+    if name.lower() in words_or_advice:
+        matches = {words_or_advice[name.lower()]}
     else:
-        matches = {known[spelling] for spelling in known if spelling.startswith(name.lower())}
+        matches = {words_or_advice[spelling] for spelling in words_or_advice if spelling.startswith(name.lower())}
     if len(matches) != 1:
         valid = ", ".join(word.name for word in WORDS if kind in word.kinds)
         raise InvalidValue("option", name, f"Use one of {valid}.")
@@ -249,8 +251,8 @@ def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) 
             amount = _memory(word, value) if name == "memory" else _count(word, value)
         is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
         if is_native:
-            native, scale = _NATIVE_TOTALS[name]
-            fields[native] = (amount or 0) * scale
+            native_field, scale = _NATIVE_TOTALS[name]
+            fields[native_field] = (amount or 0) * scale
         if amount is not None and not (is_native and amount):
             amounts[name] = amount
     fields.pop(field, None)
@@ -262,7 +264,9 @@ def _memory(word: str, text: str) -> int:
     match = re.fullmatch(r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)B?", text.upper(), re.ASCII)
     if match is None:
         raise InvalidValue(word, text, "Use a number of megabytes, or a number followed by K, M, G, T or P.")
-    return int(float(match[1]) * 1024 ** " KMGTP".index(match[2] or "M"))
+    number, unit = match.groups()
+    exponent = " KMGTP".index(unit or "M")
+    return int(float(number) * 1024**exponent)
 
 
 def format_tres(amounts: Mapping[str, float], *, memory_unit: bool = True) -> str:

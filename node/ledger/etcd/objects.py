@@ -101,7 +101,7 @@ class EtcdObjects:
         since = self._scanned.get(step.kind, 0)
         records, revision = await self._read_range(etcd, prefix, since)
         if revision < since:  # etcd was restored
-            records, revision = await self._read_range(etcd, prefix, 0)
+            records, revision = await self._read_range(etcd, prefix, since=0)
         self._scanned[step.kind] = revision
         return Result(tuple(records.values()))
 
@@ -113,9 +113,9 @@ class EtcdObjects:
             conditions.append(is_value(path, encode(old) if old else self._damaged.get(path)))
             if new != old:
                 writes.append(put(path, encode(new)) if new else delete(path))
-        failures = etcd.member_failures
+        failures_before = etcd.member_failures
         swapped, values = await transact(etcd, conditions, writes, [get(path) for path in paths])
-        uncertain = etcd.member_failures != failures
+        uncertain = etcd.member_failures != failures_before
         if uncertain:
             self.failure = "a member failed"
         records = step.new if swapped else tuple(map(self._decode, paths, values))
@@ -132,7 +132,7 @@ class EtcdObjects:
             response = await etcd.call("/v3/kv/range", request)
             revision = revision or int(response["header"]["revision"])
             for row in response.get("kvs", ()):
-                start = data(row, "key") + b"\0"
+                start = data(row, "key") + b"\0"  # the smallest key after this one
                 record = self._decode(data(row, "key"), data(row, "value"))
                 if record is not None:
                     records[record.key] = record

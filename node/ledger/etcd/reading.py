@@ -52,7 +52,8 @@ async def read_record(etcd: EtcdClient, prefix: str) -> Content | None:
     _, (stored,) = await transact(etcd, [], [get(f"{prefix}tail".encode())])
     if stored is None or read_tail(stored).copy:
         return None
-    return (await read_rows(etcd, prefix))[0]
+    rows, _ = await read_rows(etcd, prefix)
+    return rows
 
 
 async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
@@ -69,9 +70,11 @@ def assemble_rows(
     for name, stored in pairs:
         if name.startswith(b"parts/"):
             parts.setdefault(read_part_key(name), []).append(stored)
-        elif name.startswith(b"rows/") and (row := read_row_key(name)) not in skip:
-            table, key = row
-            tables.setdefault(table, {})[key] = _assemble_value(name, stored, parts.get((table, key), []))
+        elif name.startswith(b"rows/"):
+            row = read_row_key(name)
+            if row not in skip:
+                table, key = row
+                tables.setdefault(table, {})[key] = _assemble_value(name, stored, parts.get(row, []))
     return tables, set(parts)
 
 
@@ -87,13 +90,13 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
     key = prefix + directory.encode()
     end = after_prefix(prefix + (last or directory).encode())
     pairs: list[tuple[bytes, bytes]] = []
-    revision = "0"
-    rows = PAGE_ROWS_MIN
-    shared = b""
+    revision = "0"  # etcd reads this as its newest revision
+    page_rows = PAGE_ROWS_MIN
+    page_prefix = b""
     while key < end:
-        page_end = min(end, after_prefix(shared) or end)
+        page_end = min(end, after_prefix(page_prefix) or end)
         if key < page_end:
-            request = {"key": key, "range_end": page_end, "limit": str(rows), "revision": revision}
+            request = {"key": key, "range_end": page_end, "limit": str(page_rows), "revision": revision}
             response = await etcd.call("/v3/kv/range", request)
             if revision == "0":  # A later page's header has the newest revision, not the one that was read.
                 revision = response["header"]["revision"]
@@ -103,12 +106,15 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
                 first_key, _ = page[0]
                 last_key, _ = page[-1]
                 key = last_key + b"\0"
-                shared = commonprefix([first_key, last_key]) or b""  # noqa: RUF071
+                page_prefix = commonprefix([first_key, last_key]) or b""  # noqa: RUF071
                 size_bytes = sum(len(value) for _, value in page)
-                rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
+                if size_bytes < PAGE_BYTES // 2:
+                    page_rows = min(PAGE_ROWS_MAX, page_rows * 2)
+                else:
+                    page_rows = max(1, page_rows // 2)
                 continue
         key = max(key, page_end)
-        shared = shared[:-1]
+        page_prefix = page_prefix[:-1]  # No key with this prefix is left, so widen the range.
     return pairs
 
 

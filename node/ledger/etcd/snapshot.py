@@ -27,11 +27,15 @@ def committed_rows(pairs: Sequence[tuple[bytes, bytes]]) -> Content | None:
 
     A large commit takes several transactions. If one is under way, it is completed from its staged pieces.
     """
-    stored = next((value for name, value in pairs if name == b"tail"), None)
-    if stored is None or (tail := read_tail(stored)).copy:
+    stored_tail = next((value for name, value in pairs if name == b"tail"), None)
+    if stored_tail is None:
+        return None
+    tail = read_tail(stored_tail)
+    if tail.copy:
         return None
     if tail.pending:
-        staged = unpack([value for name, value in pairs if name.startswith(b"pending/")][: tail.pending])
+        pieces = [value for name, value in pairs if name.startswith(b"pending/")]
+        staged = unpack(pieces[: tail.pending])
     else:
         staged = []
     rows, _ = assemble_rows(pairs, skip={(change.table, change.key) for change in staged})

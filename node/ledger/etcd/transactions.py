@@ -85,13 +85,14 @@ def plan_transactions(changes: Sequence[Change], split_rows: set[tuple[str, str]
     batches: list[list[Write]] = [[]]
     size_bytes = 0
     for change in changes:
-        for together in _writes(change, split_rows):
-            more = sum(write.size_bytes for write in together)
-            if batches[-1] and (size_bytes + more > BYTES_MAX or len(batches[-1]) + len(together) > WRITES_MAX):
+        for writes in _writes(change, split_rows):
+            added_bytes = sum(write.size_bytes for write in writes)
+            overflows = size_bytes + added_bytes > BYTES_MAX or len(batches[-1]) + len(writes) > WRITES_MAX
+            if batches[-1] and overflows:
                 batches.append([])
                 size_bytes = 0
-            batches[-1] += together
-            size_bytes += more
+            batches[-1] += writes
+            size_bytes += added_bytes
     return batches if batches[-1] else batches[:-1]
 
 
@@ -104,17 +105,17 @@ def _writes(change: Change, split_rows: set[tuple[str, str]]) -> list[list[Write
     else:
         pieces = []
     if row in split_rows:
-        clear = [Write(part_key(*row, len(pieces)), end=parts_end(*row))]
+        part_deletions = [Write(part_key(*row, len(pieces)), end=parts_end(*row))]
     else:
-        clear = []
+        part_deletions = []
     split_rows.discard(row)
     if isinstance(change, Delete):
-        return [[Write(name), *clear]]
+        return [[Write(name), *part_deletions]]
     if not pieces:
-        return [[Write(name, WHOLE + change.value), *clear]]
+        return [[Write(name, WHOLE + change.value), *part_deletions]]
     split_rows.add(row)
     parts = [[Write(part_key(*row, number), piece)] for number, piece in enumerate(pieces)]
-    return [*parts, [Write(name, SPLIT + str(len(pieces)).encode()), *clear]]
+    return [*parts, [Write(name, SPLIT + str(len(pieces)).encode()), *part_deletions]]
 
 
 def _pieces(value: bytes) -> list[bytes]:

@@ -25,7 +25,8 @@ from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICA
 PEM = serialization.Encoding.PEM
 CURVE = ec.SECP256R1()
 ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-FROM, UNTIL = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (2020, 2120))
+FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
+UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 """The validity period is wide because host clocks differ. A certificate is revoked by removing its cluster key."""
 
 
@@ -39,10 +40,8 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
     authorities = [_authority(key) for key in keys]
     names = {_name(authority) for authority in authorities}
     node_certificates = _read(directory / NODE_CERTIFICATE)
-    issuer = next(
-        (authority for authority in authorities if any(_name(authority) == own.issuer for own in node_certificates)),
-        None,
-    )
+    issuer_names = [certificate.issuer for certificate in node_certificates]
+    issuer = next((authority for authority in authorities if _name(authority) in issuer_names), None)
     is_valid = issuer is not None and _covers(node_certificates[0], address)
     if is_valid and {certificate.subject for certificate in _read(directory / AUTHORITIES)} == names:
         return False
@@ -52,7 +51,7 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
         certificate = _certificate(key, issuer or authorities[0], address).public_bytes(PEM)
         secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         write_durably(directory / NODE_CERTIFICATE, certificate + secret, mode=0o600)
-    trusted = b"".join(_certificate(authority, authority, None).public_bytes(PEM) for authority in authorities)
+    trusted = b"".join(_certificate(authority, authority, address=None).public_bytes(PEM) for authority in authorities)
     write_durably(directory / AUTHORITIES, trusted, mode=0o600)
     return True
 
@@ -70,6 +69,7 @@ def _read(path: Path) -> list[x509.Certificate]:
 
 
 def _authority(key: bytes) -> ec.EllipticCurvePrivateKey:
+    # A private key is a number from 1 to ORDER - 1. The seed is longer than that, so the modulo bias is negligible.
     seed = HKDF(hashes.SHA256(), 48, salt=None, info=b"fofoca etcd authority").derive(key)
     return ec.derive_private_key(int.from_bytes(seed, "big") % (ORDER - 1) + 1, CURVE)
 

@@ -41,26 +41,28 @@ class ConsistencyCheck:
 
         May raise EtcdError.
         """
-        corrupt = [alarm for alarm in alarms if alarm.get("alarm") == CORRUPT_ALARM]
-        if not corrupt and trio.current_time() < self._due_s:
+        corruption_alarms = [alarm for alarm in alarms if alarm.get("alarm") == CORRUPT_ALARM]
+        if not corruption_alarms and trio.current_time() < self._due_s:
             return False
         # `list_members` reads a key, which fails during the alarm.
         members = member_calls.read_members(await etcd.call("/v3/cluster/member/list", {}))
         voters = [member for member in members if not member.is_learner]
-        former, self._verdict = self._verdict, compare_hashes(await self._hashes(voters), len(voters))
+        former_verdict, former_suspect = self._verdict
+        self._verdict = compare_hashes(await self._hashes(voters), len(voters))
         verdict, suspect = self._verdict
         self._due_s = trio.current_time() + INTERVAL_S
         if verdict is Verdict.MINORITY_DIFFERS:
             self._due_s = 0.0
-            if former == self._verdict:  # One mismatch can come from a compaction that is in progress.
+            # One mismatch can come from a compaction that is in progress.
+            if verdict == former_verdict and suspect == former_suspect:
                 await self._remove(etcd, voters, suspect)
             return True
-        if verdict is Verdict.NO_MAJORITY and former[0] is not verdict:
+        if verdict is Verdict.NO_MAJORITY and former_verdict is not verdict:
             log.error("the etcd members have different data, and no majority agrees")
             text = "found that the etcd members have different data, and no majority agrees"
             self._emit([Notice(NoticeKind.ETCD_BROKEN, text, node=_name(voters, leader.id))])
         if verdict is Verdict.CONSISTENT:
-            for alarm in corrupt:
+            for alarm in corruption_alarms:
                 log.warning("clearing etcd's CORRUPT alarm, because all members have the same data")
                 await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
         return False
@@ -69,7 +71,9 @@ class ConsistencyCheck:
         probes = await member_calls.probe_members(self._locator, list(voters))
         revision = min((probe.revision for probe in probes.values()), default=0)
         hashes = {}
-        for member in (member for member in voters if member.id in probes):
+        for member in voters:
+            if member.id not in probes:
+                continue
             etcd = self._locator.member_client(member.client_url)
             etcd.timeout_s = HASH_TIMEOUT_S
             try:

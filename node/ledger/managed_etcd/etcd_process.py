@@ -60,7 +60,8 @@ class EtcdProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
         self._exit: tuple[Fault, str] | None = None
-        self.client_url, self.peer_url = (f"https://{join_address(address, url_port)}" for url_port in (port, port + 1))
+        self.client_url = f"https://{join_address(address, port)}"
+        self.peer_url = f"https://{join_address(address, port + 1)}"
 
     @property
     def has_data(self) -> bool:
@@ -75,17 +76,22 @@ class EtcdProcess:
             return result
 
     def _collect_exit(self) -> None:
-        if self._process is None or (code := self._process.poll()) is None:
+        if self._process is None:
+            return
+        exit_code = self._process.poll()
+        if exit_code is None:
             return
         self._process = None
         output = ""
         with suppress(FileNotFoundError), self._log.open("rb") as file:
-            file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
+            log_end = file.seek(0, os.SEEK_END)
+            file.seek(max(self._log_start, log_end - OUTPUT_BYTES_MAX))
             output = file.read().decode(errors="replace")
         space = os.statvfs(self._directory)
         # etcd cannot log the reason to a full disk.
         is_full = space.f_bavail * space.f_frsize < FREE_BYTES_MIN
-        self._exit = Fault.DISK_FULL if is_full else etcd_program.diagnose(code, output), output
+        fault = Fault.DISK_FULL if is_full else etcd_program.diagnose(exit_code, output)
+        self._exit = fault, output
 
     def record_id(self, member_id: str) -> None:
         """Store the ID that the running member has reported. Raises OSError."""
@@ -132,14 +138,18 @@ class EtcdProcess:
         """Start the process if this host is a member and it is not running. May raise OSError or NodeError."""
         with self._lock:
             membership = self.membership()
-            if membership is None or self._pids() or (membership.started_as and not self.has_data):
+            if membership is None or self._pids():
+                return
+            has_lost_data = membership.started_as and not self.has_data
+            if has_lost_data:
                 return
             self._collect_exit()
             try:
                 self._trim_log()
                 self._start(membership)
             except (OSError, NodeError) as error:
-                self._exit = etcd_program.diagnose(-1, str(error).lower()), str(error)
+                fault = etcd_program.diagnose(exit_code=-1, output=str(error).lower())
+                self._exit = fault, str(error)
                 raise
 
     def is_outdated(self) -> bool:
@@ -147,6 +157,7 @@ class EtcdProcess:
         membership = self.membership()
         if membership is None:
             return False
+        # The first four arguments are the data directory, the name and the two client URLs.
         wanted = {*self._arguments(membership)[:4], self._quota_argument}
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):  # The process is exiting.
             for process in map(psutil.Process, self._pids()):
@@ -208,7 +219,6 @@ class EtcdProcess:
     def _arguments(self, membership: EtcdMembership) -> list[str]:
         trusted = self._directory / AUTHORITIES
         certificate = self._directory / NODE_CERTIFICATE
-        listen = [f"https://{join_address(self._listen, port)}" for port in (self._port, self._port + 1)]
         certificates = [
             f"--{peer}{option}={path}"
             for peer in ("", "peer-")
@@ -217,9 +227,9 @@ class EtcdProcess:
         return [
             self._data_dir_argument,
             f"--name={self._node}",
-            f"--listen-client-urls={listen[0]}",
+            f"--listen-client-urls=https://{join_address(self._listen, self._port)}",
             f"--advertise-client-urls={self.client_url}",
-            f"--listen-peer-urls={listen[1]}",
+            f"--listen-peer-urls=https://{join_address(self._listen, self._port + 1)}",
             f"--initial-advertise-peer-urls={self.peer_url}",
             f"--initial-cluster={','.join(f'{name}={url}' for name, url in membership.members.items())}",
             f"--initial-cluster-token={membership.etcd}",

@@ -124,6 +124,7 @@ class HaStatusTable:
         """Return the nodes whose own agent is reachable. Failover agents do not count."""
         alive = {member.name for member in self._gossip.members() if member.state in (Status.ALIVE, Status.SUSPECT)}
         statuses = {name: self.of(name) for name in alive}
+        # `failover_status` has no port.
         return {name for name, status in statuses.items() if status is None or status.port}
 
     def unreachable(self) -> list[str]:
@@ -159,9 +160,9 @@ class HaStatusTable:
         members = []
         if location.etcd:
             members = [_member_status(name, statuses.get(name), is_alive=name in alive) for name, _ in location.members]
-        names = {member.node for member in members}
-        versions = [published[name].etcd_version for name in names if name in published]
-        candidates = alive - names if location.etcd else set()
+        member_names = {member.node for member in members}
+        versions = [published[name].etcd_version for name in member_names if name in published]
+        candidates = alive - member_names if location.etcd else set()
         reasons = {}
         for name in sorted(candidates & statuses.keys()):
             status = statuses[name]
@@ -171,18 +172,18 @@ class HaStatusTable:
                 reasons[name] = status.ineligible_reason or version_conflict(status.etcd_version, versions)
         eligible = [name for name, reason in reasons.items() if not reason]
         eligible.sort(key=lambda name: not published[name].member_of)
-        safe = {location.etcd, EXTERNAL_ETCD} - {""}
+        replicated_stores = {location.etcd, EXTERNAL_ETCD} - {""}
         # An agent that is starting has no status yet. Its ledger may or may not be in etcd.
-        unprotected = [name for name, status in published.items() if status.record not in safe]
-        settled = (location.etcd, EXTERNAL_ETCD)
-        moving = [name for name, status in published.items() if name in alive and status.record not in settled]
+        unprotected = [name for name, status in published.items() if status.record not in replicated_stores]
+        target_stores = (location.etcd, EXTERNAL_ETCD)
+        moving = [name for name, status in published.items() if name in alive and status.record not in target_stores]
         if members and not unprotected and None not in statuses.values():
             tolerance = failure_tolerance(len(members), sum(member.well for member in members))
         else:
             tolerance = 0
         present = {member.name for member in self._gossip.members() if member.state is not Status.LEFT}
         own_etcd = [name for name, status in published.items() if status.record == EXTERNAL_ETCD]
-        expected = present | (names - statuses.keys())
+        expected = present | (member_names - statuses.keys())
         return ProtectionStatus(
             protected=bool(location.etcd),
             hosts_that_may_be_lost=max(0, tolerance),

@@ -237,13 +237,14 @@ class HighAvailability:
 
     async def _on_start_member(self, sender: str, membership: EtcdMembership) -> None:
         """Handle a request to start an etcd member on this host."""
-        if reason := self._storage_problem() or await trio.to_thread.run_sync(self._local.ineligible_reason):
+        reason = self._storage_problem() or await trio.to_thread.run_sync(self._local.ineligible_reason)
+        if reason:
             raise Conflict(f"Node {self._me} {reason}.")
-        present = self._process.membership()
+        current_membership = self._process.membership()
         if (
-            present
-            and present.etcd != membership.etcd
-            and not self._local.supervisor.may_replace(present, self.place.now)
+            current_membership
+            and current_membership.etcd != membership.etcd
+            and not self._local.supervisor.may_replace(current_membership, self.place.now)
         ):
             raise Conflict(
                 f"Node {self._me} is already a member of another etcd, or one is being created. Try again later."
@@ -259,7 +260,7 @@ class HighAvailability:
     async def _on_remove_member(self, sender: str, etcd: str) -> None:
         """Remove the local member of an etcd whose creation failed."""
         membership = self._process.membership()
-        if membership is not None and membership.etcd == etcd != self.place.now.etcd:
+        if membership is not None and membership.etcd == etcd and etcd != self.place.now.etcd:
             await trio.to_thread.run_sync(self._process.remove)
 
     async def _on_recover(self, sender: str, _request: None) -> None:
@@ -289,7 +290,8 @@ class HighAvailability:
     async def release(self) -> None:
         """Migrate all ledgers back to their own hosts. Raises Conflict if a host is unreachable."""
         async with self._command_lock:
-            if self.place.now.etcd and (unreachable := self.statuses.unreachable()):
+            unreachable = self.statuses.unreachable() if self.place.now.etcd else []
+            if unreachable:
                 raise Conflict(
                     "Cannot move the ledgers back to their hosts, because these nodes are unreachable: "
                     f"{', '.join(unreachable)}. Wait for them, or remove them with `fofoca node rm` and let "
@@ -303,15 +305,15 @@ class HighAvailability:
         May raise Conflict.
         """
         async with self._command_lock:
-            best, _ = await self.plan_recovery()
+            survivor, _ = await self.plan_recovery()
             current = self.place.now
             urls = self._member_urls()
             try:
-                await self._peers.call(best, RECOVER_METHOD, None, START_TIMEOUT_S)
+                await self._peers.call(survivor, RECOVER_METHOD, None, START_TIMEOUT_S)
             except PeerError as error:
                 raise Conflict(str(error)) from None
             await self.place.adopt(
-                current.successor(current.etcd, {best: urls[best]}, current.asked, unix_s=time.time())
+                current.successor(current.etcd, {survivor: urls[survivor]}, current.asked, unix_s=time.time())
             )
             with trio.move_on_after(CALL_TIMEOUT_S):  # The response must not report the status before the recovery.
                 while not any(member.well for member in self.status().members):  # noqa: ASYNC110
@@ -327,13 +329,13 @@ class HighAvailability:
             urls = self._member_urls()
             probes = await member_calls.probe_all(self.place, urls)
             try:
-                best = choose_survivor(self.place.now, probes, self.statuses.hosts())
+                survivor = choose_survivor(self.place.now, probes, self.statuses.hosts())
             except Refusal as error:
                 if not isinstance(error, Undecided) or trio.current_time() > deadline_s:
                     raise Conflict(str(error)) from None
                 await trio.sleep(POLL_S)
             else:
-                return best, [name for name in urls if name != best and name not in probes]
+                return survivor, [name for name in urls if name != survivor and name not in probes]
 
     def _member_urls(self) -> dict[str, str]:
         hosts = self.statuses.hosts()

@@ -86,7 +86,8 @@ class ManagedLocator:
 
     def _access(self, urls: Sequence[str] = ()) -> EtcdAccess:
         urls = urls or list(self.urls.values())
-        ca_file, cert_file = (str(self._directory / name) for name in (AUTHORITIES, NODE_CERTIFICATE))
+        ca_file = str(self._directory / AUTHORITIES)
+        cert_file = str(self._directory / NODE_CERTIFICATE)
         return EtcdAccess(urls=tuple(urls), ca_file=ca_file, cert_file=cert_file, cluster=self.now.etcd)
 
     async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:

@@ -108,14 +108,15 @@ class LocalMember:
         await trio.to_thread.run_sync(self.repair)
         location = self.place.now
         membership = process.membership()
-        exited = await trio.to_thread.run_sync(process.take_exit)
+        last_exit = await trio.to_thread.run_sync(process.take_exit)
+        exit_fault, exit_output = last_exit or (None, "")
         probe = await member_calls.probe(self.place, process.client_url) if membership else None
         self.lacks_space = space.lacks_space(probe, process.quota_bytes)
         view = LocalView(
             location=location,
             membership=membership,
             has_data=process.has_data,
-            exit=exited[0] if exited else None,
+            exit=exit_fault,
             probe=probe,
             hosts=hosts,
             peer_url=process.peer_url,
@@ -124,7 +125,7 @@ class LocalMember:
         former_fault = supervisor.fault
         actions = supervisor.step(trio.current_time(), view)
         if supervisor.fault and supervisor.fault != former_fault:
-            output = exited[1][:LOGGED_OUTPUT_MAX] if exited else "its data directory is missing"
+            output = exit_output[:LOGGED_OUTPUT_MAX] if last_exit else "its data directory is missing"
             log.error(f"this host {describe_fault(supervisor.fault)}", etcd=output)
         for action in actions:
             await self._perform(action, probe)
@@ -144,8 +145,9 @@ class LocalMember:
                 await trio.to_thread.run_sync(self.process.record_id, probe.id)
             case Action.TAKE_LEADERSHIP if probe:
                 log.info("taking the etcd leadership, because no agent runs on the leader's host")
-                for leader in (member for member in await self.list_members() or () if member.id == probe.leader):
-                    await member_calls.transfer_leadership(self.place, leader, probe.id)
+                for member in await self.list_members() or ():
+                    if member.id == probe.leader:
+                        await member_calls.transfer_leadership(self.place, member, probe.id)
 
     async def list_members(self) -> list[ListedMember] | None:
         """Return etcd's member list, or None if no member of the stored location has a quorum."""

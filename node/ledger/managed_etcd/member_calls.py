@@ -47,7 +47,10 @@ async def probe_all(locator: ManagedLocator, urls: Mapping[str, str]) -> dict[st
     probes: dict[str, MemberProbe] = {}
 
     async def probe_one(key: str) -> None:
-        if urls[key] and (response := await probe(locator, urls[key])) is not None:
+        if not urls[key]:
+            return
+        response = await probe(locator, urls[key])
+        if response is not None:
             probes[key] = response
 
     async with trio.open_nursery() as nursery:
@@ -79,18 +82,18 @@ def _read_member(member: Mapping[str, Any]) -> ListedMember:
 
 async def unreachable(urls: Mapping[str, str]) -> list[str]:
     """Return the keys of the URLs that accept no connection. A member without a quorum may not respond to a probe."""
-    keys = set(urls)
+    unreachable_keys = set(urls)
 
     async def connect(key: str) -> None:
         with trio.move_on_after(CONNECT_TIMEOUT_S), suppress(OSError):
             socket, _ = await open_stream(urls[key].replace("https:", "http:"), None)
-            keys.remove(key)
+            unreachable_keys.remove(key)
             await socket.aclose()
 
     async with trio.open_nursery() as nursery:
         for key in urls:
             nursery.start_soon(connect, key)
-    return sorted(keys)
+    return sorted(unreachable_keys)
 
 
 async def require_quorum(etcd: EtcdClient) -> None:
@@ -106,7 +109,8 @@ async def list_members(etcd: EtcdClient) -> list[ListedMember]:
 
 async def list_alarms(etcd: EtcdClient) -> list[Body]:
     """Return the active alarms. May raise EtcdError."""
-    return list((await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", ()))
+    response = await etcd.call("/v3/maintenance/alarm", {"action": "GET"})
+    return list(response.get("alarms", ()))
 
 
 async def transfer_leadership(locator: ManagedLocator, leader: ListedMember, target_id: str) -> None:

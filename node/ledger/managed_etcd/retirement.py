@@ -53,11 +53,11 @@ async def hand_over(config: AgentConfig, report: Callable[[str], None], force: b
     finally:
         await etcd.close()
     await local.place.adopt(updated_location(local.place.now, members, time.time()))
-    names = sorted(member.name for member in members if not member.is_learner)
-    if names != [config.node_name]:
+    voter_names = sorted(member.name for member in members if not member.is_learner)
+    if voter_names != [config.node_name]:
         await trio.to_thread.run_sync(local.process.remove)
-    report(f"Job records are stored on {', '.join(names)}.")
-    if len(names) < MEMBERS:
+    report(f"Job records are stored on {', '.join(voter_names)}.")
+    if len(voter_names) < MEMBERS:
         report("The cluster tolerates no host failure until you add a host with `fofoca cluster invite`.")
 
 
@@ -90,16 +90,18 @@ async def _step(
     prefix = config.ledger.etcd_prefix
     cluster = config.cluster.name
     homes = await list_homes(etcd, prefix, cluster, skip=[config.node_name])
-    running = [home for home in homes if await has_holder(etcd, home_prefix(prefix, cluster, home))]
-    step = retirement_step(member_id, members, probes, running, waited_s)
+    running_homes = [home for home in homes if await has_holder(etcd, home_prefix(prefix, cluster, home))]
+    step = retirement_step(member_id, members, probes, running_homes, waited_s)
     if step is Retirement.DONE:
         return True
-    me = next(member for member in members if member.id == member_id)
-    others = [member for member in members if member is not me and member.id in probes and not member.is_learner]
-    if others and member_id in probes and probes[member_id].leader == member_id:
+    own_member = next(member for member in members if member.id == member_id)
+    other_voters = [
+        member for member in members if member is not own_member and member.id in probes and not member.is_learner
+    ]
+    if other_voters and member_id in probes and probes[member_id].leader == member_id:
         # The reconciler runs on the leader's host, and this host's agent is stopped.
-        successor = max(others, key=lambda member: member.name in running)
-        await member_calls.transfer_leadership(local.place, me, successor.id)
+        successor = max(other_voters, key=lambda member: member.name in running_homes)
+        await member_calls.transfer_leadership(local.place, own_member, successor.id)
     elif step is Retirement.WAIT:
         await member_calls.mark_retiring(etcd, member_id)
     else:

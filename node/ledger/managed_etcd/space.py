@@ -42,20 +42,23 @@ async def reclaim_space(
     If etcd ran out of space, compact its history, defragment the members and clear the alarm. Writes have stopped
     anyway in that case. Otherwise, defragmentation waits until all members are healthy.
     """
-    full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
+    space_alarms = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
     healthy = [member for member in members if member.id in probes]
-    if full and healthy:
+    if space_alarms and healthy:
         log.error("etcd ran out of space; compacting and defragmenting it")
         compaction = {"revision": str(max(probe.revision for probe in probes.values())), "physical": True}
         with suppress(EtcdError):  # it may already be compacted
             await _maintain(locator, healthy[0], "/v3/kv/compaction", compaction)
-    wasteful = [
-        member for member in healthy if len(healthy) == len(members) and probes[member.id].unused_bytes > WASTE_BYTES
-    ]
-    to_defragment = healthy if full else wasteful[:1]
+    if space_alarms:
+        to_defragment = healthy
+    elif len(healthy) == len(members):
+        fragmented = [member for member in healthy if probes[member.id].unused_bytes > WASTE_BYTES]
+        to_defragment = fragmented[:1]
+    else:
+        to_defragment = []
     for member in to_defragment:
         await _maintain(locator, member, "/v3/maintenance/defragment", {})
-    for alarm in full:
+    for alarm in space_alarms:
         await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
 
 

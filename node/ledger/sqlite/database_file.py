@@ -42,6 +42,10 @@ BUSY_TIMEOUT_S = 5.0  # how long another reader may delay startup
 PROBE_BYTES = 128 << 10
 MAGIC = b"SQLite format 3\0"
 HEADER_BYTES = 100
+# An SQLite header stores the change counter twice.
+_COUNTER = slice(24, 28)
+_COUNTER_COPY = slice(92, 96)
+_PRIMARY_CODE_MASK = 0xFF  # extracts the primary code from an extended SQLite error code
 ROWS_NAMED_MAX = 5
 ROWID_STRIDE = 1 << 24
 """The multiplier that embeds a checksum in each `rowid`, because SQLite has no row checksums.
@@ -82,9 +86,9 @@ def read_change_counter(path: Path, *, durable: bool = False) -> int:
             header = file.read(HEADER_BYTES)
     except FileNotFoundError:
         return 0
-    if header and not (header.startswith(MAGIC) and header[24:28] == header[92:96]):
+    if header and not (header.startswith(MAGIC) and header[_COUNTER] == header[_COUNTER_COPY]):
         raise LedgerCorrupt(f"{path} is damaged: it has no valid SQLite header. {RECOVERY_ADVICE}")
-    return int.from_bytes(header[24:28])
+    return int.from_bytes(header[_COUNTER])
 
 
 class FileStatus(Enum):
@@ -164,8 +168,8 @@ def mark_origin(connection: sqlite3.Connection, ledger_origin: LedgerOrigin) -> 
 
     The containers themselves show which ones exist now.
     """
-    local = [Delete(row.table, row.key) for row in read_rows(connection) if row.table in HOST_LOCAL_TABLES]
-    write_batch(connection, [*local, ledger_origin.row()], next_number(connection), synced=True)
+    deletions = [Delete(row.table, row.key) for row in read_rows(connection) if row.table in HOST_LOCAL_TABLES]
+    write_batch(connection, [*deletions, ledger_origin.row()], next_number(connection), synced=True)
 
 
 def reduce_copy(path: Path, changes: Sequence[Change]) -> None:
@@ -177,7 +181,7 @@ def reduce_copy(path: Path, changes: Sequence[Change]) -> None:
         backup_form.lower_version(connection, _version(connection), SCHEMA_VERSION)
     # `check_before_opening` recognizes a backup that was copied into place by its low change counter.
     with path.open("r+b") as file:
-        for offset in (24, 92):
+        for offset in (_COUNTER.start, _COUNTER_COPY.start):
             file.seek(offset)
             file.write(counter)
 
@@ -261,7 +265,7 @@ def close_cleanly(connection: sqlite3.Connection) -> None:
 
 
 class Row(NamedTuple):
-    """A stored row. `intact` is true if its checksum matches or it has none."""
+    """A stored row. `whole` is true if its checksum matches or it has none."""
 
     table: str
     key: str
@@ -315,9 +319,9 @@ def write_batch(connection: sqlite3.Connection, changes: Sequence[Change], first
     connection.execute(f"PRAGMA synchronous = {'FULL' if synced else 'NORMAL'}")
     connection.execute("BEGIN IMMEDIATE")
     try:
-        for put, alike in groupby(enumerate(changes, first), lambda change: isinstance(change[1], Put)):
-            statement = _PUT if put else _DELETE
-            connection.executemany(statement, (_row(number, change) for number, change in alike))
+        for is_put, group in groupby(enumerate(changes, first), lambda change: isinstance(change[1], Put)):
+            statement = _PUT if is_put else _DELETE
+            connection.executemany(statement, (_row(number, change) for number, change in group))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -345,7 +349,7 @@ def update_checksums(connection: sqlite3.Connection) -> None:
 
 def to_ledger_error(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
     """Convert an SQLite or OS error to a ledger error."""
-    primary = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    primary = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE_MASK
     if is_full(path, error):
         return LedgerFull(f"No space is left for the ledger {path}. Free some disk space and restart the agent.")
     if primary in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or "decode to UTF-8" in str(error):
@@ -363,8 +367,10 @@ def is_full(path: Path, error: sqlite3.Error | OSError) -> bool:
     if isinstance(error, OSError):
         return error.errno in (errno.ENOSPC, errno.EDQUOT)
     code = getattr(error, "sqlite_errorcode", 0)
+    if code & _PRIMARY_CODE_MASK == sqlite3.SQLITE_FULL:
+        return True
     # SQLite reports an exceeded quota as a generic I/O error.
-    return code & 0xFF == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_IOERR_WRITE and not _has_space(path.parent))
+    return code == sqlite3.SQLITE_IOERR_WRITE and not _has_space(path.parent)
 
 
 def _has_space(directory: Path) -> bool:

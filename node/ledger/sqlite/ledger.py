@@ -163,12 +163,14 @@ class SqliteLedger:
         database_file.write_batch(self._open_connection(), changes, self._next_number, synced)
         self._next_number += len(changes)
         if synced and self._lock.watermark is not None:
-            log = self._log.position()
-            if log.salts != self._lock.watermark.log.salts:
+            position = self._log.position()
+            if position.salts != self._lock.watermark.log.salts:
                 database_file.bump_change_counter(self._open_connection())
-                log = self._log.position()
-            counted = max(self._lock.watermark.changes, self._log.changes_before)
-            self._lock.save_watermark(Watermark(counted, database_file.last_row(self._open_connection()), log))
+                position = self._log.position()
+            change_counter = max(self._lock.watermark.changes, self._log.changes_before)
+            self._lock.save_watermark(
+                Watermark(change_counter, database_file.last_row(self._open_connection()), position)
+            )
 
     async def _wait_for_space(self, reserve: SpaceReserve) -> None:
         """Release reserved space or wait, after a commit was rolled back because the disk is full."""
@@ -216,24 +218,24 @@ class _FastLimiter:
 
 
 def _open_checked(path: Path, lock: LedgerLock, used: bool, reserve: SpaceReserve | None) -> sqlite3.Connection:
-    files = database_file.check_before_opening(path, lock.watermark, used)
-    if files is FileStatus.OLDER_BESIDE_LOG:
+    status = database_file.check_before_opening(path, lock.watermark, used)
+    if status is FileStatus.OLDER_BESIDE_LOG:
         database_file.set_log_aside(path)
-    if files is not FileStatus.AS_LEFT:
+    if status is not FileStatus.AS_LEFT:
         log.warning(
             "the ledger is older than the one this node last wrote; treating it as a manually restored backup",
             path=str(path),
         )
     changes = database_file.read_change_counter(path, durable=True)
     connection = _connect(path, reserve)
-    if files is not FileStatus.AS_LEFT:
+    if status is not FileStatus.AS_LEFT:
         database_file.mark_origin(connection, origin("older file"))
     if lock.watermark is None:
         database_file.update_checksums(connection)
-    if lock.watermark is not None and files is FileStatus.AS_LEFT:
+    if lock.watermark is not None and status is FileStatus.AS_LEFT:
         watermark = lock.watermark
     else:
-        watermark = Watermark(0)
+        watermark = Watermark(changes=0)
     lock.save_watermark(watermark._replace(changes=changes))
     return connection
 

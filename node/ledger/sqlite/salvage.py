@@ -16,6 +16,10 @@ from node.ledger.protocol import Content
 from node.ledger.sqlite import database_file
 
 _PAGE_BYTES = 4096
+_PAGE_COUNT = slice(28, 32)  # in the file's header
+# Positions in the rows that the queries below return.
+_ROWID = 0
+_TABLE_AND_KEY = slice(1, 3)
 _BY_TABLE = "SELECT rowid, name, key, value FROM record NOT INDEXED ORDER BY rowid"
 _BY_INDEX = "SELECT rowid, name, key FROM record ORDER BY name"
 _BY_NUMBER = "SELECT rowid, name, key, value FROM record NOT INDEXED WHERE rowid = ?"
@@ -48,19 +52,19 @@ def salvage(path: Path) -> Salvaged:
 def _salvage(path: Path) -> Salvaged:
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.text_factory = bytes
-        connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()
+        connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()  # Raises if the schema is unreadable.
         records: dict[int, tuple[Any, ...]] = {}
         for direction in ("", " DESC"):
-            records |= {row[0]: row for row in _rows_until_error(connection, _BY_TABLE + direction)}
-        named: dict[int, tuple[Any, ...]] = {}
+            records |= {row[_ROWID]: row for row in _rows_until_error(connection, _BY_TABLE + direction)}
+        index_entries: dict[int, tuple[Any, ...]] = {}
         for direction in ("", " DESC"):
-            named |= {row[0]: row for row in _rows_until_error(connection, _BY_INDEX + direction)}
-        for number in named.keys() - records.keys():
-            records |= {row[0]: row for row in _rows_until_error(connection, _BY_NUMBER, number)}
+            index_entries |= {row[_ROWID]: row for row in _rows_until_error(connection, _BY_INDEX + direction)}
+        for number in index_entries.keys() - records.keys():
+            records |= {row[_ROWID]: row for row in _rows_until_error(connection, _BY_NUMBER, number)}
         originals = list(_rows_until_error(connection, _ORIGINALS))
-    reduced = {row[1:3] for row in originals}
-    records = {number: row for number, row in records.items() if row[1:3] not in reduced}
-    records |= {row[0]: row for row in originals}
+    reduced_keys = {row[_TABLE_AND_KEY] for row in originals}
+    records = {number: row for number, row in records.items() if row[_TABLE_AND_KEY] not in reduced_keys}
+    records |= {row[_ROWID]: row for row in originals}
     rows: dict[str, dict[str, bytes]] = {}
     for number in sorted(records):  # the newer of two rows with the same key wins
         with suppress(UnicodeDecodeError, AttributeError, TypeError):
@@ -68,8 +72,9 @@ def _salvage(path: Path) -> Salvaged:
             row = database_file.verify_row(number, table.decode(), key.decode(), value)
             if row.whole:
                 rows.setdefault(row.table, {})[row.key] = row.value
-    names = {f"{_text(table)}/{_text(key)}" for _, table, key, *_ in (*named.values(), *records.values())}
-    return Salvaged(rows, tuple(sorted(names - {f"{table}/{key}" for table, keys in rows.items() for key in keys})))
+    all_names = {f"{_text(table)}/{_text(key)}" for _, table, key, *_ in (*index_entries.values(), *records.values())}
+    recovered_names = {f"{table}/{key}" for table, keys in rows.items() for key in keys}
+    return Salvaged(rows, lost=tuple(sorted(all_names - recovered_names)))
 
 
 def _rows_until_error(connection: sqlite3.Connection, query: str, *values: int) -> Iterator[tuple[Any, ...]]:
@@ -91,7 +96,7 @@ def _replace_first_page(path: Path) -> None:
     fresh = path.with_name("fresh.db")
     database_file.connect(fresh).close()
     page = bytearray(fresh.read_bytes()[:_PAGE_BYTES])
-    page[28:32] = max(1, path.stat().st_size // _PAGE_BYTES).to_bytes(4)
+    page[_PAGE_COUNT] = max(1, path.stat().st_size // _PAGE_BYTES).to_bytes(4)
     with path.open("r+b") as file:
         file.write(page)
     fresh.unlink()

@@ -33,21 +33,21 @@ class SpaceReserve:
 
     def release_step(self) -> bool:
         """Release one step of the reserve for the next commit. Return False if none is left. May raise OSError."""
-        left = self._remaining_bytes()
-        if left:
+        remaining_bytes = self._remaining_bytes()
+        if remaining_bytes:
             try:
-                os.truncate(self._path, max(0, left - STEP_BYTES))
+                os.truncate(self._path, max(0, remaining_bytes - STEP_BYTES))
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
                 # A full copy-on-write file system (btrfs) cannot truncate a file, but can delete it.
                 self._path.unlink()
-        return left > 0
+        return remaining_bytes > 0
 
     def refill(self) -> bool:
         """Restore the reserve to its full size, or leave it unchanged and return False if the disk lacks space."""
-        left = self._remaining_bytes()
-        if left == self._size_bytes:
+        remaining_bytes = self._remaining_bytes()
+        if remaining_bytes == self._size_bytes:
             return True
         try:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -57,7 +57,7 @@ class SpaceReserve:
             os.posix_fallocate(descriptor, 0, self._size_bytes)
         except OSError:
             with suppress(OSError):
-                os.ftruncate(descriptor, left)
+                os.ftruncate(descriptor, remaining_bytes)
             return False
         finally:
             os.close(descriptor)

@@ -22,7 +22,18 @@ FRAMES_READ = 4
 NO_SALTS = bytes(8)
 _NO_COMMIT = bytes(4)
 _FIRST_PAGE = (1).to_bytes(4)
-_CHANGES = slice(FRAME_HEADER_BYTES + 24, FRAME_HEADER_BYTES + 28)
+
+_HEADER_PAGE_SIZE = slice(8, 12)
+_HEADER_SALTS = slice(16, 24)
+_HEADER_CHECKED = slice(0, 24)  # the bytes that the checksum covers
+_HEADER_CHECKSUM = slice(24, 32)
+
+_FRAME_PAGE_NUMBER = slice(0, 4)
+_FRAME_COMMIT = slice(4, 8)
+_FRAME_CHECKED = slice(0, 8)  # the bytes that the checksum covers, besides the page
+_FRAME_SALTS = slice(8, 16)
+_FRAME_CHECKSUM = slice(16, 24)
+_CHANGES = slice(FRAME_HEADER_BYTES + 24, FRAME_HEADER_BYTES + 28)  # the change counter, in a frame of the first page
 
 
 class LogPosition(NamedTuple):
@@ -41,7 +52,7 @@ class LogPosition(NamedTuple):
         one.
         """
         steps = int.from_bytes(self.salts[:4]) - int.from_bytes(earlier.salts[:4])
-        return self.salts != NO_SALTS and 0 < steps % 2**32 < 2**31
+        return self.salts != NO_SALTS and 0 < steps % 2**32 < 2**31  # The counter wraps around.
 
 
 class WalReader:
@@ -71,10 +82,10 @@ class WalReader:
         header = os.pread(self._fd, HEADER_BYTES, 0)
         if not _is_header(header):
             return LogPosition()
-        if header[16:24] != self._end.salts:
-            self._end = LogPosition(header[16:24], checksum=crc32(header))
+        if header[_HEADER_SALTS] != self._end.salts:
+            self._end = LogPosition(header[_HEADER_SALTS], checksum=crc32(header))
             self.changes_before = self._changes
-        self._read_new_frames(FRAME_HEADER_BYTES + int.from_bytes(header[8:12]), frames_max)
+        self._read_new_frames(FRAME_HEADER_BYTES + int.from_bytes(header[_HEADER_PAGE_SIZE]), frames_max)
         return self._end
 
     def _read_new_frames(self, frame_bytes: int, frames_max: int | None) -> None:
@@ -83,13 +94,13 @@ class WalReader:
             chunk = os.pread(self._fd, FRAMES_READ * frame_bytes, HEADER_BYTES + frames * frame_bytes)
             for start in range(0, len(chunk) - frame_bytes + 1, frame_bytes):
                 frame = chunk[start : start + frame_bytes]
-                if frame[8:16] != salts or frames == frames_max:
+                if frame[_FRAME_SALTS] != salts or frames == frames_max:
                     return
                 frames = frames + 1
                 checksum = crc32(frame, checksum)
-                if frame[:4] == _FIRST_PAGE:
+                if frame[_FRAME_PAGE_NUMBER] == _FIRST_PAGE:
                     self._changes = int.from_bytes(frame[_CHANGES])
-                if frame[4:8] != _NO_COMMIT:  # frames after the last commit were rolled back
+                if frame[_FRAME_COMMIT] != _NO_COMMIT:  # frames after the last commit were rolled back
                     commits += 1
                     self._end = LogPosition(salts, frames, commits, checksum)
             if len(chunk) < FRAMES_READ * frame_bytes:
@@ -106,30 +117,32 @@ def is_intact(path: Path) -> bool:
     """Return whether a log is valid and ends with a commit, as the log of a copied ledger does."""
     data = path.read_bytes()
     header = data[:HEADER_BYTES]
-    ended = False
-    frame_bytes = FRAME_HEADER_BYTES + int.from_bytes(header[8:12])
+    ends_with_commit = False
+    frame_bytes = FRAME_HEADER_BYTES + int.from_bytes(header[_HEADER_PAGE_SIZE])
     if not _is_header(header) or (len(data) - HEADER_BYTES) % frame_bytes:
         return False
-    sums = struct.unpack(">2I", header[24:])
+    sums = struct.unpack(">2I", header[_HEADER_CHECKSUM])
     for start in range(HEADER_BYTES, len(data), frame_bytes):
         frame = data[start : start + frame_bytes]
-        if frame[8:16] != header[16:24]:  # left over from an earlier log
+        if frame[_FRAME_SALTS] != header[_HEADER_SALTS]:  # left over from an earlier log
             break
-        sums = _wal_checksum(header, frame[:8] + frame[FRAME_HEADER_BYTES:], sums)
-        if struct.unpack(">2I", frame[16:24]) != sums:
+        sums = _wal_checksum(header, frame[_FRAME_CHECKED] + frame[FRAME_HEADER_BYTES:], sums)
+        if struct.unpack(">2I", frame[_FRAME_CHECKSUM]) != sums:
             return False
-        ended = frame[4:8] != _NO_COMMIT
-    return ended
+        ends_with_commit = frame[_FRAME_COMMIT] != _NO_COMMIT
+    return ends_with_commit
 
 
 def _is_header(data: bytes) -> bool:
     """Return whether `data` is a valid log header."""
-    return len(data) == HEADER_BYTES and struct.unpack(">2I", data[24:]) == _wal_checksum(data, data[:24], (0, 0))
+    if len(data) != HEADER_BYTES:
+        return False
+    return struct.unpack(">2I", data[_HEADER_CHECKSUM]) == _wal_checksum(data, data[_HEADER_CHECKED], sums=(0, 0))
 
 
 def _wal_checksum(header: bytes, data: bytes, sums: tuple[int, int]) -> tuple[int, int]:
     """Continue SQLite's checksum `sums` over `data`."""
-    byte_order = ">" if header[3:4] == b"\x83" else "<"
+    byte_order = ">" if header[3:4] == b"\x83" else "<"  # The magic number's last byte selects it.
     first, second = sums
     for even_word, odd_word in struct.iter_unpack(f"{byte_order}2I", data):
         first = (first + even_word + second) & 0xFFFFFFFF

@@ -38,9 +38,9 @@ class FairSlots:
         Return None if this container already has its share.
         """
         held_count = len(self._held.get(owner, {}).get(container, ()))
-        if held_count >= self._per_container_max or (
-            self._count >= self._capacity and not self._preempt(owner, held_count)
-        ):
+        if held_count >= self._per_container_max:
+            return None
+        if self._count >= self._capacity and not self._preempt(owner, held_count):
             return None
         slot = FairSlot(owner, container, on_preempt)
         self._held.setdefault(owner, {}).setdefault(container, {})[slot] = None
@@ -67,14 +67,15 @@ class FairSlots:
 
         The slot comes from the owner with the most slots if that is fair, or else from another container of `owner`.
         """
-        richest = max(self._owners, key=self._owners.__getitem__)
-        if self._owners[richest] <= self._owners.get(owner, 0) + 1:
-            richest = owner
-        containers = self._held.get(richest, {})
-        fullest = max(containers.values(), key=len, default={})
-        if richest == owner and len(fullest) <= held_count + 1:
+        victim = max(self._owners, key=self._owners.__getitem__)
+        # With a difference of one slot, a preemption would only reverse the imbalance.
+        if self._owners[victim] <= self._owners.get(owner, 0) + 1:
+            victim = owner
+        containers = self._held.get(victim, {})
+        victim_slots = max(containers.values(), key=len, default={})
+        if victim == owner and len(victim_slots) <= held_count + 1:
             return False
-        oldest = next(iter(fullest))
+        oldest = next(iter(victim_slots))
         self.release(oldest)
         oldest.on_preempt()
         return True

@@ -66,9 +66,10 @@ class Forwarder:
 
 async def _exchange(server: str, query: bytes, *, tcp: bool) -> bytes | None:
     """Return a server's response, or None if the server is unreachable or does not respond in time."""
+    exchange = _exchange_tcp if tcp else _exchange_udp
     with trio.move_on_after(TIMEOUT_S):
         try:
-            response = await (_exchange_tcp if tcp else _exchange_udp)(server, query)
+            response = await exchange(server, query)
         except (OSError, trio.BrokenResourceError):
             return None
         return response if len(response) >= HEADER_BYTES else None
@@ -82,7 +83,7 @@ async def _exchange_udp(server: str, query: bytes) -> bytes:
         await socket.send(query)
         while True:
             response = await socket.recv(4096)
-            if response[:2] == query[:2]:
+            if response[:2] == query[:2]:  # the message ID
                 return response
 
 

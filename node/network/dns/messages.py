@@ -68,7 +68,8 @@ def parse(message: bytes) -> Question | None:
     from dns import exception, flags, rdataclass
     from dns.message import from_wire
 
-    if message[4:6] != b"\0\1":  # Checked first, because parsing thousands of questions would block the agent.
+    question_count = message[4:6]
+    if question_count != b"\0\1":  # Checked first, because parsing thousands of questions would block the agent.
         return None
     try:
         query = from_wire(message, question_only=True)
@@ -83,7 +84,10 @@ def parse(message: bytes) -> Question | None:
 
 def is_server_failure(response: bytes) -> bool:
     """Return whether another server should be tried after this response, as glibc and musl would."""
-    return len(response) < HEADER_BYTES or response[3] & 0xF in (SERVER_FAILED, NOT_IMPLEMENTED, REFUSED)
+    if len(response) < HEADER_BYTES:
+        return True
+    response_code = response[3] & 0xF
+    return response_code in (SERVER_FAILED, NOT_IMPLEMENTED, REFUSED)
 
 
 def build_response(
@@ -124,8 +128,9 @@ def build_srv_response(
 def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRset]:
     from dns import rrset
 
-    families = ([_address_record(address) for address in addresses if (":" in address) == six] for six in (False, True))
-    return [rrset.from_rdata_list(name, ttl_s, records) for records in families if records]
+    ipv4_records = [_address_record(address) for address in addresses if ":" not in address]
+    ipv6_records = [_address_record(address) for address in addresses if ":" in address]
+    return [rrset.from_rdata_list(name, ttl_s, records) for records in (ipv4_records, ipv6_records) if records]
 
 
 @lru_cache(CACHED_ADDRESSES)
@@ -150,8 +155,8 @@ def _render(
 
     query = question.query
     requested = question.query.question[0]
-    copied = query.flags & flags.RD | opcode.to_flags(query.opcode())
-    header = flags.QR | flags.AA | flags.RA | copied | (flags.TC if truncated else 0)
+    query_flags = query.flags & flags.RD | opcode.to_flags(query.opcode())
+    header = flags.QR | flags.AA | flags.RA | query_flags | (flags.TC if truncated else 0)
     response = renderer.Renderer(query.id, int(header) | code, bytes_max)
     response.add_question(requested.name, requested.rdtype, requested.rdclass)
     try:

@@ -25,6 +25,7 @@ from cluster.address_book import TaskAddresses
 
 DOMAIN = "fofoca"
 _NAME = re.compile(rf"(?:(?:task|rank)-(\d{{1,10}})\.)?job-(\d{{1,18}})\.{DOMAIN}")
+# [_PORT._PROTOCOL.][job-ID.]NAME[.OWNER].fofoca
 _SERVICE = re.compile(
     rf"(?:_([a-z0-9-]{{1,63}})\._(tcp|udp)\.)?(?:job-(\d{{1,18}})\.)?([a-z][a-z0-9_-]{{0,62}})(?:\.(.+))?\.{DOMAIN}"
 )
@@ -92,11 +93,13 @@ def is_cluster_name(name: str) -> bool:
 
 def parse(name: str) -> NameQuery | None:
     if match := _HOST_NAME.fullmatch(name):
-        return NameQuery(int(match[1]), int(match[2]))
+        job, index = match.groups()
+        return NameQuery(int(job), int(index))
     match = _NAME.fullmatch(name)
     if not match:
         return None
-    return NameQuery(int(match[2]), int(match[1]) if match[1] else None)
+    index, job = match.groups()
+    return NameQuery(int(job), int(index) if index else None)
 
 
 def parse_service(name: str) -> ServiceQuery | None:
@@ -111,7 +114,7 @@ def parse_service(name: str) -> ServiceQuery | None:
 def parse_tasks(name: str) -> ServiceQuery | None:
     """Parse `tasks.NAME`. It has no domain, because musl does not apply search domains to a name with a dot."""
     match = re.fullmatch(r"tasks\.([a-z][a-z0-9_-]{0,62})", name)
-    return ServiceQuery(match[1].replace("_", "-"), None) if match else None
+    return ServiceQuery(match[1].replace("_", "-"), owner=None) if match else None
 
 
 def find(query: NameQuery, owner: str, tasks: Iterable[TaskAddresses]) -> list[str]:

@@ -25,4 +25,5 @@ def _host_domains(text: str) -> list[str]:
     directives = [words for words in map(str.split, text.splitlines()) if words[:1] in (["search"], ["domain"])]
     if not directives:
         return []
-    return [domain for domain in directives[-1][1:] if domain != "."]
+    _keyword, *domains = directives[-1]
+    return [domain for domain in domains if domain != "."]

@@ -76,10 +76,10 @@ class DnsServer(ABC):
 
     async def _serve_datagrams(self, datagrams: trio.socket.SocketType, nursery: trio.Nursery) -> None:
         async def reply(message: bytes, source: tuple[str, int]) -> None:
-            resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
-            if resolve is not None:
+            response = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
+            if response is not None:
                 with suppress(OSError):
-                    await datagrams.sendto(resolve, source)
+                    await datagrams.sendto(response, source)
 
         while True:
             try:
@@ -178,9 +178,8 @@ class Resolver(DnsServer):
             with scope:
                 if is_cluster_name(question.name):
                     return await self._resolve_local(question, requester, bytes_max)
-                return self._resolve_instances(question, requester, bytes_max) or await self._forward(
-                    question, message, bytes_max
-                )
+                response = self._resolve_instances(question, requester, bytes_max)
+                return response or await self._forward(question, message, bytes_max)
             return None  # preempted by another query
         finally:
             self._queries.release(slot)
@@ -250,11 +249,10 @@ class Resolver(DnsServer):
 
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         requester = self._requester_at(source)
+        if requester is None:
+            return
         scope = trio.CancelScope()
-        if requester is not None:
-            slot = self._streams.acquire(requester.owner, source, scope.cancel)
-        else:
-            slot = None
+        slot = self._streams.acquire(requester.owner, source, scope.cancel)
         if slot is None:
             return
         try:
@@ -323,4 +321,4 @@ def upstream_of(text: str, local_addresses: Iterable[str]) -> list[str]:
         if words[:1] == ["nameserver"] and len(words) > 1 and words[1] not in local_addresses:
             with suppress(ValueError):
                 servers.append(str(ip_address(words[1])))
-    return servers[:3]
+    return servers[:3]  # C libraries also use only the first three.

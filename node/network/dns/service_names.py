@@ -150,6 +150,6 @@ def _ports(query: ServiceQuery, instance: Instance) -> list[tuple[str, int]]:
         number = int(query.port) if query.port.isdecimal() else 0
         with suppress(OSError):
             number = number or socket.getservbyname(query.port, query.protocol)
-        named = [port for port in ports if number in (port.port, port.container_port)]
-        ports = named[:1] if named or query.port.isdecimal() else ports[:1]
+        matching_ports = [port for port in ports if number in (port.port, port.container_port)]
+        ports = matching_ports[:1] if matching_ports or query.port.isdecimal() else ports[:1]
     return [(port.protocol, port.port) for port in ports]

@@ -31,6 +31,7 @@ SOCKETS_MAX = 253
 DRAIN_S = 1.0
 """How long the queries in progress may take after the handover."""
 POLL_S = 0.5
+# `read` returns when the agent's pipe closes. The shell then executes the standby if the snapshot file ($0) exists.
 _WAIT_FOR_AGENT_EXIT = 'read -r line; test -e "$0" && exec "$@"'
 _PROGRAM = (sys.executable, str(Path(__file__).parents[3] / "_fofoca_main.py"), "node.network.dns.standby")
 
@@ -62,7 +63,7 @@ def take_sockets(directory: Path) -> list[socket.socket]:
         with socket.socket(socket.AF_UNIX) as connection, _handover_address(directory) as address:
             connection.settimeout(HANDOVER_TIMEOUT_S)
             connection.connect(address)
-            descriptors = socket.recv_fds(connection, 1, SOCKETS_MAX)[1]
+            _, descriptors, _, _ = socket.recv_fds(connection, 1, SOCKETS_MAX)
             for descriptor in descriptors:
                 os.set_inheritable(descriptor, False)
             sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
@@ -102,7 +103,8 @@ async def _wait_for_agent(handover: socket.socket, bridges: Sequence[str]) -> so
     while _is_needed(bridges):
         with trio.move_on_after(POLL_S):
             await trio.lowlevel.wait_readable(handover)
-            return handover.accept()[0]
+            connection, _ = handover.accept()
+            return connection
     return None
 
 

@@ -134,10 +134,10 @@ class Exchanges:
         if link.next_done is None:
             link.next_done = trio.Event()
             if link.current_done is None:
-                self._nursery.start_soon(self._work_off, node, link)
+                self._nursery.start_soon(self._run_scheduled_exchanges, node, link)
         return link.next_done
 
-    async def _work_off(self, node: str, link: _Link) -> None:
+    async def _run_scheduled_exchanges(self, node: str, link: _Link) -> None:
         while link.next_done is not None:
             async with self._calls:
                 link.current_done, link.next_done = link.next_done, None

@@ -57,10 +57,10 @@ class Polling:
         failed: list[str] = []
         async with trio.open_nursery() as nursery:
             for node, status in self.statuses.items():
-                common = frozenset(owner for owner in owners if status.many or _digest(owner) in status.digests)
-                version = status.version if common else 0
-                if self._fetched.get(node) != (version, common):
-                    nursery.start_soon(self._fetch, node, version, common, failed)
+                common_owners = frozenset(owner for owner in owners if status.many or _digest(owner) in status.digests)
+                version = status.version if common_owners else 0
+                if self._fetched.get(node) != (version, common_owners):
+                    nursery.start_soon(self._fetch, node, version, common_owners, failed)
         return not failed
 
     async def _fetch(self, node: str, version: int, owners: frozenset[str], failed: list[str]) -> None:

@@ -91,10 +91,10 @@ class TaskNames:
         pools = self._book.peers[node].pools
         if not tasks or len(pools) == 1:
             return tasks
-        routed = tuple(filter(self._has_route_to, pools))
-        if routed == pools:
+        routed_pools = tuple(filter(self._has_route_to, pools))
+        if routed_pools == pools:
             return tasks
-        return [_restricted(task, routed) for task in tasks]
+        return [_restricted(task, routed_pools) for task in tasks]
 
     def _has_route_to(self, pool: str) -> bool:
         if trio.current_time() >= self._routes_expire_s:

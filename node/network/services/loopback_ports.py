@@ -74,11 +74,11 @@ class LoopbackPorts:
             nursery.start_soon(_copy, instance, client, nursery.cancel_scope)
 
 
-async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
+async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection_scope: trio.CancelScope) -> None:
     """Copy bytes in one direction until EOF, leaving the other direction open. An error cancels both directions."""
     try:
         while data := await source.receive_some(READ_BYTES):
             await target.send_all(data)
         await target.send_eof()
     except (trio.BrokenResourceError, trio.ClosedResourceError):
-        both.cancel()
+        connection_scope.cancel()

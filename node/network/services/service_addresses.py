@@ -58,17 +58,20 @@ class ServiceAddresses:
         self._known = {}
         self._taken = set()
         self.displaced = {}
-        for key, stored in steps.items():
-            step, address = self._first_free(key, stored)
+        for key, stored_step in steps.items():
+            step, address = self._first_free(key, stored_step)
             self._known[key] = address
             self._taken.add(address)
-            if step != stored:
+            if step != stored_step:
                 self.displaced[key] = step
         return self._known
 
     def address_of(self, key: str) -> str:
         """Return a service's address, even if the service was created after the last `assign`."""
-        return self._known.get(key) or self._first_free(key, 0)[1]
+        if key in self._known:
+            return self._known[key]
+        _, address = self._first_free(key, step=0)
+        return address
 
     def _first_free(self, key: str, step: int) -> tuple[int, str]:
         while (address := _address(self._pool, key, step)) in self._taken:
@@ -79,7 +82,8 @@ class ServiceAddresses:
 @lru_cache(ADDRESS_CACHE_SIZE)
 def _address(pool: IPv4Network | IPv6Network, key: str, step: int) -> str:
     digest = blake2b(f"{key}/{step}".encode(), digest_size=8).digest()
-    return str(pool[1 + int.from_bytes(digest, "big") % (pool.num_addresses - 2)])
+    host_count = pool.num_addresses - 2  # without the pool's first and last address
+    return str(pool[1 + int.from_bytes(digest, "big") % host_count])
 
 
 def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str, *, routed: bool) -> AddressRoute:

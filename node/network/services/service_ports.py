@@ -47,15 +47,15 @@ SYN_TIMEOUTS = """
 def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> Routes:
     """Return the routes to the ready instances. If two services publish the same port, the older service gets it."""
     by_port: dict[PortKey, list[tuple[str, Backend]]] = {}
-    ordered = sorted(
+    oldest_first = sorted(
         (instances for instances in served.values() if instances), key=lambda instances: instances[0][1].born
     )
-    for instances in ordered:
+    for instances in oldest_first:
         taken = set(by_port)
         for node, instance in instances:
-            closed = {(port.protocol, port.port) for port in instance.ports if port.local and node != me}
+            unreachable_ports = {(port.protocol, port.port) for port in instance.ports if port.local and node != me}
             for key, backend in backends_of(instance, is_local=node == me):
-                if key not in taken and key not in closed:
+                if key not in taken and key not in unreachable_ports:
                     by_port.setdefault(key, []).append((node, backend))
     return {key: _route(backends, me) for key, backends in by_port.items()}
 
@@ -93,10 +93,12 @@ def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey
 def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
     """Prefer local instances, because they see the client's real address."""
     backends = sorted({(backend, node) for node, backend in pairs})
-    backends = [backend for backend in backends if backend[1] == me] or backends
+    local_backends = [(endpoint, node) for endpoint, node in backends if node == me]
+    backends = local_backends or backends
+    endpoints = [endpoint for endpoint, _ in backends]
     return ServiceRoute(
-        four=tuple(endpoint for endpoint, _ in backends if ":" not in endpoint[0]),
-        six=tuple(endpoint for endpoint, _ in backends if ":" in endpoint[0]),
+        four=tuple((address, port) for address, port in endpoints if ":" not in address),
+        six=tuple((address, port) for address, port in endpoints if ":" in address),
         remote=tuple(endpoint for endpoint, node in backends if node != me),
     )
 
@@ -108,12 +110,13 @@ def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout
     """
 
     def rules(key: PortKey, route: ServiceRoute) -> Iterator[str]:
+        protocol, _ = key
         for version, family, backends in (("ipv4", "ip", route.four), ("ipv6", "ip6", route.six)):
             if backends:
-                if has_syn_timeout and key[0] == "tcp":
+                if has_syn_timeout and protocol == "tcp":
                     yield syn_timeout_rule(family)
                 targets = round_robin(f"{address} . {target_port}" for address, target_port in backends)
-                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} addr . port to {targets}"
+                yield f"meta nfproto {version} meta l4proto {protocol} dnat {family} addr . port to {targets}"
 
     lines = [*chains_changed(table, "services", before, after, rules)]
     remote = {backend for route in after.values() for backend in route.remote}
@@ -162,7 +165,8 @@ def syn_timeout_rule(family: str) -> str:
 
 def _remote(table: str, remote: Iterable[Backend]) -> Iterator[str]:
     for version in ("4", "6"):
-        targets = sorted(endpoint for endpoint in remote if (":" in endpoint[0]) == (version == "6"))
+        is_ipv6 = version == "6"
+        targets = sorted((address, port) for address, port in remote if (":" in address) == is_ipv6)
         yield f"flush set inet {table} remote{version}"
         if targets:
             elements = ", ".join(f"{address} . {target_port}" for address, target_port in targets)

@@ -93,7 +93,7 @@ class ClusterEvents:
         if newest:
             gathered = await self._gather(event_filter, cursor, limit, newest=True, call_nodes=call_nodes)
             gathered.advance(cursor)
-            return _deduplicate(gathered.events, set())[-limit:], gathered.missing
+            return _deduplicate(gathered.events, seen=set())[-limit:], gathered.missing
         seen = await self._delivered_keys(cursor)
         events: list[Event] = []
         missing: set[str] = set()
@@ -197,11 +197,11 @@ class ClusterEvents:
         """
         query = EventQuery(EventFilter(kinds=("node", "token")), limit=DEDUP_WINDOW, newest=True)
         try:
-            known = (await self.local.read(query)).events
+            local_events = (await self.local.read(query)).events
         except EventsUnreadable:
             return set()
         delivered_until = cursor.position(self._peers.name)
-        return {event.notice.key for event in known if event.notice.key and event.position <= delivered_until}
+        return {event.notice.key for event in local_events if event.notice.key and event.position <= delivered_until}
 
 
 def _position(event: Event) -> int:

@@ -42,10 +42,11 @@ class Cursor:
         match = _TEXT.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
         if match is None:
             raise InvalidValue("after", text[:80], "Use a cursor from an earlier response.")
-        cursor = cls(int(match[1]))
-        words = match[2].split(".")[1:]
-        for name, distance in zip(words[::2], words[1::2], strict=True):
-            cursor.mark_read(name, max(0, cursor._base + int(distance)))
+        base, node_offsets = match.groups()
+        cursor = cls(int(base))
+        words = node_offsets.split(".")[1:]
+        for name, offset in zip(words[::2], words[1::2], strict=True):
+            cursor.mark_read(name, max(0, cursor._base + int(offset)))
         return cursor
 
     def position(self, node: str) -> int:
@@ -62,8 +63,8 @@ class Cursor:
 
     def __str__(self) -> str:
         ends = sorted(node.until for node in self._nodes.values()) or [self._base]
-        middle = ends[len(ends) // 2]
-        base = next(end for end in ends if end > middle - LAG_MAX_US)
+        median = ends[len(ends) // 2]
+        base = next(end for end in ends if end > median - LAG_MAX_US)
         listed = (
             f".{name}.{position.until - base}"
             for name, position in sorted(self._nodes.items())

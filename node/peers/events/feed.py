@@ -71,7 +71,7 @@ class EventFeed:
         while node in self._nodes():
             after = self._until.get(node)
             if after is None:
-                query = EventQuery(limit=0)
+                query = EventQuery(limit=0)  # Request only the node's current position.
             else:
                 query = EventQuery(after=after, limit=PAGE, wait_s=WAIT_S)
             sent_s = trio.current_time()

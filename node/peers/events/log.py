@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -175,7 +175,7 @@ class EventLog:
             self._last = self._complete = max(self._last, int(self._clock() * 1e6) - 1)
         until = self._complete
         events = await self._in_thread(self._select, query, until)
-        is_truncated = len(events) == query.limit > 0 and not query.newest
+        is_truncated = bool(events) and len(events) == query.limit and not query.newest
         return EventPage(events, events[-1].position if is_truncated else until)
 
     def _take_pending(self) -> list[Event]:
@@ -234,25 +234,23 @@ def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:
 
     The caller supplies the first two values, the position range.
     """
-
-    def parts() -> Iterator[tuple[str, tuple[object, ...]]]:
-        for name in ("owner", "job", "node", "service"):
-            if value := getattr(event_filter, name):
-                yield f"{name} = ?", (value,)
-        if event_filter.since_unix_s:
-            # A position is never less than its timestamp, and positions are indexed.
-            yield "position >= ? AND unix_s >= ?", (int(event_filter.since_unix_s * 1e6), event_filter.since_unix_s)
-        if event_filter.kinds:
-            clause = "kind = ? OR substr(kind, 1, ?) = ?"
-            values = ((kind, len(kind) + 1, f"{kind}.") for kind in event_filter.kinds)
-            yield (
-                f"({' OR '.join([clause] * len(event_filter.kinds))})",
-                tuple(value for group in values for value in group),
-            )
-
-    conditions = list(parts())
-    where = " AND ".join(["position > ? AND position <= ?", *(text for text, _ in conditions)])
-    return where, [value for _, values in conditions for value in values]
+    conditions = ["position > ? AND position <= ?"]
+    values: list[object] = []
+    for name in ("owner", "job", "node", "service"):
+        if value := getattr(event_filter, name):
+            conditions.append(f"{name} = ?")
+            values.append(value)
+    if event_filter.since_unix_s:
+        # A position is never less than its timestamp, and positions are indexed.
+        conditions.append("position >= ? AND unix_s >= ?")
+        values += [int(event_filter.since_unix_s * 1e6), event_filter.since_unix_s]
+    if event_filter.kinds:
+        alternatives = []
+        for kind in event_filter.kinds:
+            alternatives.append("kind = ? OR substr(kind, 1, ?) = ?")
+            values += [kind, len(kind) + 1, f"{kind}."]
+        conditions.append(f"({' OR '.join(alternatives)})")
+    return " AND ".join(conditions), values
 
 
 def _open(path: Path | None) -> tuple[sqlite3.Connection, str]:
@@ -265,7 +263,8 @@ def _open(path: Path | None) -> tuple[sqlite3.Connection, str]:
         try:
             return _connect(path), ""
         except sqlite3.Error as error:
-            damage = str(error) if error.sqlite_errorcode & 0xFF in DAMAGED else ""
+            primary_code = error.sqlite_errorcode & 0xFF
+            damage = str(error) if primary_code in DAMAGED else ""
             log.warning("cannot read the stored events", path=str(path), why=str(error), lost=bool(damage))
         if damage:
             with suppress(sqlite3.Error, OSError):
@@ -280,7 +279,7 @@ def _connect(path: Path | str) -> sqlite3.Connection:
     database = sqlite3.connect(path, check_same_thread=False)
     try:
         database.executescript(_SCHEMA)
-        database.execute("SELECT * FROM event LIMIT 1").fetchone()
+        database.execute("SELECT * FROM event LIMIT 1").fetchone()  # Raises if the table is unreadable.
     except sqlite3.Error:
         database.close()
         raise

@@ -56,9 +56,12 @@ class MemberEvents:
             if len(self._absent) > ABSENT_MAX:
                 del self._absent[next(iter(self._absent))]
             if change.old is not None and (former is None or former.state is not member.state):
-                was = former.state if former is not None else change.old  # a departing failover agent was alive
-                event = _AFTER_FAILURE_EVENTS.get(member.state) if was is Status.FAILED else None
-                self._emit_event(member, *(event or _ABSENCE_EVENTS[member.state]))
+                old_state = former.state if former is not None else change.old  # a departing failover agent was alive
+                if old_state is Status.FAILED and member.state in _AFTER_FAILURE_EVENTS:
+                    kind, text = _AFTER_FAILURE_EVENTS[member.state]
+                else:
+                    kind, text = _ABSENCE_EVENTS[member.state]
+                self._emit_event(member, kind, text)
         elif member.state is Status.ALIVE and former is not None:
             if former.state is Status.FAILED and former.address != member.address:
                 self._unconfirmed[member.name] = member

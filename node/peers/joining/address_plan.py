@@ -22,29 +22,32 @@ COMMON_NETWORKS = ("10.78.0.0/23", "10.88.0.0/15", "10.96.0.0/12", "172.17.0.0/1
 def free_pool(like: str, taken: Iterable[str]) -> str:
     """Return a network near `like` and of the same size that overlaps none of `taken`. Raises Busy if none is free."""
     model = IPv4Network(like, strict=False)
-    others = list(_networks(taken))
-    near = model.supernet(new_prefix=max(model.prefixlen - NEAR_BITS, PREFIX_MIN))
-    if model.subnet_of(DEFAULT_RANGE) and DEFAULT_RANGE.subnet_of(near):
-        near = DEFAULT_RANGE
+    excluded = list(_networks(taken))
+    preferred_range = model.supernet(new_prefix=max(model.prefixlen - NEAR_BITS, PREFIX_MIN))
+    if model.subnet_of(DEFAULT_RANGE) and DEFAULT_RANGE.subnet_of(preferred_range):
+        preferred_range = DEFAULT_RANGE
     # The first pool of the default range belongs to hosts that have no configuration.
-    others.append(IPv4Network((near.network_address, model.prefixlen)))
-    searched = near
-    while (pool := _first_free(searched, model.prefixlen, others)) is None:
-        if searched.prefixlen <= max(model.prefixlen - FAR_BITS, PREFIX_MIN) or not searched.supernet().is_private:
-            raise Busy(f"No container network is free in {searched}. Choose one with --network.")
-        if searched == near:
-            others += _networks(COMMON_NETWORKS)
-        searched = searched.supernet()
+    excluded.append(IPv4Network((preferred_range.network_address, model.prefixlen)))
+    search_range = preferred_range
+    while (pool := _first_free(search_range, model.prefixlen, excluded)) is None:
+        if (
+            search_range.prefixlen <= max(model.prefixlen - FAR_BITS, PREFIX_MIN)
+            or not search_range.supernet().is_private
+        ):
+            raise Busy(f"No container network is free in {search_range}. Choose one with --network.")
+        if search_range == preferred_range:
+            excluded += _networks(COMMON_NETWORKS)
+        search_range = search_range.supernet()
     return str(pool)
 
 
-def _first_free(searched: IPv4Network, prefix: int, others: list[IPv4Network]) -> IPv4Network | None:
+def _first_free(search_range: IPv4Network, prefix: int, excluded: list[IPv4Network]) -> IPv4Network | None:
     size = 1 << (32 - prefix)
-    start = int(searched.network_address)
-    for first, last in sorted((int(other.network_address), int(other.broadcast_address)) for other in others):
+    start = int(search_range.network_address)
+    for first, last in sorted((int(network.network_address), int(network.broadcast_address)) for network in excluded):
         if first < start + size and last >= start:
-            start = (last // size + 1) * size
-    if start < int(searched.broadcast_address):
+            start = (last // size + 1) * size  # the next aligned address after the overlap
+    if start < int(search_range.broadcast_address):
         return IPv4Network((start, prefix))
     return None
 

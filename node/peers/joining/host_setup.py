@@ -31,7 +31,8 @@ FIRST_USER_ID = 1_900_000_000
 It is above Debian's subordinate ids (up to 600,100,000) and systemd's container ids (up to 1,879,048,191).
 """
 KEY_NAME = "cluster.key"
-UNITS = ("fofoca.service", "fofoca-containers.service")
+AGENT_UNIT = "fofoca.service"
+UNITS = (AGENT_UNIT, "fofoca-containers.service")
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 EXECUTABLE = "/usr/local/bin/fofoca"
 DEFAULT_ROUTE_PROBE = "192.0.2.1"
@@ -76,10 +77,10 @@ def default_address() -> str:
 def networks() -> tuple[str, ...]:
     """Return the IPv4 networks that this host has routes to."""
     try:
-        lines = subprocess.run(["ip", "-j", "-4", "route"], capture_output=True, check=True).stdout
+        routes_json = subprocess.run(["ip", "-j", "-4", "route"], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         raise NodeError(f"Cannot run `ip route`: {error}. Install iproute2.") from None
-    return tuple(route["dst"] for route in json.loads(lines or b"[]") if route["dst"] != "default")
+    return tuple(route["dst"] for route in json.loads(routes_json or b"[]") if route["dst"] != "default")
 
 
 def current_config(path: Path) -> AgentConfig:
@@ -136,14 +137,14 @@ def own_address(config: AgentConfig) -> str:
 
 def is_known_host(config: AgentConfig, host: str) -> bool:
     """Return whether a name or address refers to this host or to one of its seeds."""
-    known = {own_address(config), *_hosts_of(config.cluster.seeds)}
-    if host in known:
+    known_hosts = {own_address(config), *_hosts_of(config.cluster.seeds)}
+    if host in known_hosts:
         return True
     try:
         resolved = socket.getaddrinfo(host, None)
     except OSError:
         return False
-    return any(sockaddr[0] in known for *_, sockaddr in resolved)
+    return any(sockaddr[0] in known_hosts for *_, sockaddr in resolved)
 
 
 def is_own_cluster(config: AgentConfig, welcome: Welcome) -> bool:
@@ -210,25 +211,26 @@ def has_service_manager() -> bool:
 
 
 def is_service_active() -> bool:
-    return subprocess.run(["systemctl", "is-active", "--quiet", UNITS[0]]).returncode == 0
+    return subprocess.run(["systemctl", "is-active", "--quiet", AGENT_UNIT]).returncode == 0
 
 
 def stop_service() -> None:
     """Stop the agent's systemd service if it is running. Raises NodeError on failure."""
     if is_service_active():
-        _systemctl("stop", UNITS[0])
+        _systemctl("stop", AGENT_UNIT)
 
 
 def start_service() -> None:
     """Enable and start the agent's systemd service, and wait until it is ready. Raises NodeError on failure."""
-    if subprocess.run(["systemctl", "cat", UNITS[0]], capture_output=True).returncode:
+    is_installed = subprocess.run(["systemctl", "cat", AGENT_UNIT], capture_output=True).returncode == 0
+    if not is_installed:
         program = shutil.which("fofoca") or str(Path(sys.executable).with_name("fofoca"))
         for unit in UNITS:
             text = Path(__file__).with_name(unit).read_text().replace(EXECUTABLE, program)
             write_durably(UNIT_DIRECTORY / unit, text.encode(), mode=0o644)
         _systemctl("daemon-reload")
-    _systemctl("enable", UNITS[0])
-    _systemctl("restart", UNITS[0])
+    _systemctl("enable", AGENT_UNIT)
+    _systemctl("restart", AGENT_UNIT)
 
 
 def _systemctl(*arguments: str) -> None:

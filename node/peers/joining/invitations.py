@@ -44,7 +44,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     api_port: int
 
 
-class _Given(msgspec.Struct):
+class _IssuedInvitation(msgspec.Struct):
     invitation: Invitation
     hosts: int
     expires_at: float
@@ -67,7 +67,7 @@ class Invitations:
     def __init__(self, facts: ClusterFacts, clock: Callable[[], float] = time.time) -> None:
         self._facts = facts
         self._clock = clock
-        self._issued: dict[bytes, _Given] = {}
+        self._issued: dict[bytes, _IssuedInvitation] = {}
 
     def create(self, hosts: int, valid_s: float) -> tuple[Invitation, float]:
         """Return a new invitation for `hosts` hosts, and its expiry time. Raises Busy if there are too many."""
@@ -79,7 +79,7 @@ class Invitations:
             )
         invitation = Invitation.new()
         until = self._clock() + valid_s
-        self._issued[invitation.id] = _Given(invitation, hosts, until)
+        self._issued[invitation.id] = _IssuedInvitation(invitation, hosts, until)
         return invitation, until
 
     def statuses(self, node: str) -> list[InvitationStatus]:

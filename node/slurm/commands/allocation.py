@@ -77,8 +77,8 @@ def allocation_request(
     if "verbose" in parsed:
         print("\n".join(f"{program}: {line}" for line in describe_options(parsed)), file=sys.stderr)
     options["output"] = "/dev/null"
-    for of_step in ("error", "input", "open-mode"):
-        options.pop(of_step, None)
+    for step_option in ("error", "input", "open-mode"):
+        options.pop(step_option, None)
     submission = Submission(
         text=text,
         name=name,
@@ -91,15 +91,15 @@ def allocation_request(
     return AllocationRequest(program, expand_host_files(options), submission)
 
 
-def print_expected_start(agents: Agents, nodes: AllocationRequest) -> int:
+def print_expected_start(agents: Agents, request: AllocationRequest) -> int:
     """Print when and where the job would start, in Slurm's `--test-only` format."""
     send_request = make_requester(agents)
 
     def print_forecast(body: dict[str, Any], _may_wait: bool) -> int:
-        print(f"{nodes.program}: {dry_run(send_request, body)}", file=sys.stderr)
+        print(f"{request.program}: {dry_run(send_request, body)}", file=sys.stderr)
         return 0
 
-    return nodes.submit_with(send_request, print_forecast)
+    return request.submit_with(send_request, print_forecast)
 
 
 def make_requester(agents: Agents) -> SendRequest:
@@ -122,7 +122,7 @@ class NewAllocation:
     def __init__(
         self,
         agents: Agents,
-        nodes: AllocationRequest,
+        request: AllocationRequest,
         *,
         quiet: bool,
         keep_alive: bool = True,
@@ -138,11 +138,11 @@ class NewAllocation:
         self.revoked = threading.Event()
         """Set if the nodes are lost before they are released."""
         send_request = make_requester(agents)
-        program = nodes.program
-        self.job = nodes.submit_with(
+        program = request.program
+        self.job = request.submit_with(
             send_request, lambda body, may_wait: submit(send_request, body, FAILED[program], may_wait)
         )
-        before = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
+        previous_handlers = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
         try:
             self._wait(program, quiet, within_s)
             if keep_alive:
@@ -157,7 +157,7 @@ class NewAllocation:
                 agents.cancel_job(self.job)
             raise
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
     def _wait(self, program: str, quiet: bool, within_s: float | None) -> None:
@@ -231,7 +231,11 @@ def _allocation(job: int, output: Output) -> SlurmAllocation:
         if data.endswith(b"\0\0"):
             break
     text = data.decode("utf-8", "surrogateescape")
-    variables = dict(variable.partition("=")[::2] for variable in text.split("\0") if variable)
+    variables = {}
+    for entry in text.split("\0"):
+        if entry:
+            name, _, value = entry.partition("=")
+            variables[name] = value
     if "SLURM_JOB_ID" not in variables:
         raise NodeError(f"Cannot start steps in job {job}: it does not run a batch script.")
     return SlurmAllocation.read(variables)

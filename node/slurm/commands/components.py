@@ -30,15 +30,17 @@ def run_on_components(arguments: Sequence[str], parsed: ParsedOptions, program: 
         return None
     runs = list(_runs(arguments))
     if len(runs) > 1:
-        counts = [
+        task_counts = [
             step_request(SRUN.parse(words), SlurmAllocation.read(_variables(index))).tasks for index, words in runs
         ]
-        commands = [
-            ([program, f"{GROUP[0]}={index}", *words], {RANKS_VARIABLE: f"{sum(counts[:position])},{sum(counts)}"})
-            for position, (index, words) in enumerate(runs)
-        ]
+        commands = []
+        for position, (index, words) in enumerate(runs):
+            first_rank = sum(task_counts[:position])
+            rank_variables = {RANKS_VARIABLE: f"{first_rank},{sum(task_counts)}"}
+            commands.append(([program, f"--het-group={index}", *words], rank_variables))
         return _run_concurrently(commands, kills_on_bad_exit(parsed))
-    variables = _variables(runs[0][0])
+    component, _ = runs[0]
+    variables = _variables(component)
     os.environ.clear()
     os.environ.update(variables)
     return None
@@ -62,18 +64,19 @@ def split_commands(arguments: Sequence[str]) -> list[list[str]]:
             groups[-1].append(word)
     command: list[str] = []
     for words in reversed(groups):
-        own = SRUN.parse(words).words
-        if not own:
+        own_command = SRUN.parse(words).words
+        if own_command:
+            command = own_command
+        else:
             words += command
-        command = own or command
     return groups
 
 
 def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
     """Yield each selected component's index and arguments. By default, the nth command runs on the nth component."""
     for position, words in enumerate(split_commands(arguments)):
-        named = SRUN.parse(words).get("het-group", str(position))
-        for first, last in parse_ranges(named, "het-group"):
+        selection = SRUN.parse(words).get("het-group", str(position))
+        for first, last in parse_ranges(selection, "het-group"):
             yield from ((index, list(_without_group(words))) for index in range(first, last + 1))
 
 
@@ -107,7 +110,7 @@ def _run_concurrently(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]
     while running:
         pid, status = os.wait()
         code = os.waitstatus_to_exitcode(status)
-        highest = max(highest, code if code >= 0 else 128 - code)
+        highest = max(highest, code if code >= 0 else 128 - code)  # As in a shell, signal N gives 128 + N.
         running.pop(pid).returncode = code
         if code and kill_on_failure:
             forward_signal(signal.SIGTERM, None)

@@ -41,13 +41,13 @@ class JobContainers:
         self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
         """The index of the current node if this process runs inside the job, or else None."""
 
-    def session(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecSession:
+    def session(self, node_index: int, words: Sequence[str], **body_fields: Unpack[ExecBody]) -> ExecSession:
         """Run a command on the job's node with index `node_index`.
 
         Inside a job, this waits for a node that is still starting, because the script starts as soon as its own node is
         ready. It also waits for agents that restart or fail over, which must not fail the job.
         """
-        request = self._request(node_index, words, **more)
+        request = self._request(node_index, words, **body_fields)
         if self.local_index is None:
             return ExecSession(self._agents, self._job, request)
         # While the home node does not respond, a task that is still starting is listed as running.
@@ -62,9 +62,9 @@ class JobContainers:
             with suppress(ClientError):  # The caller has reported the loss.
                 self._open_while(("running",), self._request(node_index, PART_COMMAND)).close()
 
-    def _request(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecBody:
+    def _request(self, node_index: int, words: Sequence[str], **body_fields: Unpack[ExecBody]) -> ExecBody:
         task = self._first + node_index * self._per_node
-        return {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+        return {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **body_fields}
 
     def _open_while(self, states: Sequence[str], request: ExecBody) -> ExecSession:
         """Open a session, and retry while its task is in one of `states`. The scheduler decides how long that is."""

@@ -49,8 +49,11 @@ def detect_mpi(program: str) -> str:
         text = file.read(ELF_SCAN_BYTES)
     if not text.startswith(b"\x7fELF"):
         return ""
-    kind = next((kind for names, kind in LIBRARIES if names.search(text)), "")
-    return kind if kind and shutil.which(launcher(kind)[0]) else ""
+    for library_pattern, kind in LIBRARIES:
+        if library_pattern.search(text):
+            launcher_program = launcher(kind)[0]
+            return kind if shutil.which(launcher_program) else ""
+    return ""
 
 
 def wrap_in_launcher(
@@ -73,7 +76,10 @@ def wrap_in_launcher(
         "m" + ",".join(map(str, node_indices)),
         *(f"V{name}={variables[name]}" for name in variables),
     ]
-    rank_spec += [letter + parsed.get(name) for letter, name in (("o", "output"), ("e", "error")) if name in parsed]
+    if "output" in parsed:
+        rank_spec.append("o" + parsed.get("output"))
+    if "error" in parsed:
+        rank_spec.append("e" + parsed.get("error"))
     if "label" in parsed:
         rank_spec.append("l")
     if parsed.get("open-mode").startswith("a"):

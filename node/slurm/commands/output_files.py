@@ -42,7 +42,7 @@ def truncate_output_files(
         "J": f"{job}.{step}",
         "A": variables.get("SLURM_ARRAY_JOB_ID", job),
         "s": str(step),
-        "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"),
+        "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"),  # Slurm's NO_VAL
         "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
     }

@@ -58,10 +58,10 @@ def _restore_locale() -> None:
     if os.environ.get("LC_CTYPE") != "C.UTF-8":
         return
     with open("/proc/self/environ", "rb") as file:
-        given = [variable for variable in file.read().split(b"\0") if variable.startswith(b"LC_CTYPE=")]
+        original_entries = [variable for variable in file.read().split(b"\0") if variable.startswith(b"LC_CTYPE=")]
     del os.environ["LC_CTYPE"]
-    if given:
-        os.environb[b"LC_CTYPE"] = given[0].partition(b"=")[2]
+    if original_entries:
+        os.environb[b"LC_CTYPE"] = original_entries[0].removeprefix(b"LC_CTYPE=")
 
 
 def run(name: str, arguments: Sequence[str]) -> int:
@@ -90,13 +90,13 @@ def _run(name: str, arguments: Sequence[str]) -> int:
         print(VERSION)
         return 0
     if arguments[:1] in (["--help"], ["--usage"]):
-        print(_help(name, arguments[0][2:]))
+        print(_help(name, arguments[0].removeprefix("--")))
         return 0
     try:
         code = _command(name)(arguments)
         sys.stdout.flush()
-    except HelpRequested as asked:
-        print(VERSION if str(asked) == "version" else _help(name, str(asked)))
+    except HelpRequested as request:
+        print(VERSION if str(request) == "version" else _help(name, str(request)))
         return 0
     except ClusterUnreachable as error:
         print(f"{OUTAGE_PREFIXES.get(name, f'{name}: error')}: {NO_CONTROLLER}\n{name}: {error}", file=sys.stderr)
@@ -113,10 +113,10 @@ def _run(name: str, arguments: Sequence[str]) -> int:
         print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
         return OUTCOME_UNKNOWN if is_outcome_unknown(error) else 1
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise the final flush of stdout would fail again.
         return 0
     except KeyboardInterrupt:
-        return 130
+        return 130  # 128 + SIGINT
     return code
 
 
@@ -124,12 +124,17 @@ def _tight_limits() -> str:
     """Return the options of `ulimit` for the limits that are low enough to prevent this process from having threads."""
     import resource
 
-    enough = {
+    minimums = {
         "-d": (resource.RLIMIT_DATA, 1 << 30),
         "-v": (resource.RLIMIT_AS, 1 << 30),
         "-u": (resource.RLIMIT_NPROC, 256),
     }
-    return " ".join(name for name, (kind, amount) in enough.items() if 0 <= resource.getrlimit(kind)[0] < amount)
+    options = []
+    for option, (kind, minimum) in minimums.items():
+        soft_limit, _ = resource.getrlimit(kind)
+        if 0 <= soft_limit < minimum:  # RLIM_INFINITY is negative.
+            options.append(option)
+    return " ".join(options)
 
 
 def _report_invalid_value(name: str, error: InvalidValue) -> int:

@@ -88,7 +88,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
-    named = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
+    formats = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
     if "brief" in parsed:
         default_format = BRIEF
     else:
@@ -96,7 +96,7 @@ def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     unit = parsed.get("units").upper()
     if unit not in ("", *UNITS):
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")
-    return fields(",".join(named) or default_format, unit)
+    return fields(",".join(formats) or default_format, unit)
 
 
 def print_fields() -> int:
@@ -116,14 +116,14 @@ def _print_scripts(jobs: Iterable[int]) -> int:
 
 
 def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[AccountingRecord]:
-    wanted = [_parse_selector(word) for word in parsed.each("jobs")]
+    selectors = [_parse_selector(word) for word in parsed.each("jobs")]
     query: dict[str, QueryValue] = {"tasks": "all", "fields": job_fields}
-    if wanted:
-        query["ids"] = ",".join(str(job) for job, _, _ in wanted)
+    if selectors:
+        query["ids"] = ",".join(str(job) for job, _, _ in selectors)
         query["reruns"] = 1
     now_s = time.time()
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
-    if wanted:
+    if selectors:
         default_since_s = 0.0
     elif "state" in parsed:
         default_since_s = now_s
@@ -141,17 +141,18 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
         query["steps"] = 1
     if 0 < until_s < now_s:
         query["until"] = int(until_s) + 1
-    given = filters(parsed)
-    if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
-        given["user uid"] = [current_user()]
-    query |= only_owner(given.get("user uid", ()))
+    active_filters = filters(parsed)
+    is_root = os.geteuid() == 0
+    if "user uid" not in active_filters and not selectors and "allusers" not in parsed and not is_root:
+        active_filters["user uid"] = [current_user()]
+    query |= only_owner(active_filters.get("user uid", ()))
     pages = agent.job_pages(**query)
     jobs = next(pages)  # Jobs that are selected by ID are all on this page.
     shown = records(chain(jobs, chain.from_iterable(pages)), steps_of, duplicates="duplicates" in parsed)
-    if given:
-        shown = (record for record in shown if is_selected(record.line, given, {}))
-    if wanted:
-        shown = _named_records(shown, _with_all_runs(jobs, wanted))
+    if active_filters:
+        shown = (record for record in shown if is_selected(record.line, active_filters, {}))
+    if selectors:
+        shown = _named_records(shown, _with_all_runs(jobs, selectors))
     yield from _apply_options(parsed, shown, since_s, until_s)
     agent.warn_about_history()
 
@@ -200,13 +201,13 @@ def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: 
         raise OptionError(f"fatal: unrecognized job state value: {error}") from None
     ran = bool(line.start_unix_s) and line.start_unix_s <= until_s and (line.end_unix_s or until_s) >= since_s
     waited = (line.start_unix_s or line.end_unix_s or until_s) >= since_s
-    ended = line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s
+    finished = line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s
     if line.state == "CANCELLED" and not line.end_unix_s:
         # No time is stored for array elements that were cancelled while pending. It lies between submission and now.
-        ended = ("starttime" in parsed or "jobs" in parsed) and since_s < min(until_s, time.time())
+        finished = ("starttime" in parsed or "jobs" in parsed) and since_s < min(until_s, time.time())
     return (
         not states
-        or (line.state in states and ended)
+        or (line.state in states and finished)
         or ("RUNNING" in states and ran)
         or ("PENDING" in states and waited and not line.reason.startswith(NOT_ELIGIBLE))
     )

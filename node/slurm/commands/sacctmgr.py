@@ -67,11 +67,13 @@ def main(arguments: Sequence[str]) -> int:
     for name, reason in IGNORED.items():
         if name in parsed:
             print(f"sacctmgr: --{name} is ignored: {reason}", file=sys.stderr)
-    typed, *words = parsed.words
-    verbs = {verb for name, verb in VERBS.items() if name.startswith(typed.lower())}
+    typed_verb, *words = parsed.words
+    verbs = {verb for name, verb in VERBS.items() if name.startswith(typed_verb.lower())}
     verbs = verbs - {"load", "dump"} or verbs  # `l` and `d` mean list and delete.
     if len(verbs) != 1:
-        print(f"sacctmgr: Unknown command {typed!r}. Use show, add, modify, delete, load or dump.", file=sys.stderr)
+        print(
+            f"sacctmgr: Unknown command {typed_verb!r}. Use show, add, modify, delete, load or dump.", file=sys.stderr
+        )
         return 1
     verb = verbs.pop()
     if verb == "dump":
@@ -108,23 +110,23 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     flags = {word.lower() for word in words}.intersection(FLAGS)
     with_associations = "associations" in parsed or "withassoc" in flags or "withassociations" in flags
     assignments = (word.split("=", 1) for word in words if "=" in word)
-    given = {normalize_name(name): value for name, value in assignments}
-    if GENERIC_NAME in given.get("cluster", "").lower().split(","):
-        del given["cluster"]
-    if named := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
-        given["name"] = ",".join(named)
+    conditions = {normalize_name(name): value for name, value in assignments}
+    if GENERIC_NAME in conditions.get("cluster", "").lower().split(","):
+        del conditions["cluster"]
+    if entry_names := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
+        conditions["name"] = ",".join(entry_names)
     default_format = DEFAULTS[kind]
     if with_associations and kind in ("account", "user"):
         default_format += f",{DEFAULTS['association']}"
     if flags & {"withcoordinator", "withcoord"}:
         default_format += ",coordinators"
-    columns = by_widths(given.pop("format", "") or default_format, COLUMNS)
-    if unknown := [name for name in given if name not in COLUMNS and name.removesuffix("s") not in COLUMNS]:
-        raise OptionError(f"error: Unknown condition: {unknown[0]}={given[unknown[0]]}")
+    columns = by_widths(conditions.pop("format", "") or default_format, COLUMNS)
+    if unknown := [name for name in conditions if name not in COLUMNS and name.removesuffix("s") not in COLUMNS]:
+        raise OptionError(f"error: Unknown condition: {unknown[0]}={conditions[unknown[0]]}")
     if "withdeleted" in flags:
         print("sacctmgr: WithDeleted is ignored: deleted entries are not stored", file=sys.stderr)
     rows = _rows(kind, with_associations, flags)
-    for name, wanted in given.items():
+    for name, wanted in conditions.items():
         rows = [row for row in rows if _matches(row, name, wanted, flags)]
     if "tree" in flags:
         rows = [{**row, "account": row.get("indent", "") + row.get("account", "")} for row in rows]
@@ -177,8 +179,8 @@ def _values(fields: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _user(tree: AccountTree, user: str) -> dict[str, str]:
-    own = {"user": user, "defaultaccount": tree.fields("user", user).get("account", ""), "admin": "None"}
-    return own | {"coordinators": ",".join(tree.coordinated_by(user))}
+    row = {"user": user, "defaultaccount": tree.fields("user", user).get("account", ""), "admin": "None"}
+    return row | {"coordinators": ",".join(tree.coordinated_by(user))}
 
 
 def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator[Row]:
@@ -200,4 +202,5 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
         if not user:
             row |= {"coordinators": ",".join(account_fields.get("coordinators", ()))}
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
-            yield row | {"name": row[named_by], "indent": " " * (len(path) + bool(user))}
+            depth = len(path) + 1 if user else len(path)
+            yield row | {"name": row[named_by], "indent": " " * depth}

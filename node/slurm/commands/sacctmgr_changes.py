@@ -52,7 +52,8 @@ class Command:
             if word.lower() in ("set", "where"):
                 is_setting = verb == "add" or word.lower() == "set"
             elif match := _ASSIGNMENT.fullmatch(word):
-                self._read(match[1], match[2], match[3].strip("'\""), is_setting)
+                name, operator, text = match.groups()
+                self._read(name, operator, text.strip("'\""), is_setting)
             else:
                 self.names += self._names(kind, word)
 
@@ -94,8 +95,8 @@ class Command:
             if field == "qos" and not fields.get("qos"):
                 fields["qos"] = list(inherited_qos)
             if field in ("qos", "default_qos", "parent", "preempts"):
-                named = "account" if field == "parent" else "qos"
-                text = ",".join(self.tree.canonical(named, part) for part in text.split(","))
+                value_kind = "account" if field == "parent" else "qos"
+                text = ",".join(self.tree.canonical(value_kind, part) for part in text.split(","))
             set_word(kind, fields, word, operator, text)
         return Change(kind, name, fields)
 
@@ -116,7 +117,8 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
 def _change_once(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     agent = AgentClient()
     command = Command(verb, kind, words, AccountTree(agent.list_settings()))
-    if not command.names and not (command.accounts and verb != "add"):
+    selects_by_account = command.accounts and verb != "add"
+    if not command.names and not selects_by_account:
         raise OptionError(f"error: Specify the name of the {kind} to {verb}.")
     try:
         if kind == "coordinator":
@@ -154,10 +156,10 @@ def _warn_about_unknown_gres(agent: AgentClient, command: Command) -> None:
     except ApiProblem as problem:
         print(f"sacctmgr: warning: The limit is stored, but its GRES could not be checked: {problem}", file=sys.stderr)
         return
-    known = sorted(offered)
+    offered_names = sorted(offered)
     for tres in dict.fromkeys(map(tres_name, names)):
-        if tres not in known:
-            advice = f"The nodes have {', '.join(known)}." if known else "The nodes have no GRES."
+        if tres not in offered_names:
+            advice = f"The nodes have {', '.join(offered_names)}." if offered_names else "The nodes have no GRES."
             print(
                 f"sacctmgr: warning: No node has {tres}, so its limit has no effect until a node offers it. {advice} "
                 f"To remove the limit, set {tres}=-1.",
@@ -232,14 +234,16 @@ def _writes(command: Command) -> Iterator[Change]:
         must_exist = command.verb == "modify"
         if exists != must_exist:
             continue
-        fields = command.apply(kind, name, tree.effective(name, "")["qos"]).fields or {}
+        fields = command.apply(kind, name, tree.effective(name, user="")["qos"]).fields or {}
         if kind == "account" and not is_root and tree.has(kind, ROOT) and not fields.get("parent"):
             fields["parent"] = ROOT
-        yield Change(kind, name, fields | ({"members_only": True} if is_root and not tree.has(kind, name) else {}))
+        if is_root and not tree.has(kind, name):
+            fields["members_only"] = True
+        yield Change(kind, name, fields)
         if is_root:
-            for top in tree.names(kind):  # Its limits apply to the accounts below it.
-                if top != ROOT and not tree.fields(kind, top).get("parent"):
-                    yield Change(kind, top, tree.fields(kind, top) | {"parent": ROOT})
+            for account in tree.names(kind):  # Its limits apply to the accounts below it.
+                if account != ROOT and not tree.fields(kind, account).get("parent"):
+                    yield Change(kind, account, tree.fields(kind, account) | {"parent": ROOT})
 
 
 def _add_users(command: Command) -> Iterator[Change]:
@@ -253,14 +257,14 @@ def _add_users(command: Command) -> Iterator[Change]:
         for account in accounts:
             name = f"{account}:{user}"
             partitions = set(tree.fields("association", name).get("partitions", ()))
-            if not tree.has("association", name) or (partitions and not partitions >= {*(command.partitions or [""])}):
-                added = command.apply("association", name, tree.effective(account, "")["qos"]).fields or {}
-                added.pop("partitions", None)
+            # A command without partitions lifts the restriction, so "" stands for all partitions.
+            adds_partitions = partitions and not partitions.issuperset(command.partitions or [""])
+            if not tree.has("association", name) or adds_partitions:
+                association = command.apply("association", name, tree.effective(account, user="")["qos"]).fields or {}
+                association.pop("partitions", None)
                 if command.partitions:
-                    limited = {"partitions": sorted({*partitions, *command.partitions})}
-                else:
-                    limited = {}
-                yield Change("association", name, added | limited)
+                    association["partitions"] = sorted({*partitions, *command.partitions})
+                yield Change("association", name, association)
         fields = tree.fields("user", user)
         default = command.default_account or fields.get("account") or accounts[0]
         if default != fields.get("account"):
@@ -271,7 +275,9 @@ def _selected(command: Command) -> dict[str, list[str]]:
     """Return the selected accounts of each selected user."""
     selected: dict[str, list[str]] = {} if command.accounts else {user: [] for user in command.names}
     for account, user in command.tree.pairs:
-        if user and user in (command.names or (user,)) and account in (command.accounts or (account,)):
+        matches_user = not command.names or user in command.names
+        matches_account = not command.accounts or account in command.accounts
+        if user and matches_user and matches_account:
             selected.setdefault(user, []).append(account)
     return {user: accounts for user, accounts in selected.items() if accounts or command.tree.has("user", user)}
 
@@ -304,12 +310,14 @@ def _deletions(command: Command) -> Iterator[Change]:
     if command.kind == "user":
         yield from _delete_users(command)
         return
-    for name in (name for name in command.names if tree.has(command.kind, name)):
+    for name in command.names:
+        if not tree.has(command.kind, name):
+            continue
         if command.kind == "qos":
             yield from _without_qos(tree, name)
         elif users := [user for user in tree.names("user") if tree.fields("user", user).get("account") == name]:
             raise OptionError(f"error: Cannot delete {name}: it is the default account of {', '.join(users)}.")
-        yield Change(command.kind, name, None)
+        yield Change(command.kind, name, fields=None)
         if command.kind == "account":
             members = (
                 association for association in tree.names("association") if association.partition(":")[0] == name
@@ -330,15 +338,15 @@ def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
 def _delete_users(command: Command) -> Iterator[Change]:
     tree = command.tree
     selected = _selected(command)
-    staying = {account for account, user in tree.pairs if user and account not in selected.get(user, ())}
-    closed: dict[str, Fields] = {}
-    for name in sorted({account for accounts in selected.values() for account in accounts} - staying):
+    accounts_with_users = {account for account, user in tree.pairs if user and account not in selected.get(user, ())}
+    closed_accounts: dict[str, Fields] = {}
+    for name in sorted({account for accounts in selected.values() for account in accounts} - accounts_with_users):
         if not tree.has("account", name):
             continue
         fields = tree.fields("account", name)
         if not fields.get("members_only"):
-            closed[name] = fields | {"members_only": True}  # Otherwise it would be open to all users.
-            yield Change("account", name, closed[name], is_optional=True)
+            closed_accounts[name] = fields | {"members_only": True}  # Otherwise it would be open to all users.
+            yield Change("account", name, closed_accounts[name], is_optional=True)
     for user, accounts in selected.items():
         remaining = [account for account, member in tree.pairs if member == user and account not in accounts]
         if remaining and tree.fields("user", user).get("account") in accounts:
@@ -350,7 +358,7 @@ def _delete_users(command: Command) -> Iterator[Change]:
         if not remaining and tree.has("user", user):
             yield Change("user", user, None, is_optional=bool(accounts))
     for account in tree.names("account"):
-        fields = closed.get(account) or tree.fields("account", account)
+        fields = closed_accounts.get(account) or tree.fields("account", account)
         users = [user for user in fields.get("users", ()) if account not in selected.get(user, ())]
         if len(users) < len(fields.get("users", ())):
             yield Change("account", account, fields | {"users": users})
@@ -361,5 +369,7 @@ def _require_no_jobs(agent: AgentClient, command: Command) -> None:
     users, accounts = (command.names, command.accounts) if command.kind == "user" else ([], command.names)
     for job in agent.jobs(state="pending,running", tasks="none"):
         account = job["asked"].get("account", "")
-        if job["owner"] in (users or (job["owner"],)) and account in (accounts or (account,)):
+        matches_user = not users or job["owner"] in users
+        matches_account = not accounts or account in accounts
+        if matches_user and matches_account:
             raise OptionError(f"error: Job(s) active, cancel job(s) before remove. JobID = {job['id']}")

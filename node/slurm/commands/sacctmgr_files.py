@@ -30,10 +30,10 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
     from node.slurm.site_import.account_dump import read_dump
     from scheduler.text_encoding import BadText, decode_text
 
-    path, plain = _arguments(words)
-    if "clean" in map(str.lower, plain):
+    path, positionals = _arguments(words)
+    if "clean" in map(str.lower, positionals):
         raise OptionError("error: `clean` is not supported. Delete the obsolete accounts and users instead.")
-    paths = [path, *plain] if path else plain
+    paths = [path, *positionals] if path else positionals
     if len(paths) != 1:
         raise OptionError("error: Specify one file, as in `sacctmgr load file=cluster.cfg`.")
     agent = AgentClient()
@@ -66,8 +66,8 @@ def dump(words: Sequence[str]) -> int:
     """Write the accounts, users and QOS to a file, by default CLUSTER.cfg."""
     from node.slurm.site_import.account_dump import format_dump, omitted_from_dump
 
-    path, plain = _arguments(words)
-    name = plain[0] if plain else cluster_name()
+    path, positionals = _arguments(words)
+    name = positionals[0] if positionals else cluster_name()
     path = path or f"{name}.cfg"
     tree = AccountTree(AgentClient().list_settings())
     lines = format_dump(name, tree)

@@ -34,10 +34,10 @@ def main(arguments: Sequence[str]) -> int:
     quiet = "quiet" in parsed
     no_shell = "no-shell" in parsed
     script = SLEEP_SCRIPT if no_shell else HOLD
-    nodes = allocation_request("salloc", parsed, SALLOC, "interactive", script)
+    request = allocation_request("salloc", parsed, SALLOC, "interactive", script)
     agents = connect.agents()
     placeholder = NewAllocation(
-        agents, nodes, quiet=quiet, keep_alive=not no_shell, within_s=immediate_timeout_s(parsed)
+        agents, request, quiet=quiet, keep_alive=not no_shell, within_s=immediate_timeout_s(parsed)
     )
     _print_status(f"Granted job allocation {placeholder.job}", quiet)
     if "bell" in parsed and sys.stderr.isatty():
@@ -61,16 +61,16 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _slurm_variables(placeholder: NewAllocation) -> dict[str, str]:
-    of_task = ("PROCID", "LOCALID", "NODEID", "GTIDS", "TASK_PID")
+    task_suffixes = ("PROCID", "LOCALID", "NODEID", "GTIDS", "TASK_PID")
     names = [name for name in placeholder.allocation.variables if name.startswith("SLURM_")]
-    return {name: placeholder.allocation.variables[name] for name in names if not name.endswith(of_task)}
+    return {name: placeholder.allocation.variables[name] for name in names if not name.endswith(task_suffixes)}
 
 
 def _outside_of_jobs(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the variables of an enclosing job that the new allocation does not replace."""
-    of_job = ("SLURM_ARRAY_", "SLURM_STEP", "SLURM_NTASKS", "SLURM_NPROCS", "FOFOCA_NODES", "FOFOCA_COMPONENTS")
+    job_prefixes = ("SLURM_ARRAY_", "SLURM_STEP", "SLURM_NTASKS", "SLURM_NPROCS", "FOFOCA_NODES", "FOFOCA_COMPONENTS")
     is_nested = "SLURM_JOB_ID" in environment
-    return {name: value for name, value in environment.items() if not (is_nested and name.startswith(of_job))}
+    return {name: value for name, value in environment.items() if not (is_nested and name.startswith(job_prefixes))}
 
 
 def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
@@ -82,7 +82,8 @@ def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
         kill_signal = parse_signal(parsed.get("kill-command") or "TERM")
     else:
         kill_signal = 0
-    kill_signal = kill_signal or (signal.SIGHUP if sys.stdin.isatty() else 0)
+    if not kill_signal and sys.stdin.isatty():
+        kill_signal = signal.SIGHUP
     try:
         with ignore_ctrl_c():
             process = subprocess.Popen(parsed.words, env=_outside_of_jobs(os.environ) | _slurm_variables(placeholder))
@@ -96,7 +97,7 @@ def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
     except OSError as error:
         print(f"salloc: error: {parsed.words[0]}: {error.strerror}", file=sys.stderr)
         return 1
-    return code if code >= 0 else 128 - code
+    return code if code >= 0 else 128 - code  # As in a shell, signal N gives 128 + N.
 
 
 def _signal_when_revoked(placeholder: NewAllocation, process: subprocess.Popen[bytes], kill_signal: int) -> None:

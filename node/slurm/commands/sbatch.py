@@ -40,27 +40,27 @@ BAD_OPTION = 255
 def main(arguments: Sequence[str]) -> int:
     """Submit the script and print its job ID in Slurm's format."""
     try:
-        given = _components(arguments)
-        parsed = given[0]
+        command_components = _components(arguments)
+        parsed = command_components[0]
         text = _text(parsed)
-        lines = script_components(text)
+        directive_components = script_components(text)
     except HelpRequested:
         raise
     except OptionError as error:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    for component in (*given, *lines):
+    for component in (*command_components, *directive_components):
         check_support(component, SBATCH)
     environment_options = from_environment("SBATCH", SBATCH, os.environ)
-    options, *others = (
-        expand_host_files(
-            {**(of_script or ParsedOptions()).values, **environment_options, **(typed or ParsedOptions()).values}
-        )
-        for of_script, typed in zip_longest(lines, given)
+    options, *later_components = (
+        expand_host_files({**directives.values, **environment_options, **command_line.values})
+        for directives, command_line in zip_longest(directive_components, command_components, fillvalue=ParsedOptions())
     )
     print_warnings(
-        "sbatch", [line for component in (options, *others) for line in ignored_options(component, SBATCH)], options
+        "sbatch",
+        [line for component in (options, *later_components) for line in ignored_options(component, SBATCH)],
+        options,
     )
     if "verbose" in options:
         from node.slurm.options.steps import describe_options
@@ -73,13 +73,13 @@ def main(arguments: Sequence[str]) -> int:
     if not has_own_ports and (warning := port_warning(text)):
         print(f"sbatch: {warning}", file=sys.stderr)
     options = with_default_requeue(AgentClient().request, options)
-    if others:
+    if later_components:
         from node.slurm.options.components import ignored_in_later_components
 
         options = supported_by_nodes(AgentClient().request, options)
         options = with_default_propagate(AgentClient().request, options)
-        body = job_body(options, submission, others)
-        print_warnings("sbatch", ignored_in_later_components(options, others), options)
+        body = job_body(options, submission, later_components)
+        print_warnings("sbatch", ignored_in_later_components(options, later_components), options)
         return _submit(body, options)
     return on_enough_nodes(
         AgentClient().request, options, lambda chosen, may_wait: _submit(job_body(chosen, submission), chosen, may_wait)
@@ -153,7 +153,8 @@ def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes
     if body.get("image") == "host" and (runtime := agent.lab_runtime()):
         from node.command_support.lab_scripts import adapt_script
 
-        print(f"sbatch: {adapt_script(body, runtime)[1]}", file=sys.stderr)
+        _, notice = adapt_script(body, runtime)
+        print(f"sbatch: {notice}", file=sys.stderr)
     if "test-only" in options:
         forecast = dry_run(agent.request, body)
         _warn_about_missing_directories(body)
@@ -171,10 +172,10 @@ def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes
     from node.command_support import connect
     from node.command_support.waiting import wait_for
 
-    now = wait_for(connect.agents(), job, None, known=True)
-    assert now is not None  # There is no deadline.
-    if now["state"] == "succeeded":
+    finished_job = wait_for(connect.agents(), job, None, known=True)
+    assert finished_job is not None  # There is no deadline.
+    if finished_job["state"] == "succeeded":
         return 0
-    now = with_all_tasks(now, lambda first: agent.get_job(job, first=first))
-    codes = [task["exit_code"] or int(task["state"] != "succeeded") for task in now["tasks"]]
+    finished_job = with_all_tasks(finished_job, lambda first: agent.get_job(job, first=first))
+    codes = [task["exit_code"] or (0 if task["state"] == "succeeded" else 1) for task in finished_job["tasks"]]
     return max(codes, default=1)

@@ -60,21 +60,24 @@ def main(arguments: Sequence[str]) -> int:
     if not parsed.words and not filtered:
         print("scancel: error: No job identification provided", file=sys.stderr)
         return 1
-    named, steps = _parse_ids(parsed.words)
-    code = int(len(named) + len(steps) < len(parsed.words))
+    jobs, steps = _parse_ids(parsed.words)
+    has_invalid_ids = len(jobs) + len(steps) < len(parsed.words)
+    code = 1 if has_invalid_ids else 0
     agent = AgentClient()
     for step in steps:
         if not filtered or _matching_jobs(agent, parsed, [step.job]):
             code |= _cancel_step(agent, parsed, step)
-        code |= bool(agent.missing)
-    if parsed.words and not named:  # Without IDs, the filters would select every job that they match.
+        if agent.missing:
+            code = 1
+    if parsed.words and not jobs:  # Without IDs, the filters would select every job that they match.
         return code
     if filtered:
-        named = _matching_jobs(agent, parsed, named)
-        code |= bool(agent.missing)  # Jobs on unreachable nodes are not cancelled.
+        jobs = _matching_jobs(agent, parsed, jobs)
+        if agent.missing:  # Jobs on unreachable nodes are not cancelled.
+            code = 1
     elif _signal_name(parsed):
-        named = current_runs(agent, *named)
-    return code | _cancel(agent, parsed, named, reruns=not filtered)
+        jobs = current_runs(agent, *jobs)
+    return code | _cancel(agent, parsed, jobs, reruns=not filtered)
 
 
 def _parse_ids(words: Sequence[str]) -> tuple[list[JobSelector], list[_Step]]:
@@ -112,21 +115,28 @@ def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobS
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
     selectors = by_job(ResolvedIds(jobs).current_runs(*ids))
-    given = filters(parsed, empty_counts=True)
+    active_filters = filters(parsed, empty_counts=True)
     in_states = _states(parsed)
     if "me" in parsed:
-        given["user uid"] = [current_user()]
+        active_filters["user uid"] = [current_user()]
     selected: list[JobSelector] = []
     # Pending jobs come first, so that they do not start on the capacity that the running ones release.
     for job in sorted(jobs, key=lambda job: job["state"] != "pending"):
         rows = list(lines(job))
-        chosen_rows = [line for line in rows if line.state in in_states and is_selected(line, given, selectors)]
+        chosen_rows = [
+            line for line in rows if line.state in in_states and is_selected(line, active_filters, selectors)
+        ]
         if chosen_rows:
             is_whole_job = len(chosen_rows) == len(rows)
-            chosen = () if is_whole_job else union_ranges(*(line.elements for line in chosen_rows))
+            # Empty ranges stand for all elements.
+            filtered_elements = () if is_whole_job else union_ranges(*(line.elements for line in chosen_rows))
             selections = [ranges for _, ranges in selectors.get(job["id"], ())]
-            named = union_ranges(*selections) if all(selections) else ()
-            selected.append((job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named))
+            named_elements = union_ranges(*selections) if all(selections) else ()
+            if filtered_elements and named_elements:
+                elements = intersect_ranges(filtered_elements, named_elements)
+            else:
+                elements = filtered_elements or named_elements
+            selected.append((job["id"], elements))
     return selected
 
 

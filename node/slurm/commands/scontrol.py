@@ -88,13 +88,20 @@ def main(arguments: Sequence[str]) -> int:
         "ping": lambda _: _ping("json" in parsed),
         "write": _write,
         "reconfigure": lambda _: 0,  # settings take effect immediately
-        "version": lambda _: bool(print("slurm 23.11.4")),
+        "version": _print_version,
     }
-    matching = [name for name in actions if name == verb.lower()] or [n for n in actions if n.startswith(verb.lower())]
+    if verb.lower() in actions:
+        return actions[verb.lower()](words)
+    matching = [name for name in actions if name.startswith(verb.lower())]
     if len(matching) != 1:
         print(f"invalid keyword: {verb}", file=sys.stderr)
         return 1
     return actions[matching[0]](words)
+
+
+def _print_version(_words: Sequence[str]) -> int:
+    print("slurm 23.11.4")
+    return 0
 
 
 def _reboot(_words: Sequence[str]) -> int:
@@ -255,16 +262,20 @@ def _update(words: Sequence[str]) -> int:
 
     Names may be abbreviated to three letters.
     """
-    given = dict[str, str]()
+    assignments = dict[str, str]()
     rest = list(words)
     while rest:
         name, equals, value = rest.pop(0).partition("=")
-        bare = name.rstrip("+-")
-        given[bare.lower()] = name[len(bare) :] + (value if equals or not rest else rest.pop(0))
+        if not equals and rest:
+            value = rest.pop(0)
+        field = name.rstrip("+-")
+        sign = name[len(field) :]
+        assignments[field.lower()] = sign + value
     for entity, update in ENTITIES.items():
-        if named := next((name for name in given if len(name) > 2 and entity.startswith(name)), ""):
+        entity_field = next((name for name in assignments if len(name) > 2 and entity.startswith(name)), "")
+        if entity_field:
             try:
-                return update(given.pop(named), given)
+                return update(assignments.pop(entity_field), assignments)
             except ApiProblem as problem:
                 if problem.status != 403:
                     raise
@@ -273,11 +284,13 @@ def _update(words: Sequence[str]) -> int:
     raise OptionError("error: Specify what to update with JobId=, NodeName= or PartitionName=")
 
 
-def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:
+def _expand_names(assignments: Mapping[str, str], field_names: Sequence[str]) -> dict[str, str]:
     """Expand abbreviated field names. Raises OptionError for a field that cannot be changed."""
     by_name = {}
-    for name, value in given.items():
-        full_name = next((candidate for candidate in known if len(name) > 2 and candidate.lower().startswith(name)), "")
+    for name, value in assignments.items():
+        full_name = next(
+            (candidate for candidate in field_names if len(name) > 2 and candidate.lower().startswith(name)), ""
+        )
         if not full_name:
             advice = f". {ALTERNATIVES[name]}" if name in ALTERNATIVES else ""
             raise OptionError(f"error: Update of this parameter is not supported: {name}{advice}")
@@ -285,8 +298,8 @@ def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, s
     return by_name
 
 
-def _update_jobs(jobs: str, given: dict[str, str]) -> int:
-    fields = _expand_names(given, job_changes.FIELDS)
+def _update_jobs(jobs: str, assignments: dict[str, str]) -> int:
+    fields = _expand_names(assignments, job_changes.FIELDS)
     if not fields:
         raise OptionError("error: No changes specified")
     codes = []
@@ -303,9 +316,9 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
-    *reruns, named = ResolvedIds(listed).current_runs(parse_current_job(job))
-    selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
-    is_whole = not named[1] and any(run["asked"].get("original_job") == named[0] for run in listed)
+    *reruns, (job_id, ranges) = ResolvedIds(listed).current_runs(parse_current_job(job))
+    selected = [line for line in lines(listed[0]) if matches_selector(line, job_id, ranges)]
+    is_whole = not ranges and any(run["asked"].get("original_job") == job_id for run in listed)
     for rerun, elements in reruns:
         if code := _update_job(agent, str(rerun) if is_whole else api_selector(rerun, elements), fields):
             return code
@@ -346,10 +359,10 @@ def _set_down(name: str, reason: str) -> None:
         ) from None
 
 
-def _update_node(names: str, given: dict[str, str]) -> int:
-    given = _expand_names(given, NODE_FIELDS)
-    state = given.get("State", "").lower()
-    reason = given.get("Reason", "")
+def _update_node(names: str, assignments: dict[str, str]) -> int:
+    fields = _expand_names(assignments, NODE_FIELDS)
+    state = fields.get("State", "").lower()
+    reason = fields.get("Reason", "")
     actions: dict[str, NodeAction] = {
         "drain": "drain",
         "down": "drain",
@@ -359,7 +372,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
         "idle": "uncordon",
     }
     if state not in actions:
-        raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
+        raise OptionError(f"error: Invalid input: State={fields.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
         if state == "down":
             _set_down(name, reason)
@@ -368,27 +381,19 @@ def _update_node(names: str, given: dict[str, str]) -> int:
     return 0
 
 
-def _update_partition(name: str, given: dict[str, str]) -> int:
-    given = {field.lower(): value for field, value in _expand_names(given, ("State", "MaxTime", "Default")).items()}
+def _update_partition(name: str, assignments: dict[str, str]) -> int:
+    fields = _expand_names(assignments, ("State", "MaxTime", "Default"))
     agent = AgentClient()
-    current = next(
-        (
-            partition
-            for partition in agent.list_settings()
-            if (partition["kind"], partition["name"]) == ("partition", name)
-        ),
-        None,
-    )
-    if current is None:
+    if not any(setting["kind"] == "partition" and setting["name"] == name for setting in agent.list_settings()):
         print("Invalid partition name specified", file=sys.stderr)
         return 1
     body: dict[str, object] = {}
-    if "state" in given:
-        body["open"] = given["state"].upper() == "UP"
-    if "maxtime" in given:
-        body["time_limit_max_s"] = parse_time(given["maxtime"])
-    if "default" in given:
-        body["default"] = given["default"].upper() == "YES"
+    if "State" in fields:
+        body["open"] = fields["State"].upper() == "UP"
+    if "MaxTime" in fields:
+        body["time_limit_max_s"] = parse_time(fields["MaxTime"])
+    if "Default" in fields:
+        body["default"] = fields["Default"].upper() == "YES"
     agent.update_setting("partition", name, body)
     return 0
 
@@ -409,7 +414,8 @@ def _write(words: Sequence[str]) -> int:
     """Run `write batch_script JOB [FILE|-]`."""
     if len(words) < 2 or words[0] != "batch_script":
         raise OptionError("error: use `write batch_script JOB [FILE]`")
-    text = AgentClient().script(parse_current_job(words[1])[0])
+    job, _ = parse_current_job(words[1])
+    text = AgentClient().script(job)
     target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
     if target == "-":
         print_file(text)

@@ -56,7 +56,8 @@ def reservation_body(fields: Mapping[str, str], now_unix_s: float) -> dict[str, 
             raise OptionError(f"error: A reservation needs {'= or '.join(choices)}=")
     if not IMPLIED_FLAGS.issuperset(fields.get("Flags", "").upper().split(",")):
         raise OptionError(f"error: Flags={fields['Flags']} is not supported. Use only MAINT and IGNORE_JOBS.")
-    users, accounts = (list(filter(None, fields.get(name, "").split(","))) for name in ("Users", "Accounts"))
+    users = [user for user in fields.get("Users", "").split(",") if user]
+    accounts = [account for account in fields.get("Accounts", "").split(",") if account]
     start_unix_s = parse_timestamp(fields["StartTime"], "StartTime", now_unix_s)
     if fields.get("EndTime"):
         end_unix_s = parse_timestamp(fields["EndTime"], "EndTime", now_unix_s)
@@ -76,7 +77,8 @@ def reservation_body(fields: Mapping[str, str], now_unix_s: float) -> dict[str, 
 def _fields(words: Sequence[str]) -> dict[str, str]:
     """Parse `Name=value` words, whose names may be abbreviated to three letters. Raises OptionError."""
     fields = {}
-    for name, _, value in (word.partition("=") for word in words):
+    for word in words:
+        name, _, value = word.partition("=")
         field = next(
             (candidate for candidate in FIELDS if len(name) > 2 and candidate.lower().startswith(name.lower())), ""
         )

@@ -46,10 +46,13 @@ CONFIG = {
 
 def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool = False) -> int:
     entity, _, value = (words[0] if words else "").partition("=")
-    value = value or (words[1].partition("=")[2] or words[1] if len(words) > 1 else "")
+    if not value and len(words) > 1:
+        _, _, assigned_value = words[1].partition("=")
+        value = assigned_value or words[1]
     entity = entity.lower()
     kind = next((name for names, name in KINDS.items() if entity in names.split()), "")
-    kind = kind or next((name for names, name in KINDS.items() if len(entity) > 2 and names.startswith(entity)), "")
+    if not kind and len(entity) > 2:
+        kind = next((name for names, name in KINDS.items() if names.startswith(entity)), "")
     if kind in _PLAIN:
         print(_PLAIN[kind](value))
         return 0
@@ -83,12 +86,12 @@ def _topology(wanted: str) -> str:
     children: dict[tuple[int, str], set[str]] = {}
     for node in AgentClient().list_nodes():
         level = 0
-        below = ""
+        child_switch = ""
         while name := node["labels"].get(f"switch{level + 1}" if level else "switch"):
             members.setdefault((level, name), []).append(node["name"])
-            children.setdefault((level, name), set()).add(below)
+            children.setdefault((level, name), set()).add(child_switch)
             level += 1
-            below = name
+            child_switch = name
     shown = []
     for (level, name), switch_nodes in sorted(members.items()):
         if wanted not in ("", name, *switch_nodes):
@@ -121,14 +124,14 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
     """Show nodes, partitions, reservations or licences."""
     agent = AgentClient()
     settings = agent.list_settings()
-    named = [setting for setting in settings if value in ("", setting["name"])]
+    named_settings = [setting for setting in settings if value in ("", setting["name"])]
     chosen: Sequence[object]
     if kind == "reservation":
-        reservations = [setting for setting in named if setting["kind"] == "reservation"]
+        reservations = [setting for setting in named_settings if setting["kind"] == "reservation"]
         chosen = reservations
         shown = list(map(entries.reservation_entry, reservations))
     elif kind == "license":
-        licences = _with_use(agent, [setting for setting in named if setting["kind"] == "licence"])
+        licences = _with_use(agent, [setting for setting in named_settings if setting["kind"] == "licence"])
         chosen = licences
         shown = list(map(entries.licence_entry, licences))
     else:
@@ -145,16 +148,17 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
             shown = [entries.node_entry(node, all_partitions) for node in named_nodes]
     if not as_json:
         return _print(shown, one_line, kind, value)
-    from node.slurm.output import node_documents as of
+    from node.slurm.output import node_documents
     from node.slurm.output.documents import document
 
-    make: Mapping[str, Callable[[Any], object]] = {
-        "reservation": of.reservation_document,
-        "license": of.licence_document,
-        "partition": of.partition_document,
-        "node": lambda node: of.node_document(node, all_partitions),
+    converters: Mapping[str, Callable[[Any], object]] = {
+        "reservation": node_documents.reservation_document,
+        "license": node_documents.licence_document,
+        "partition": node_documents.partition_document,
+        "node": lambda node: node_documents.node_document(node, all_partitions),
     }
-    print(document(**{f"{kind}s": list(map(make[kind], chosen))}))
+    documents = [converters[kind](entity) for entity in chosen]
+    print(document(**{f"{kind}s": documents}))
     return 0
 
 
@@ -186,8 +190,8 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     if job:  # Clients read the first entry, so a rerun precedes the finished run.
         selectors = ResolvedIds(jobs).current_runs((job, ranges))
         shown = [line for selector in selectors for line in shown if matches_selector(line, *selector)]
-        named = by_job(selectors)
-        shown = [narrowed(line, named) for line in shown]
+        selectors_by_job = by_job(selectors)
+        shown = [narrowed(line, selectors_by_job) for line in shown]
     if not shown and job:
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1
@@ -202,8 +206,8 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
             print(jobs_document(shown))
         return 0
     if kind == "step":
-        return _print(list(map(entries.step_entry, shown)), one_line, kind, "")
-    return _print([entries.job_entry(line, details=details) for line in shown], one_line, kind, "")
+        return _print(list(map(entries.step_entry, shown)), one_line, kind, value="")
+    return _print([entries.job_entry(line, details=details) for line in shown], one_line, kind, value="")
 
 
 def _steps(agent: AgentClient, running: Sequence[JobRow]) -> Iterator[JobRow]:

@@ -80,7 +80,7 @@ def _read(path: str) -> str:
 def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument]) -> None:
     """Replace the installed entries with those in `text`. If any entry is invalid, nothing changes."""
     bodies = [(entry, _body(agent, entry)) for entry in entries(text)]
-    for test in (1, None):
+    for test in (1, None):  # The first pass only validates the entries.
         for number, (entry, body) in enumerate(bodies, 1):
             try:
                 agent.put_schedule(f"{PREFIX}{number}", body, test=test)

@@ -52,18 +52,18 @@ def main(arguments: Sequence[str]) -> int:
 def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     from node.slurm.output.job_columns import group_name
 
-    shown = [row for row in lines(job) if matches_selector(row, job["id"], ranges)]
-    listed = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
-    if not shown:
+    rows = [row for row in lines(job) if matches_selector(row, job["id"], ranges)]
+    tasks = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
+    if not rows:
         return [f"Job not found: {job['id']}"]
-    line = next((row for row in shown if row.state in FAILURES), shown[0])
-    use = summarize_usage(listed)
+    line = next((row for row in rows if row.state in FAILURES), rows[0])
+    usage = summarize_usage(tasks)
     code, _, signal = line.exit_code.partition(":")
     if signal != "0":
         code = line.exit_code
     report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
     report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
-    if use is None or line.state == "RUNNING":
+    if usage is None or line.state == "RUNNING":
         report.append(f"State: {line.state}")
         if line.state in UNFINISHED:
             report.append("Efficiency is available after the job has finished. Use sstat for running jobs.")
@@ -73,18 +73,18 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     report.append(f"State: {line.state} (exit code {code})")
     return [
         *report,
-        *_efficiency(line, use, sum(row.core_s for row in shown)),
-        *(f"Advice: {suggestion}" for suggestion in advice(line.asked, use)),
+        *_efficiency(line, usage, sum(row.core_s for row in rows)),
+        *(f"Advice: {suggestion}" for suggestion in advice(line.asked, usage)),
     ]
 
 
-def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
+def _efficiency(line: JobRow, usage: JobUsage, reserved_s: float) -> list[str]:
     """Return the efficiency lines.
 
     CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
     """
     cores = max(1, line.cpus // line.node_count)
-    tasks = line.tasks if line.node_count > 1 else use.tasks * line.tasks  # A multi-node job has a result per node.
+    tasks = line.tasks if line.node_count > 1 else usage.tasks * line.tasks  # A multi-node job has a result per node.
     size_lines = []
     if tasks > 1:
         size_lines.append(f"Tasks: {tasks}")
@@ -94,20 +94,20 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
         size_lines += [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]
     return [
         *size_lines,
-        f"CPU Utilized: {format_elapsed(use.cpu_s)}",
-        f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
-        f"Job Wall-clock time: {format_elapsed(use.longest_s)}",
-        *_memory_lines(line, use),
+        f"CPU Utilized: {format_elapsed(usage.cpu_s)}",
+        f"CPU Efficiency: {_percent(usage.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
+        f"Job Wall-clock time: {format_elapsed(usage.longest_s)}",
+        *_memory_lines(line, usage),
     ]
 
 
-def _memory_lines(line: JobRow, use: JobUsage) -> list[str]:
-    if not use.peak_bytes:
+def _memory_lines(line: JobRow, usage: JobUsage) -> list[str]:
+    if not usage.peak_bytes:
         return ["Memory Utilized: not measured"]
     requested_bytes = line.asked.get("memory_bytes", 0)
-    efficiency = f"{_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
+    efficiency = f"{_percent(usage.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
     scope = " per node" if line.node_count > 1 else ""
-    return [f"Memory Utilized: {_size(use.peak_bytes)}", f"Memory Efficiency: {efficiency}{scope}"]
+    return [f"Memory Utilized: {_size(usage.peak_bytes)}", f"Memory Efficiency: {efficiency}{scope}"]
 
 
 def _percent(part: float, whole: float) -> str:

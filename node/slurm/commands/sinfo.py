@@ -64,19 +64,19 @@ def _show(parsed: ParsedOptions) -> None:
         _show_reservations(agent.list_settings(), header="noheader" not in parsed)
         return
     nodes = [node for node in agent.list_nodes() if _passes_filters(parsed, node)]
-    shown = partitions(nodes, agent.list_settings())
+    shown_partitions = partitions(nodes, agent.list_settings())
     if "partition" in parsed:
-        shown = [partition for partition in shown if partition.name in parsed.each("partition")]
+        shown_partitions = [partition for partition in shown_partitions if partition.name in parsed.each("partition")]
     if "json" in parsed:
         from node.slurm.output.documents import document
         from node.slurm.output.node_documents import node_document, sinfo_document
 
-        rows = [sinfo_document(partition, node) for partition in shown for node in partition.nodes]
-        print(document(sinfo=rows, nodes=[node_document(node, shown) for node in nodes]))
+        rows = [sinfo_document(partition, node) for partition in shown_partitions for node in partition.nodes]
+        print(document(sinfo=rows, nodes=[node_document(node, shown_partitions) for node in nodes]))
         return
     print_date(parsed)
-    fields = _fields(parsed, _widths(shown))
-    groups = _groups(parsed, fields, shown)
+    fields = _fields(parsed, _widths(shown_partitions))
+    groups = _groups(parsed, fields, shown_partitions)
     if order := parsed.get("sort") or os.environ.get("SINFO_SORT", ""):
         groups = sort_items(groups, order, BY_LETTER, {})
     for text in table(fields, groups, header="noheader" not in parsed):
@@ -85,19 +85,19 @@ def _show(parsed: ParsedOptions) -> None:
 
 def _show_reservations(settings: Iterable[SettingDocument], *, header: bool) -> None:
     """Print the reservations with their nodes and times (`-T`)."""
-    form = "{:<12}  {:>8}  {:>19}  {:>19}  {:>11}  {}"
+    row_format = "{:<12}  {:>8}  {:>19}  {:>19}  {:>11}  {}"
     reservations = [reservation for reservation in settings if reservation["kind"] == "reservation"]
     if not reservations:
         print("No reservations in the system")
         return
     if header:
-        print(form.format("RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"))
+        print(row_format.format("RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"))
     for reservation in reservations:
         start_s = reservation["start_unix_s"]
         end_s = reservation["end_unix_s"]
         state = "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE"
         span = (format_timestamp(start_s), format_timestamp(end_s), format_elapsed(end_s - start_s))
-        print(form.format(reservation["name"], state, *span, compress_hosts(reservation["nodes"])))
+        print(row_format.format(reservation["name"], state, *span, compress_hosts(reservation["nodes"])))
 
 
 def _passes_filters(parsed: ParsedOptions, node: NodeDocument) -> bool:
@@ -123,25 +123,27 @@ def _groups(
 ) -> Iterable[NodeGroup]:
     """Yield the rows. Nodes that agree in all displayed columns share a row, even across partitions."""
     lines: dict[tuple[str, ...], NodeGroup] = {}
-    differing = [field.column for field in fields if field.column.header not in AGGREGATE_COLUMNS]
+    grouping_columns = [field.column for field in fields if field.column.header not in AGGREGATE_COLUMNS]
     for partition in shown:
         if not partition.nodes and not any(option in parsed for option in NODE_SELECTORS):
             yield NodeGroup(partition, ())
         for node in sorted(partition.nodes, key=lambda node: 0 if "Node" in parsed else sinfo_rank(node)):
             single_node = NodeGroup(partition, (node,))
-            key = tuple(column.value(single_node) for column in differing)
+            key = tuple(column.value(single_node) for column in grouping_columns)
             if "Node" in parsed:
                 key += (node["name"],)
-            known = lines.setdefault(key, NodeGroup(partition, ()))
-            if all(other["name"] != node["name"] for other in known.nodes):
-                lines[key] = NodeGroup(known.partition, (*known.nodes, node))
+            group = lines.setdefault(key, NodeGroup(partition, ()))
+            if all(other["name"] != node["name"] for other in group.nodes):
+                lines[key] = NodeGroup(group.partition, (*group.nodes, node))
     yield from lines.values()
 
 
 def _widths(shown: Iterable[Partition]) -> tuple[int, int]:
     """Return the widths of the node and partition columns: the longest name, but at least 9."""
-    names = [len(node["name"]) for partition in shown for node in partition.nodes]
-    return max(9, *names, 0), max(9, *(len(partition.name) + partition.default for partition in shown), 0)
+    node_widths = [len(node["name"]) for partition in shown for node in partition.nodes]
+    # The default partition's name is followed by an asterisk.
+    partition_widths = [len(partition.name) + (1 if partition.default else 0) for partition in shown]
+    return max([9, *node_widths]), max([9, *partition_widths])
 
 
 def _fields(parsed: ParsedOptions, widths: tuple[int, int]) -> Sequence[Field[NodeGroup]]:
@@ -154,10 +156,9 @@ def _fields(parsed: ParsedOptions, widths: tuple[int, int]) -> Sequence[Field[No
         default_format = REASONS
     elif "Node" in parsed:
         default_format = BY_NODE_LONG if long else BY_NODE
+    elif "summarize" in parsed:
+        default_format = SUMMARY
     else:
-        if "summarize" in parsed:
-            default_format = SUMMARY
-        else:
-            default_format = LONG if long else DEFAULT
-    node, partition = widths
-    return by_letters(default_format.replace("#N", f"{node}N").replace("#P", f"{partition}P"), BY_LETTER)
+        default_format = LONG if long else DEFAULT
+    node_width, partition_width = widths
+    return by_letters(default_format.replace("#N", f"{node_width}N").replace("#P", f"{partition_width}P"), BY_LETTER)

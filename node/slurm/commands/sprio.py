@@ -40,13 +40,14 @@ class Factors(NamedTuple):
     weights: Mapping[str, float]
 
     def value(self, letter: str) -> float:
+        """Return the factor of a format letter. Y is the total, and a lowercase letter gives the normalized value."""
         if letter.isupper():
             parts = self.parts
         else:
-            parts = {k: v / (self.weights[k] or 1) for k, v in self.parts.items()}
+            parts = {factor: seconds / (self.weights[factor] or 1) for factor, seconds in self.parts.items()}
         if letter == "y":
             return self.value("Y") / sum(self.weights.values())
-        total = sum(parts.values()) - 2 * parts["N"]
+        total = sum(parts.values()) - 2 * parts["N"]  # The sum has added the nice value, which must be subtracted.
         return total if letter == "Y" else parts.get(letter.upper(), 0.0)
 
 
@@ -88,11 +89,9 @@ def _weights(tree: AccountTree) -> dict[str, float]:
 
 def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, weights: Mapping[str, float]) -> Factors:
     """Split the priority of a job. `queued` is its row in the leader's queue, and is empty if it is not eligible."""
-    partition, qos = (
-        tree.fields(*key).get("priority", 0)
-        for key in (("partition", line.asked.get("partition", "")), ("qos", line.qos))
-    )
-    points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
+    partition_points = tree.fields("partition", line.asked.get("partition", "")).get("priority", 0)
+    qos_points = tree.fields("qos", line.qos).get("priority", 0)
+    points = {"P": partition_points, "Q": qos_points, "N": partition_points - line.asked.get("priority", 0)}
     if queued:
         age_s = queued["waiting_s"]
     else:
@@ -126,17 +125,18 @@ def main(arguments: Sequence[str]) -> int:
     tree = AccountTree(agent.list_settings())
     weights = _weights(tree)
     if "weights" in parsed:
-        known = {id(COLUMNS[letter]): str(round(weights[letter.upper()])) for letter in "AFPQafpq"}
-        texts = [(known | {id(COLUMNS["i"]): "Weights"}).get(id(field.column), "") for field in fields]
+        text_by_column = {id(COLUMNS[letter]): str(round(weights[letter.upper()])) for letter in "AFPQafpq"}
+        text_by_column[id(COLUMNS["i"])] = "Weights"
+        texts = [text_by_column.get(id(field.column), "") for field in fields]
         print("".join(field.text(field.column.header) for field in fields))
         print("".join(field.text(text) for field, text in zip(fields, texts, strict=True)))
         return 0
     query: dict[str, QueryValue] = {"ids": ",".join(str(job) for job, _ in wanted), "reruns": 1} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
-    named = by_job(ResolvedIds(jobs).current_runs(*wanted)) if wanted else {}
+    selectors = by_job(ResolvedIds(jobs).current_runs(*wanted)) if wanted else {}
     pending = (line for job in jobs for line in lines(job) if line.state == "PENDING")
-    selected = (line for line in pending if is_selected(line, {}, named) and _passes_filters(line, parsed))
-    waiting = [narrowed(line, named) for line in selected]
+    selected = (line for line in pending if is_selected(line, {}, selectors) and _passes_filters(line, parsed))
+    waiting = [narrowed(line, selectors) for line in selected]
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0

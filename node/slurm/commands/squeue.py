@@ -87,24 +87,24 @@ def _show(parsed: ParsedOptions) -> int:
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
-    named = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
-    shown = sorted(
-        _select_rows(parsed, named, (line for job in jobs for line in lines(job))),
+    selectors = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
+    rows = sorted(
+        _select_rows(parsed, selectors, (line for job in jobs for line in lines(job))),
         key=_order,
     )
     if order := parsed.get("sort"):
-        shown = sort_items(shown, order, BY_LETTER, SORT_KEYS)
+        rows = sort_items(rows, order, BY_LETTER, SORT_KEYS)
     if "steps" in parsed:
-        shown = list(_steps(agent, parsed, shown))
+        rows = list(_steps(agent, parsed, rows))
     if "array" in parsed:
-        shown = [row for line in shown for row in one_row_per_element(line)]
+        rows = [row for line in rows for row in one_row_per_element(line)]
     if as_json:
         from node.slurm.output.documents import jobs_document
 
-        print(jobs_document(shown, missing_jobs_warning(missing) if missing else ""))
+        print(jobs_document(rows, missing_jobs_warning(missing) if missing else ""))
         return 0
     print_date(parsed)
-    print_lines(table(fields, shown, header="noheader" not in parsed))
+    print_lines(table(fields, rows, header="noheader" not in parsed))
     return 0
 
 
@@ -119,11 +119,11 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
     """Yield the running steps, optionally only those selected by step ID or job ID."""
     from node.slurm.output.accounting import running_steps
 
-    named = parsed.each("steps")
+    wanted_ids = parsed.each("steps")
     steps_of = StepFetcher(agent)
     for line in shown:
         for row in running_steps(line, steps_of):
-            if not named or row.id in named or line.id in named:
+            if not wanted_ids or row.id in wanted_ids or line.id in wanted_ids:
                 yield row
 
 
@@ -134,8 +134,11 @@ def _words(parsed: ParsedOptions, name: str) -> list[str]:
     depth = 0
     start = 0
     for position, letter in enumerate(f"{text},"):
-        depth += (letter == "[") - (letter == "]")
-        if letter == "," and depth <= 0:
+        if letter == "[":
+            depth += 1
+        elif letter == "]":
+            depth -= 1
+        elif letter == "," and depth <= 0:
             words.append(text[start:position].strip())
             start = position + 1
     return [word for word in words if word]
@@ -146,8 +149,8 @@ def states(parsed: ParsedOptions) -> frozenset[str]:
     try:
         return read_states(words) or frozenset(UNFINISHED)
     except ValueError as error:
-        known = f"Valid job states include: {','.join(COMPACT)}"
-        raise OptionError(f"error: Invalid job state specified: {error}\nerror: {known}") from None
+        hint = f"Valid job states include: {','.join(COMPACT)}"
+        raise OptionError(f"error: Invalid job state specified: {error}\nerror: {hint}") from None
 
 
 def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, QueryValue]:
@@ -170,20 +173,23 @@ def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
     """Return whether a requested job exists. As in Slurm, a list of several IDs is never an error."""
     if len(wanted) > 1:
         return True
-    return bool(agent.jobs(ids=wanted[0][0], tasks="live"))
+    job, _ = wanted[0]
+    return bool(agent.jobs(ids=job, tasks="live"))
 
 
 def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: Iterable[JobRow]) -> Iterator[JobRow]:
-    given = filters(parsed)
-    named = by_job(wanted)
+    active_filters = filters(parsed)
+    selectors = by_job(wanted)
     if "me" in parsed:
-        given["user uid"] = [current_user()]
+        active_filters["user uid"] = [current_user()]
     in_states = {"PENDING"} & states(parsed) if "start" in parsed else states(parsed)
     excluded_owner = current_user() if "notme" in parsed else None
     return (
-        narrowed(line, named)
+        narrowed(line, selectors)
         for line in shown
-        if line.state in in_states and line.job["owner"] != excluded_owner and is_selected(line, given, named)
+        if line.state in in_states
+        and line.job["owner"] != excluded_owner
+        and is_selected(line, active_filters, selectors)
     )
 
 

@@ -58,10 +58,10 @@ def _by_account(used: Counter[tuple[str, str]], tree: AccountTree) -> Iterator[U
     has_root = any(ROOT in tree.path(account) for account, _ in used)
     totals: Counter[tuple[str, str]] = Counter()
     for (account, user), count in used.items():  # The row of root is the total, whatever the accounts' parents are.
-        above = set(tree.path(account))
+        ancestors = set(tree.path(account))
         if has_root:
-            above.add(ROOT)
-        totals.update({(ancestor, ""): count for ancestor in above} | {(account, user): count})
+            ancestors.add(ROOT)
+        totals.update({(ancestor, ""): count for ancestor in ancestors} | {(account, user): count})
 
     def tree_order(association: tuple[str, str]) -> tuple[list[str], str]:
         account, user = association
@@ -99,9 +99,9 @@ def main(arguments: Sequence[str]) -> int:
     """Print a report. The default period is yesterday."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     assignments = (word.split("=", 1) for word in parsed.words if "=" in word)
-    given = {normalize_name(name): value for name, value in assignments}
-    if unknown := sorted(given.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
-        print(f"sreport: {unknown[0]}={given[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
+    options = {normalize_name(name): value for name, value in assignments}
+    if unknown := sorted(options.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
+        print(f"sreport: {unknown[0]}={options[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
     names = [word.lower() for word in parsed.words if "=" not in word]
     is_total = len(names) == 2 and len(names[1]) > 1 and all(map(str.startswith, UTILIZATION.split(), names))
     report = _UTILIZATION if is_total else _report(names)
@@ -110,7 +110,7 @@ def main(arguments: Sequence[str]) -> int:
     yesterday = parse_timestamp("today", "start", today - 1, past=True)
 
     def boundary(name: str, default_unix_s: float) -> float:
-        unix_s = parse_timestamp(given[name], name, now_s, past=True) if name in given else default_unix_s
+        unix_s = parse_timestamp(options[name], name, now_s, past=True) if name in options else default_unix_s
         return _day_boundary(unix_s, name, now_s)
 
     start_s = boundary("start", yesterday)
@@ -124,7 +124,7 @@ def main(arguments: Sequence[str]) -> int:
         warn(f"no response from {agent.missing}: recent usage of jobs submitted there may be missing")
     agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
-    used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
+    used = {name: _used(usage, options, name, tree) for name in _resources(parsed.each("tres"), usage)}
     if is_total:
         rows = _totals(agent, used, min(end_s, now_s) - start_s)
     else:
@@ -141,7 +141,7 @@ def main(arguments: Sequence[str]) -> int:
         resource = "TRES" if "tres" in parsed else "CPU"
         print(f"{line}\n{report.title} {span}\nUsage reported in {resource} {unit.capitalize()}\n{line}")
     columns = _columns(UNITS[unit])
-    for text in record_table(by_widths(given.get("format") or default_format, columns), rows, parsed):
+    for text in record_table(by_widths(options.get("format") or default_format, columns), rows, parsed):
         print(text)
     return 0
 
@@ -168,8 +168,9 @@ def _day_boundary(unix_s: float, name: str, now_s: float) -> float:
     the period, with a warning.
     """
     local = time.localtime(unix_s)
-    if local[3:6] == (0, 0, 0):
+    if local.tm_hour == local.tm_min == local.tm_sec == 0:
         return calendar.timegm(local)
+    # The start is rounded down, and the end is rounded up.
     boundary_s = unix_s - unix_s % DAY_S if name == "start" else unix_s + -unix_s % DAY_S
     if boundary_s != unix_s and (name == "start" or unix_s < now_s - 1):
         warning = f"{name} is rounded to {_day(boundary_s)}T00:00:00 UTC, because usage is recorded by whole days"
@@ -194,28 +195,39 @@ def _resources(tres: Sequence[str], usage: Iterable[UsageDocument]) -> list[str]
     return names or ["cpu"]
 
 
+def _filter_values(options: Mapping[str, str], name: str) -> set[str]:
+    """Return the values of a report's filter, whose name may be plural or singular."""
+    text = options.get(f"{name}s", options.get(name, ""))
+    return {value for value in text.split(",") if value}
+
+
 def _used(
-    usage: Iterable[UsageDocument], given: Mapping[str, str], resource: str, tree: AccountTree
+    usage: Iterable[UsageDocument], options: Mapping[str, str], resource: str, tree: AccountTree
 ) -> Counter[tuple[str, str]]:
     """Sum the daily usage of a resource in unit-seconds, applying the `accounts` and `users` filters."""
-    accounts, users = (set(filter(None, given.get(f"{e}s", given.get(e, "")).split(","))) for e in ("account", "user"))
+    accounts = _filter_values(options, "account")
+    users = _filter_values(options, "user")
     counter, per_s = _COUNTERS.get(resource, (None, 1000))
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
-        if (not users or row["user"] in users) and (not accounts or accounts & {"root", *tree.path(row["account"])}):
-            used[row["account"] or ROOT, row["user"]] += (
-                row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
-            )
+        if users and row["user"] not in users:
+            continue
+        if accounts and accounts.isdisjoint({ROOT, *tree.path(row["account"])}):
+            continue
+        amount = row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
+        used[row["account"] or ROOT, row["user"]] += amount
     return Counter({pair: amount // per_s for pair, amount in used.items()})
 
 
 def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counter[tuple[str, str]]]) -> list[UsageRow]:
     """Return one row per resource for each row of the report. The first resource determines the order."""
     first = next(iter(used.values()))
-    whole = report._replace(rows=_by_user) if report.rows is not _by_account else report
-    amounts = {name: {row[:2]: row.used_s for row in whole.rows(usage, tree)} for name, usage in used.items()}
+    all_rows = _by_account if report.rows is _by_account else _by_user  # without a limit to the top users
+    amounts = {}
+    for name, usage in used.items():
+        amounts[name] = {(row.account, row.user): row.used_s for row in all_rows(usage, tree)}
     return [
-        UsageRow(row.account, row.user, amounts[name][row[:2]], tres_name(name))
+        UsageRow(row.account, row.user, amounts[name][row.account, row.user], tres_name(name))
         for row in report.rows(first, tree)
         for name in used
     ]

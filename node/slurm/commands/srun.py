@@ -77,7 +77,7 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         number, index = current_task(AgentClient(), parse_current_job(job))
         allocation = read_allocation(agents, number, index)
     if "test-only" in parsed:
-        step_request(parsed, allocation)
+        step_request(parsed, allocation)  # Only validate the options.
         return 0
     return _run(agents, allocation, parsed)
 
@@ -141,17 +141,17 @@ def multi_prog_command(words: Sequence[str]) -> list[str]:
 
 def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[str, str]:
     """Return the tasks' environment: the variables that --export selects, plus the job's SLURM_ variables."""
-    passed = {name: value for name, value in os.environ.items() if name != "_" and not name.startswith("FOFOCA_")}
-    programs = os.path.dirname(PROGRAM)
-    if programs not in passed.get("PATH", "").split(os.pathsep):
-        passed["PATH"] = os.pathsep.join(filter(None, (programs, passed.get("PATH"))))
+    exported = {name: value for name, value in os.environ.items() if name != "_" and not name.startswith("FOFOCA_")}
+    program_directory = os.path.dirname(PROGRAM)
+    if program_directory not in exported.get("PATH", "").split(os.pathsep):
+        exported["PATH"] = os.pathsep.join(filter(None, (program_directory, exported.get("PATH"))))
     export = parsed.get("export") or os.environ.get("SLURM_EXPORT_ENV", "ALL")
     if export != "ALL":
         from node.slurm.options.request import environment as chosen_environment
 
-        retained = {name: value for name, value in passed.items() if name.startswith(("SLURM_", "PATH"))}
-        passed = {**retained, **chosen_environment(export, passed)}
-    return {**passed, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
+        retained = {name: value for name, value in exported.items() if name.startswith(("SLURM_", "PATH"))}
+        exported = {**retained, **chosen_environment(export, exported)}
+    return {**exported, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
 
 
 def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
@@ -165,15 +165,17 @@ def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
 
     if components:
         parsed.words = SRUN.parse(split_commands(components)[0]).words
-    nodes = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
-    others = (allocation_request("srun", SRUN.parse(words), SRUN, "") for words in split_commands(components)[1:])
-    nodes = nodes._replace(others=[component.options for component in others])
+    request = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
+    later_requests = (
+        allocation_request("srun", SRUN.parse(words), SRUN, "") for words in split_commands(components)[1:]
+    )
+    request = request._replace(others=[component.options for component in later_requests])
     if "multi-prog" in parsed:
         multi_prog_command(parsed.words)  # validate before waiting for nodes
     agents = _agents()
     if "test-only" in parsed:
-        return print_expected_start(agents, nodes)
-    placeholder = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
+        return print_expected_start(agents, request)
+    placeholder = NewAllocation(agents, request, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
     code = 1
     try:
         if components:

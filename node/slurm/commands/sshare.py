@@ -97,14 +97,14 @@ def _parent(tree: AccountTree, account: str, user: str) -> str:
 
 def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
     """Yield the whole cluster as `root`, and then each account followed by its users and its sub-accounts."""
-    known = {(share["account"], share["user"]): share for share in view["shares"]}
-    used = {pair: share["usage_s"] for pair, share in known.items()} | {("", ""): view["total_usage_s"]}
+    reported_shares = {(share["account"], share["user"]): share for share in view["shares"]}
+    used = {pair: share["usage_s"] for pair, share in reported_shares.items()} | {("", ""): view["total_usage_s"]}
     pairs = sorted({*used, *tree.pairs}, key=lambda pair: (tree.path(pair[0])[::-1], pair[1]))
     shares = {pair: tree.own(*pair).get("shares", 1) for pair in pairs}
-    parents = {pair: _parent(tree, *pair) for pair in pairs[1:]}
-    siblings: Counter[str] = Counter()
+    parents = {pair: _parent(tree, *pair) for pair in pairs[1:]}  # The first pair, ("", ""), is the whole cluster.
+    shares_by_parent: Counter[str] = Counter()
     for pair, parent in parents.items():
-        siblings[parent] += shares[pair]
+        shares_by_parent[parent] += shares[pair]
     hidden = _hidden(parents, used)
     spent: dict[str, dict[str, float]] = {}
     for quota in view["quotas"]:
@@ -116,17 +116,21 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
         account, user = pair
         quota_name = f"association/{account}:{user}" if user else f"account/{account}"
         used_s = used.get(pair, 0)
-        above = parents.get(pair, "")
+        parent_account = parents.get(pair, "")
+        path = tree.path(account)
+        depth = len(path) + 1 if user else len(path)
+        if has_root and ROOT in path:
+            depth -= 1
         yield Share(
             account=account,
             user=user,
-            depth=len(tree.path(account)) + bool(user) - (ROOT in tree.path(account) and has_root),
+            depth=depth,
             shares=shares[pair],
-            norm=shares[pair] / siblings[above] if pair in parents else 1.0,
+            norm=shares[pair] / shares_by_parent[parent_account] if pair in parents else 1.0,
             used_s=used_s,
-            part=used_s / (used.get((above, "")) or 1),
+            part=used_s / (used.get((parent_account, "")) or 1),
             part_of_cluster=used_s / (used["", ""] or 1),
-            factor=known[pair].get("factor") if pair in known else None,
+            factor=reported_shares[pair].get("factor") if pair in reported_shares else None,
             budget=format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
             spent=format_tres(spent.get(quota_name, {}), memory_unit=False),
             is_visible=pair not in hidden,

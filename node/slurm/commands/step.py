@@ -75,6 +75,7 @@ class StepClaim:
                 write_all(2, err)
                 if code is not None:
                     break
+            # Keep reading, because the agent stops a session whose client is idle.
             threading.Thread(target=lambda: list(output), daemon=True).start()
         if not line.endswith(b"\n"):
             raise NodeError("Cannot register a job step in this job. Check that the job is still running.")
@@ -114,7 +115,7 @@ def _mpi_type(parsed: ParsedOptions, request: StepRequest, *, is_in_job: bool) -
         kind = detect_mpi(parsed.words[0])
     if kind in NO_LAUNCHER_TYPES:
         return ""
-    launcher(kind)
+    launcher(kind)  # Raises for an unknown type.
     if is_in_job and "chdir" not in parsed and not shutil.which(parsed.words[0]):
         return ""  # let each task report it (a launcher stops at the first)
     return kind
@@ -135,8 +136,8 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
     containers = JobContainers(agents, allocation)
     request = step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
-    kind = _mpi_type(parsed, request, is_in_job=containers.local_index is not None)
-    if kind:
+    mpi_type = _mpi_type(parsed, request, is_in_job=containers.local_index is not None)
+    if mpi_type:
         request = _for_mpi_launcher(request)
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
@@ -145,27 +146,27 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
     claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
     code = 1
     try:
-        names = [allocation.nodes[node_index] for node_index in claim.nodes]
-        variables = step_variables(parsed, request, claim.step, names, os.environ.get("SLURM_JOB_NAME", name))
+        node_names = [allocation.nodes[node_index] for node_index in claim.nodes]
+        variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
         if gpus.wanted is not None:
             variables["SLURM_GPUS_ON_NODE"] = str(gpus.wanted)
         if "preserve-env" in parsed:
             variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
-        nodes = claim.nodes
+        node_indices = claim.nodes
         if "verbose" in parsed:
-            print_messages(describe_launch(allocation, request, claim.step, nodes))
+            print_messages(describe_launch(allocation, request, claim.step, node_indices))
         parsed.words = with_visible_gpus(parsed.words, gpus, claim.gpu_mask, max(request.tasks_per_node))
-        if kind or len(nodes) > 1:
+        if mpi_type or len(node_indices) > 1:
             truncate_output_files(
-                parsed, request, claim.step, names, {**allocation.variables, **variables}, os.getcwd()
+                parsed, request, claim.step, node_names, {**allocation.variables, **variables}, os.getcwd()
             )
-        own_variables = node_variables(parsed, request, allocation, nodes)
-        if kind:
-            parsed, variables = wrap_in_launcher(kind, parsed, request, nodes, variables)
+        own_variables = node_variables(parsed, request, allocation, node_indices)
+        if mpi_type:
+            parsed, variables = wrap_in_launcher(mpi_type, parsed, request, node_indices, variables)
             request = StepRequest(tasks=1, node_count=1)
-            nodes = nodes[:1]
+            node_indices = node_indices[:1]
         environment = {**environment, **variables}
-        parts = start_parts(containers, nodes)
+        parts = start_parts(containers, node_indices)
         launch_spec_for = partial(
             encode_launch_spec,
             parsed,

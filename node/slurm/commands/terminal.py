@@ -50,7 +50,7 @@ def _run(
     if containers.local_index == node_index:  # the terminal is already on that node
         with ignore_ctrl_c():
             code = subprocess.call(words, env=environment, cwd=directory)
-        return code if code >= 0 else 128 - code
+        return code if code >= 0 else 128 - code  # As in a shell, signal N gives 128 + N.
     size = shutil.get_terminal_size()
     tty = sys.stdin.isatty()
     tty_options: ExecBody = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
@@ -61,8 +61,8 @@ def _run(
 @contextmanager
 def ignore_ctrl_c() -> Iterator[None]:
     """Ignore Ctrl-C in this process. The child command receives it directly from the terminal."""
-    before = signal.signal(signal.SIGINT, lambda *_: None)
+    previous_handler = signal.signal(signal.SIGINT, lambda *_: None)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)

@@ -55,9 +55,12 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
                 expected = f"All components must {rule}, because they form one job. Set it on the first component."
                 raise InvalidValue(name, options[name] or f"--{name}", expected)
         has_memory = "mem-per-cpu" in options or "mem-per-gpu" in options
-        size, tasks = sizes({**({} if has_memory else inherited), **options})
-        nodes = (size["gang"] or {"nodes": 1})["nodes"]
-        layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 // -(-tasks // nodes))))
+        defaults = {} if has_memory else inherited
+        size, tasks = sizes({**defaults, **options})
+        nodes = size["gang"]["nodes"] if size["gang"] else 1
+        tasks_per_node = -(-tasks // nodes)  # rounded up
+        cpus_per_task = max(1, size["cpu_milli"] // 1000 // tasks_per_node)
+        layouts.append(JobComponent(nodes, tasks, cpus_per_task))
         all_sizes.append(size)
     fields = gang_fields(all_sizes, [component.nodes for component in layouts])
     variables = {VARIABLE: format_components(layouts)}

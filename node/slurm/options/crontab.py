@@ -17,6 +17,7 @@ from node.slurm.options.sbatch_options import SBATCH
 
 DIRECTIVE = "#SCRON"
 _VARIABLE = re.compile(r"\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
+# A keyword such as @daily or five time fields, followed by the command.
 _ENTRY = re.compile(r"\s*(@\S+|\S+(?:\s+\S+){4})\s+(\S.*)")
 
 
@@ -53,15 +54,16 @@ def entries(text: str) -> Iterator[CrontabEntry]:
     options = ParsedOptions()
     source = ""
     lines = text.splitlines(keepends=True)
-    last = max((number for number, line in enumerate(lines, 1) if _is_entry(line)), default=0)
+    last_entry_number = max((number for number, line in enumerate(lines, 1) if _is_entry(line)), default=0)
     for number, line in enumerate(lines, 1):
-        source += line if number != last else "".join(lines[number - 1 :])
+        source += line if number != last_entry_number else "".join(lines[number - 1 :])
         try:
             if line.startswith(DIRECTIVE):
                 words += shlex.split(line.removeprefix(DIRECTIVE), comments=True)
                 options = _options(words)
             elif (variable := _VARIABLE.fullmatch(line.rstrip())) is not None:
-                variables[variable[1]] = _unquoted(variable[2])
+                name, value = variable.groups()
+                variables[name] = _unquoted(value)
             elif _is_entry(line):
                 every, command = _split_entry(line, variables)
                 yield CrontabEntry(number, every, command, options, source, dict(variables))
@@ -87,7 +89,8 @@ def _export(name: str, value: str) -> str:
     Values are literal, as in cron. PATH is the exception: a literal `$HOME/bin:$PATH` would hide every program.
     """
     if name == "PATH":
-        return 'export PATH="' + re.sub(r'["`\\]', r"\\\g<0>", value) + '"'
+        escaped = re.sub(r'["`\\]', r"\\\g<0>", value)  # Only $ stays special between the double quotes.
+        return f'export PATH="{escaped}"'
     return f"export {name}={shlex.quote(value)}"
 
 
@@ -107,4 +110,8 @@ def _split_entry(line: str, variables: dict[str, str]) -> tuple[str, str]:
     entry = _ENTRY.fullmatch(line.rstrip())
     if entry is None:
         raise OptionError("expected five time fields or a keyword such as @daily, followed by a command")
-    return entry[1], re.sub(r"\$(\w+)", lambda name: variables.get(name[1], name[0]), entry[2].replace("\\%", "%"))
+    schedule, command = entry.groups()
+    command = command.replace("\\%", "%")
+    # A variable that the crontab does not set is left to the shell.
+    command = re.sub(r"\$(\w+)", lambda match: variables.get(match[1], match[0]), command)
+    return schedule, command

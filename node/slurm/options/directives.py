@@ -33,11 +33,14 @@ def script_components(script: str) -> list[ParsedOptions]:
 def _directives(script: str) -> Iterator[list[str]]:
     """Yield the arguments of each `#SBATCH` line before the first command. Raises OptionError for invalid quoting."""
     for number, line in _comments(script):
-        if not line.startswith(DIRECTIVE) or line[len(DIRECTIVE) : len(DIRECTIVE) + 1].strip(" \t-"):
-            continue  # as in Slurm, `#SBATCH--mem=1G` is a directive
+        if not line.startswith(DIRECTIVE):
+            continue
+        arguments = line.removeprefix(DIRECTIVE)
+        if arguments and not arguments.startswith((" ", "\t", "-")):  # as in Slurm, `#SBATCH--mem=1G` is a directive
+            continue
         try:
             # As in a shell, a '#' after whitespace starts a comment.
-            yield shlex.split(line[len(DIRECTIVE) :], comments=True)
+            yield shlex.split(arguments, comments=True)
         except ValueError as error:
             raise OptionError(f"line {number} of the script: {error}: {line.strip()!r}") from None
 

@@ -39,10 +39,11 @@ def change_body(
     for name, value in fields.items():
         match name:
             case "TimeLimit" | "EndTime":
-                ends = name == "EndTime"
-                body["time_limit_s"] = _until_s(value, start_unix_s) if ends else _time_limit_s(value, spec)
+                is_end_time = name == "EndTime"
+                body["time_limit_s"] = _until_s(value, start_unix_s) if is_end_time else _time_limit_s(value, spec)
             case "Priority" | "Nice":
-                body["priority"] = _number(name, value, signed=True) * (-1 if name == "Nice" else 1)
+                points = _number(name, value, signed=True)
+                body["priority"] = -points if name == "Nice" else points
             case "ArrayTaskThrottle":
                 body["at_once"] = _number(name, value)
             case "StartTime":
@@ -73,7 +74,8 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
             raise InvalidValue("NumNodes", nodes, f"The cluster has only {nodes_max} nodes.")
         body["gang"] = {"nodes": nodes}
     if "NumCPUs" in fields:
-        cores = -(-_number("NumCPUs", fields["NumCPUs"].partition("-")[0]) // max(1, nodes))
+        total_cores = _number("NumCPUs", fields["NumCPUs"].partition("-")[0])
+        cores = -(-total_cores // max(1, nodes))  # rounded up
         body["cpu_milli"] = 1000 * cores
     for name, factor in (("MinMemoryNode", 1), ("MinMemoryCPU", cores)):
         if name in fields:
@@ -107,7 +109,8 @@ def _time_limit_s(value: str, spec: AskedDocument) -> float | None:
     limit_s: float | None = spec.get("time_limit_s")
     if limit_s is None:
         raise OptionError("error: The job has no time limit to adjust. Specify a limit without + or -.")
-    return limit_s + (parse_time(value[1:]) or 0.0) * (-1 if value[0] == "-" else 1)
+    change_s = parse_time(value[1:]) or 0.0
+    return limit_s - change_s if value.startswith("-") else limit_s + change_s
 
 
 def rejection_message(problem: ApiProblem, state: str) -> str:

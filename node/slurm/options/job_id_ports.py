@@ -16,7 +16,9 @@ PORTS_MIN = 100
 """With at least this many distinct ports, jobs on the same node rarely collide."""
 LINE_LENGTH_MAX = 500
 _ID = r"SLURM_JOB_?ID"
+# Matches `$SLURM_JOB_ID % 1000`, and captures the divisor.
 _REMAINDER = re.compile(rf"{_ID}(?::-\w*)?[\"}} ]*% *([1-9]\d{{0,8}})\b")
+# Matches `$SLURM_JOB_ID | tail -c 4` or `${SLURM_JOB_ID: -4}`, and captures the count.
 _DIGITS = re.compile(rf"{_ID}(?:[\"}} ]*\| *tail -c ?|: +-|:\(-)([1-9])\b")
 
 
@@ -34,8 +36,10 @@ def port_warning(script: str) -> str:
 
 
 def _divisors(script: str) -> Iterator[tuple[int, int]]:
-    for number, whole in enumerate(script.split("\n") if "SLURM_JOB" in script else (), 1):
-        line = whole[:LINE_LENGTH_MAX].lstrip()
+    if "SLURM_JOB" not in script:
+        return
+    for number, full_line in enumerate(script.split("\n"), 1):
+        line = full_line[:LINE_LENGTH_MAX].lstrip()
         if line.startswith("#") or not re.search(r"(?<![a-z])port", line, re.IGNORECASE):
             continue
         remainder = _REMAINDER.search(line)

@@ -41,44 +41,48 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
     As in Slurm, a filter without values selects all jobs. With `empty_counts` it selects none, so that an empty
     variable in a script cannot cancel every job.
     """
-    given = {}
+    active_filters = {}
     for names in FILTERS:
         option_names = [name for name in names.split() if name in parsed]
         values = [word for name in option_names for word in parsed.each(name)]
         if option_names and (values or empty_counts):
-            given[names] = values
-    return given
+            active_filters[names] = values
+    return active_filters
 
 
-def by_job(named: Iterable[Selector]) -> dict[int, list[Selector]]:
+def by_job(selectors: Iterable[Selector]) -> dict[int, list[Selector]]:
     """Group selectors by their job ID, so that the cost of matching a row does not grow with their number."""
     groups: dict[int, list[Selector]] = {}
-    for selector in named:
+    for selector in selectors:
         groups.setdefault(selector[0], []).append(selector)
     return groups
 
 
-def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapping[int, list[JobSelector]]) -> bool:
+def is_selected(
+    line: JobRow, wanted: Mapping[str, Collection[str]], selectors: Mapping[int, list[JobSelector]]
+) -> bool:
     """Return whether a row passes all filters and, if any jobs were named, belongs to one of them."""
-    if not wanted and not named:
+    if not wanted and not selectors:
         return True
-    return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
-        not named or any(matches_selector(line, *selector) for selector in named.get(line.job["id"], ()))
-    )
+    if not all(FILTERS[names](line, words) for names, words in wanted.items()):
+        return False
+    return not selectors or any(matches_selector(line, *selector) for selector in selectors.get(line.job["id"], ()))
 
 
-def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
+def narrowed(line: JobRow, selectors: Mapping[int, list[JobSelector]]) -> JobRow:
     """Return a row of elements that have never run with only those that were named."""
-    if not named or not line.waiting:
+    if not selectors or not line.waiting:
         return line
-    selections = [elements for _, elements in named.get(line.job["id"], ())]
+    selections = [elements for _, elements in selectors.get(line.job["id"], ())]
     if not (selections and all(selections)):
         return line
     chosen = intersect_ranges(
         line.elements, union_ranges(index_range for elements in selections for index_range in elements)
     )
-    if len(chosen) == 1 and chosen[0][0] == chosen[0][1]:
-        return line.only_element(chosen[0][0])
+    if len(chosen) == 1:
+        first, last = chosen[0]
+        if first == last:
+            return line.only_element(first)
     return line.replace(waiting=format_ranges(chosen)) if chosen else line
 
 
@@ -102,15 +106,15 @@ class ResolvedIds:
                 else:
                     self._elements[alias["id"]] = (job["id"], elements)
 
-    def own_run(self, named: JobSelector) -> JobSelector:
+    def own_run(self, selector: JobSelector) -> JobSelector:
         """Return the array and the index for an element's ID. Any other selector is returned unchanged."""
-        job, elements = named
-        return named if elements else self._elements.get(job, named)
+        job, elements = selector
+        return selector if elements else self._elements.get(job, selector)
 
-    def unfinished_reruns(self, named: JobSelector) -> list[JobSelector]:
+    def unfinished_reruns(self, selector: JobSelector) -> list[JobSelector]:
         """Return the unfinished parts of the reruns that continue a job or its elements."""
         reruns: list[JobSelector] = []
-        for job, wanted in self._reruns_of(named):
+        for job, wanted in self._reruns_of(selector):
             rows = [line for line in lines(job) if line.state in UNFINISHED]
             elements = union_ranges(*(line.elements for line in rows))
             if wanted:
@@ -119,16 +123,16 @@ class ResolvedIds:
                 reruns.append((job["id"], elements))
         return reruns
 
-    def current_runs(self, *named: JobSelector) -> list[JobSelector]:
+    def current_runs(self, *selectors: JobSelector) -> list[JobSelector]:
         """Return the unfinished reruns of each selector, followed by its own run. In Slurm, they are the same job."""
-        return [run for selector in named for run in (*self.unfinished_reruns(selector), self.own_run(selector))]
+        return [run for selector in selectors for run in (*self.unfinished_reruns(selector), self.own_run(selector))]
 
-    def all_runs(self, named: JobSelector) -> list[JobSelector]:
+    def all_runs(self, selector: JobSelector) -> list[JobSelector]:
         """Return a selector's own run, followed by all its reruns."""
-        return [self.own_run(named), *((job["id"], elements) for job, elements in self._reruns_of(named))]
+        return [self.own_run(selector), *((job["id"], elements) for job, elements in self._reruns_of(selector))]
 
-    def _reruns_of(self, named: JobSelector) -> Iterator[tuple[ListedJob, Ranges]]:
-        job_id, wanted = named
+    def _reruns_of(self, selector: JobSelector) -> Iterator[tuple[ListedJob, Ranges]]:
+        job_id, wanted = selector
         for job, elements in self._reruns.get(job_id, ()):
             if not (elements and wanted):  # An element's ID takes no index.
                 yield job, elements or wanted
@@ -146,20 +150,21 @@ def _listed_aliases(job: ListedJob) -> Iterator[JobAliasDocument]:
             yield {"id": task["original_job_id"], "task": task["index"], "is_inherited": True}
 
 
-def current_runs(agent: AgentClient, *named: JobSelector) -> list[JobSelector]:
+def current_runs(agent: AgentClient, *selectors: JobSelector) -> list[JobSelector]:
     """Request the `ResolvedIds.current_runs` of jobs from their home nodes."""
-    ids = ",".join(str(job) for job, _ in named)
-    return ResolvedIds(agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")).current_runs(*named)
+    ids = ",".join(str(job) for job, _ in selectors)
+    return ResolvedIds(agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")).current_runs(*selectors)
 
 
-def current_task(agent: AgentClient, named: JobSelector) -> tuple[int, int]:
+def current_task(agent: AgentClient, selector: JobSelector) -> tuple[int, int]:
     """Return the job ID and the index of the task that has the steps of a job or an element."""
-    jobs = agent.jobs(ids=named[0], reruns=1, state="pending,running", tasks="live")
-    if not named[1]:  # Steps belong to one element, so an array's ID stands for the element that has this ID.
+    wanted_id, wanted_elements = selector
+    jobs = agent.jobs(ids=wanted_id, reruns=1, state="pending,running", tasks="live")
+    if not wanted_elements:  # Steps belong to one element, so an array's ID stands for the element that has this ID.
         for line in (line for job in jobs for line in lines(job)):
-            if line.index is not None and line.nodes and named[0] in (line.number, line.slurm_job_id):
+            if line.index is not None and line.nodes and wanted_id in (line.number, line.slurm_job_id):
                 return line.job["id"], line.index
-    job, elements = ResolvedIds(jobs).current_runs(named)[0]
+    job, elements = ResolvedIds(jobs).current_runs(selector)[0]
     return job, elements[0][0] if elements else 0
 
 

@@ -151,7 +151,7 @@ class OptionTable:
                 explanation = f"{definition.meaning.value}: {definition.why}"
             if definition.same_as and not definition.implied_value:
                 explanation = f"same as --{definition.same_as}"
-            if definition.name == HELP[0]:
+            if definition.name == "help":
                 rows += ["", "Help options:"]
             rows.append(f"  {short}--{definition.name}{_shown_value(definition)}".ljust(40) + explanation)
         return "\n".join(map(str.rstrip, rows))
@@ -213,5 +213,11 @@ def table_of(values: str = "", flags: str = "", optional: str = "", others: Iter
     """Return a table of supported options from the names of those with a required value, no value and an optional
     value.
     """
-    kinds = ((values, ValueMode.REQUIRED), (flags, ValueMode.NONE), (optional, ValueMode.OPTIONAL))
-    return OptionTable([*(option for names, value in kinds for option in used(*names.split(), value=value)), *others])
+    return OptionTable(
+        [
+            *used(*values.split(), value=ValueMode.REQUIRED),
+            *used(*flags.split(), value=ValueMode.NONE),
+            *used(*optional.split(), value=ValueMode.OPTIONAL),
+            *others,
+        ]
+    )

@@ -28,12 +28,12 @@ def ignored_options(options: Mapping[str, str], table: OptionTable) -> list[str]
 
 def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each value that is ignored completely or in part."""
-    if options.get("network", NETWORKS[0]) not in NETWORKS:
+    if "network" in options and options["network"] not in NETWORKS:
         yield f"--network={options['network']} is ignored: the supported values are {', '.join(NETWORKS)}"
-    if options.get("hint", HINTS[0]) not in HINTS:
+    if "hint" in options and options["hint"] not in HINTS:
         yield f"--hint={options['hint']} is ignored: the supported values are {', '.join(HINTS)}"
-    nodes, *within_node = options.get("distribution", "").lower().replace(",", ":").split(":")
-    if nodes not in ("", "*", "block", "cyclic"):
+    across_nodes, *within_node = options.get("distribution", "").lower().replace(",", ":").split(":")
+    if across_nodes not in ("", "*", "block", "cyclic"):
         yield f"--distribution={options['distribution']} is ignored: tasks are distributed over nodes in blocks"
     elif not {"*", "block"}.issuperset(within_node):
         yield f"--distribution={options['distribution']} is ignored in part: a node's tasks get consecutive cores"

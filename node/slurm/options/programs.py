@@ -67,11 +67,11 @@ def _entries(text: str) -> Iterator[list[str]]:
 
 
 def _line(words: Sequence[str], extra_arguments: Sequence[str]) -> str:
-    named, *program = words
-    if named == OTHERS:
-        return f"exec {_quote_program(program, extra_arguments, 0)}"
+    ranks, *program = words
+    if ranks == OTHERS:
+        return f"exec {_quote_program(program, extra_arguments, offset=0)}"
     lines = []
-    for first, last, offset in _with_offsets(parse_ranges(named)):
+    for first, last, offset in _with_offsets(parse_ranges(ranks)):
         command = _quote_program(program, extra_arguments, offset)
         lines.append(f'[ "$SLURM_PROCID" -lt {first} ] || [ "$SLURM_PROCID" -gt {last} ] || exec {command}')
     return "\n".join(lines)
@@ -81,10 +81,10 @@ def _with_offsets(ranges: Ranges) -> Iterator[tuple[int, int, int]]:
     """Yield each range with its offset, which is the difference between a rank and its position among all listed
     ranks.
     """
-    before = 0
+    earlier_count = 0
     for first, last in ranges:
-        yield first, last, first - before
-        before += last - first + 1
+        yield first, last, first - earlier_count
+        earlier_count += last - first + 1
 
 
 def _quote_program(program: Sequence[str], extra_arguments: Sequence[str], offset: int) -> str:

@@ -110,13 +110,13 @@ def job_body(
         size = layout_fields(options)
     body |= size
     body["constraints"] = node_constraints(options)
-    listed = list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
+    requested_nodes = list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
     if body["gang"] is not None:
         body["gang"] |= _topology(options)
-    if listed and len(listed) < (body["gang"] or {}).get("nodes", 1):
-        body["gang"]["including"] = listed
-    elif listed:
-        body["constraints"].append(f"node in ({', '.join(listed)})")
+    if requested_nodes and len(requested_nodes) < (body["gang"] or {}).get("nodes", 1):
+        body["gang"]["including"] = requested_nodes
+    elif requested_nodes:
+        body["constraints"].append(f"node in ({', '.join(requested_nodes)})")
     body["pids_max"] = PIDS_MAX
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
@@ -140,12 +140,12 @@ def check_in_order(options: Mapping[str, str]) -> None:
 def _environment(options: Mapping[str, str], submission: Submission) -> dict[str, str]:
     """Return the exported variables. Unless all are exported, they are added on top of the login environment."""
     export = options.get("export", "ALL")
-    chosen = environment(export, submission.environment)
-    if chosen.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
-        chosen["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does if the directory is missing
+    exported = environment(export, submission.environment)
+    if exported.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
+        exported["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does if the directory is missing
     if "get-user-env" not in options and "ALL" in export.upper().split(","):
-        return chosen
-    return {**environment("ALL", submission.login()), **chosen, "SLURM_GET_USER_ENV": "1"}
+        return exported
+    return {**environment("ALL", submission.login()), **exported, "SLURM_GET_USER_ENV": "1"}
 
 
 def submission_warnings(options: Mapping[str, str]) -> Iterator[str]:
@@ -162,18 +162,18 @@ def _unquoted(word: str) -> str:
 
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Return the submitter's variables that `export` selects: ALL, NONE, NIL, or a list of NAME and NAME=VALUE."""
-    passed = {
+    inheritable = {
         name: value for name, value in variables.items() if not name.startswith(JOB_VARIABLE_PREFIXES) and name != "_"
     }
     words = [_unquoted(word) for word in _EXPORTED.findall(export)]
-    chosen = dict(passed) if "ALL" in map(str.upper, words) else {}
+    exported = dict(inheritable) if "ALL" in map(str.upper, words) else {}
     for word in words:
         name, equals, value = word.partition("=")
         if equals:
-            chosen[name] = value
-        elif name in passed:
-            chosen[name] = passed[name]
-    return chosen
+            exported[name] = value
+        elif name in inheritable:
+            exported[name] = inheritable[name]
+    return exported
 
 
 OPTION_VARIABLES = {
@@ -236,23 +236,26 @@ def _file(options: Mapping[str, str], name: str) -> str:
 def _warning(text: str) -> dict[str, Any]:
     """Parse --signal. A signal with no lead time is sent one second before the time limit."""
     warning = parse_warning(text.removeprefix("R:"))
-    return warning and {**warning, "warn_s": warning["warn_s"] or 1.0}
+    if not warning:
+        return warning
+    return {**warning, "warn_s": warning["warn_s"] or 1.0}
 
 
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the notification settings. As in Slurm, nothing is sent without --mail-type."""
-    if on := parse_mail_types(options.get("mail-type", "NONE")):
-        return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": on}
+    if events := parse_mail_types(options.get("mail-type", "NONE")):
+        return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": events}
     return None
 
 
 def _topology(options: Mapping[str, str]) -> dict[str, Any]:
     """Return the gang's fields for `--switches`, or for a constraint of the form `[a|b]`."""
     expression = options.get("constraint", "").replace(" ", "")
-    groups = re.findall(r"\[([^\]]*\|[^\]]*)\]", expression)
+    groups = re.findall(r"\[([^\]]*\|[^\]]*)\]", expression)  # the `a|b` of each `[a|b]`
     count, has_wait, wait = options.get("switches", "0").partition("@")
     switches = number({"switches": count}, "switches")
-    if len(groups) + bool(switches) > 1 or re.search(r"[&(),]", "".join(groups)):
+    groups_max = 0 if switches else 1
+    if len(groups) > groups_max or re.search(r"[&(),]", "".join(groups)):
         expected = "Use only one list of single features in brackets, such as [r2|r3], and omit --switches."
         raise InvalidValue("constraint", expression, expected)
     if groups:
@@ -282,8 +285,8 @@ def node_constraints(options: Mapping[str, str]) -> list[str]:
 
 def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     # Use the first of several reservations. Slurm uses the one in which the job can start earliest.
-    named = ("account", "reservation", "qos")
-    queueing: dict[str, Any] = {name: options[name].partition(",")[0] for name in named if name in options}
+    option_names = ("account", "reservation", "qos")
+    queueing: dict[str, Any] = {name: options[name].partition(",")[0] for name in option_names if name in options}
     if options.get("partition", DEFAULT_PARTITION) != DEFAULT_PARTITION:  # the implicit partition of all nodes
         queueing["partition"] = options["partition"]
     if options.get("dependency"):

@@ -180,9 +180,9 @@ def unschedulable_rejection(
     As in Slurm, unreachable and drained nodes are assumed to come back. `codes` and `subjects` belong to the warnings.
     """
     coded = list(zip(warnings, codes, strict=True))
-    never = [warning for warning, code in coded if code == "never-met"]
-    if never:
-        return SubmissionRejected(NEVER_MET, failed, "; ".join(never))
+    unmet_dependencies = [warning for warning, code in coded if code == "never-met"]
+    if unmet_dependencies:
+        return SubmissionRejected(NEVER_MET, failed, "; ".join(unmet_dependencies))
     for text, code, subject in zip_longest(warnings, codes, subjects):
         if subject:
             is_licence = subject.startswith("licence/")
@@ -212,8 +212,10 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocum
     """Return Slurm's message for a node name, feature or generic resource that no node has, or ""."""
     names = {node["name"] for node in nodes}
     for constraint in body.get("constraints", ()):
-        if constraint.startswith("node in (") and not set(constraint[9:-1].split(", ")) <= names:
-            return "Invalid node name specified"
+        if constraint.startswith("node in ("):
+            requested_names = constraint[len("node in (") : -1].split(", ")
+            if not names.issuperset(requested_names):
+                return "Invalid node name specified"
     if _missing_features(body, nodes):
         return MESSAGES_BY_FIELD["constraints"]
     offered = {name for node in nodes for name in node["allocatable"].get("extra", {})}
@@ -237,5 +239,5 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
     gang = body.get("gang") or {}
     sizes = gang.get("components") or [{"nodes": gang.get("nodes", 1), "cpu_milli": body.get("cpu_milli", 1000)}]
     cpus = sum(-(-size["cpu_milli"] // 1000) * size["nodes"] for size in sizes)
-    where = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
-    return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "
+    hosts = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
+    return f"Job 0 to start at {start_time} using {cpus} processors on nodes {hosts} in partition {partition} "

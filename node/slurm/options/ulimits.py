@@ -46,6 +46,6 @@ def encode_limits(limits: Mapping[str, int], propagate: str | None) -> str:
 
 def variables(limits: Mapping[str, int], propagate: str | None) -> dict[str, str]:
     """Return the variables that pass limits to a job. Raises InvalidValue for an unknown name in --propagate."""
-    others = {name: value for name, value in limits.items() if name not in _LOGIN_DEFAULTS and propagate is None}
-    encoded = {VARIABLE: encode_limits(limits, propagate), LOGIN_VARIABLE: encode_limits(others, "ALL")}
+    login_limits = {name: value for name, value in limits.items() if name not in _LOGIN_DEFAULTS and propagate is None}
+    encoded = {VARIABLE: encode_limits(limits, propagate), LOGIN_VARIABLE: encode_limits(login_limits, "ALL")}
     return {name: text for name, text in encoded.items() if text}

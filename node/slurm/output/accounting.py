@@ -59,7 +59,8 @@ def records(
             if duplicates:
                 for attempt in earlier_attempts(line):
                     yield AccountingRecord(attempt)
-                    yield from _steps(attempt, ()) if steps_of is not None else ()
+                    if steps_of is not None:
+                        yield from _steps(attempt, task_reports=())
             task_report = by_task.get(line.index or 0)
             steps = task_report["steps"] if task_report else []
             yield AccountingRecord(line, worst_code=max((step["code"] for step in steps), default=0))
@@ -106,9 +107,10 @@ def _exit_code(record: AccountingRecord) -> str:
         return "0:0"
     if record.line.state == "OUT_OF_MEMORY":
         return "0:125"
-    of_script = not record.step or (record.step == "batch" and record.line.crash)
-    code, _, number = (record.line.exit_code if of_script else record.line.step_exit_code).partition(":")
-    return f"{int(code) % 128}:{number}"
+    uses_job_code = not record.step or (record.step == "batch" and record.line.crash)
+    exit_code = record.line.exit_code if uses_job_code else record.line.step_exit_code
+    code, _, signal_number = exit_code.partition(":")
+    return f"{int(code) % 128}:{signal_number}"
 
 
 def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
@@ -323,8 +325,8 @@ def fields(text: str, unit: str = "") -> list[Field[AccountingRecord]]:
 
     Memory is shown in `unit`. Raises OptionError if it is invalid.
     """
-    named = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
-    chosen = by_widths(",".join(named), COLUMNS)
+    column_specs = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
+    chosen = by_widths(",".join(column_specs), COLUMNS)
     if not unit:
         return chosen
     return [field._replace(column=_with_unit(field.column, unit)) for field in chosen]

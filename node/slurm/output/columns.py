@@ -60,9 +60,7 @@ class Field(NamedTuple, Generic[Item]):
     def text(self, value: str) -> str:
         """Pad or truncate a value to the field's width."""
         if self.width:
-            if self.column.is_whole and value != self.column.header:
-                value = value
-            else:
+            if not self.column.is_whole or value == self.column.header:
                 value = value[: self.width]
             value = value.rjust(self.width) if self.right else value.ljust(self.width)
         return f"{self.prefix}{value}{self.suffix}"
@@ -100,17 +98,17 @@ def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Ite
     position = 0
     text = text.replace("%%", "")  # as in Slurm
     for match in _LETTER.finditer(text):
-        column = columns.get(match[3])
+        dot, digits, letter = match.groups()
+        column = columns.get(letter)
         if column is None:
-            _warn_unknown_column(match[3])
+            _warn_unknown_column(letter)
             column = Column("", lambda _: "")
         prefix = text[position : match.start()]
-        fields.append(Field(column, min(int(match[2] or 0), WIDTH_MAX), bool(match[1]), prefix))
+        fields.append(Field(column, width=min(int(digits or 0), WIDTH_MAX), right=bool(dot), prefix=prefix))
         position = match.end()
     if not fields:
         raise OptionError(f"Invalid format specification: {text}")
-    last = fields[-1]
-    fields[-1] = Field(last.column, last.width, last.right, last.prefix, text[position:])
+    fields[-1] = fields[-1]._replace(suffix=text[position:])
     return fields
 
 
@@ -118,14 +116,15 @@ def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]
     """Parse a format such as `JobID:10,Name:.20,State`, ignoring case. Raises OptionError if it is invalid."""
     fields: list[Field[Item]] = []
     for word in filter(None, (part.lstrip(" \t\n") for part in text.split(","))):
-        name, colon, width = word.partition(":")  # the suffix retains spaces and control characters
-        match = re.fullmatch(r"(\.?)(\d{0,5})(.*)", width)
+        name, colon, layout = word.partition(":")  # the suffix retains spaces and control characters
+        match = re.fullmatch(r"(\.?)(\d{0,5})(.*)", layout)
         column = columns.get(normalize_name(name))
         if column is None or match is None:
             _warn_unknown_column(name)
             continue
-        size = int(match[2] or 0) if colon else NAMED_WIDTH  # `JobID:|` has no fixed width
-        fields.append(Field(column, min(size, WIDTH_MAX), bool(match[1]), suffix=match[3]))
+        dot, digits, suffix = match.groups()
+        width = int(digits or 0) if colon else NAMED_WIDTH  # `JobID:|` has no fixed width
+        fields.append(Field(column, min(width, WIDTH_MAX), right=bool(dot), suffix=suffix))
     if not fields:
         raise OptionError(f"Invalid job format specification: {text}")
     return fields
@@ -140,7 +139,7 @@ def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool)
     if header:
         yield "".join(field.text(field.column.header) for field in fields)
     for chunk in _chunks(items):
-        yield from _join_columns([field.texts(field.column.of_all(chunk)) for field in fields], "", "")
+        yield from _join_columns([field.texts(field.column.of_all(chunk)) for field in fields], delimiter="", end="")
 
 
 def print_lines(lines: Iterable[str]) -> None:
@@ -195,16 +194,15 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
     fields = []
     for word in filter(None, (part.strip() for part in text.split(","))):
         name, _, size = word.partition("%")
-        known = next(
-            (candidate for candidate in columns if normalize_name(name) and candidate.startswith(normalize_name(name))),
-            "",
-        )
-        column, width = columns.get(normalize_name(name)) or columns.get(known) or (None, 0)
-        if column is None or not re.fullmatch(r"-?\d{0,4}", size):
+        key = normalize_name(name)
+        if key and key not in columns:
+            key = next((candidate for candidate in columns if candidate.startswith(key)), "")
+        if key not in columns or not re.fullmatch(r"-?\d{0,4}", size):
             raise OptionError(f'error: Invalid field requested: "{name}"')
+        column, width = columns[key]
         if size not in ("", "-"):
             width = int(size)
-        fields.append(Field(column, abs(width), width > 0))
+        fields.append(Field(column, abs(width), right=width > 0))
     return fields
 
 
@@ -224,7 +222,7 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
         yield "".join("-" * field.width + " " for field in fields)
     for chunk in _chunks(items):
         columns = [field.texts(field.column.of_all(chunk), marks_truncation=True) for field in fields]
-        yield from _join_columns(columns, " ", " ")
+        yield from _join_columns(columns, delimiter=" ", end=" ")
 
 
 def _truncate(field: Field[Item], value: str) -> str:

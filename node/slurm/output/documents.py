@@ -95,11 +95,10 @@ def _exit_code(line: JobRow) -> dict[str, Any]:
     signal = line.result.get("signal") or 0
     if line.state == "COMPLETED":
         status = "SUCCESS"
+    elif signal:
+        status = "SIGNALED"
     else:
-        if signal:
-            status = "SIGNALED"
-        else:
-            status = "ERROR" if line.end_unix_s else "PENDING"
+        status = "ERROR" if line.end_unix_s else "PENDING"
     return {
         "status": [status],
         "return_code": number(line.result.get("exit_code") or 0),

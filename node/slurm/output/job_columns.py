@@ -21,21 +21,24 @@ def _relative(unix_s: float) -> str:
     """Return the strftime format for `SLURM_TIME_FORMAT=relative`, which depends on the distance from today."""
     date = time.localtime(unix_s)
     today = time.localtime()
+    # A year counts as 1,000 days, so a date in another year always shows its year.
     days = 1000 * (date.tm_year - today.tm_year) + date.tm_yday - today.tm_yday
-    near = {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days)
-    if near is not None or 0 < days < 7:
-        return near or "%a %H:%M"
+    nearby_formats = {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}
+    if days in nearby_formats:
+        return nearby_formats[days]
+    if 0 < days < 7:
+        return "%a %H:%M"
     return "%-d %b %Y" if abs(days) > 365 else "%-d %b %H:%M"
 
 
 def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
     """Format a timestamp in the local time zone, according to `SLURM_TIME_FORMAT`."""
-    form = os.environ.get("SLURM_TIME_FORMAT", ISO)
-    if form == "relative" and unix_s:
-        form = _relative(unix_s)
+    time_format = os.environ.get("SLURM_TIME_FORMAT", ISO)
+    if time_format == "relative" and unix_s:
+        time_format = _relative(unix_s)
     if not unix_s:
         return missing
-    return time.strftime(form if "%" in form else ISO, time.localtime(unix_s))
+    return time.strftime(time_format if "%" in time_format else ISO, time.localtime(unix_s))
 
 
 def group_name(gid: int) -> str:
@@ -172,8 +175,8 @@ def requested(line: JobRow) -> str:
 def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> str:
     counts = tuple(sorted(extra.items()))
     billing = cpus
-    former = line.job.get("former_billing_weights", {})
-    current_weights = former.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
+    former_weights = line.job.get("former_billing_weights", {})
+    current_weights = former_weights.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
     if weights := line.result.get("billing_weights", current_weights):
         from scheduler.model.resources import Resources  # imported lazily: slow, and few clusters have weights
 
@@ -266,7 +269,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
       for name in ("derivedec", "ntperboard", "ntpernode", "reboot", "reqswitch", "sperboard")),
 )  # fmt: skip
 
-BY_LETTER = {letter: Column(header, value, letter in "lLM") for letter, _, header, value in _TABLE if letter}
+BY_LETTER = {letter: Column(header, value, is_whole=letter in "lLM") for letter, _, header, value in _TABLE if letter}
 SORT_KEYS: dict[str, Callable[[JobRow], Any]] = {
     "i": lambda line: (line.job["id"], line.index or 0),
     "l": lambda line: line.asked.get("time_limit_s") or float("inf"),

@@ -17,12 +17,12 @@ from node.slurm.output.show import VERSION, UsedLicence
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 
 
-def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, Any]:
-    busy = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
+def node_document(node: NodeDocument, partitions: Iterable[Partition]) -> dict[str, Any]:
+    busy_cores = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
     address, _, port = node["address"].rpartition(":")
     node_features = [feature for feature in features(node).split(",") if feature]
-    offered = int(megabytes(node, "allocatable"))
-    taken = int(megabytes(node, "committed"))
+    allocatable_mib = int(megabytes(node, "allocatable"))
+    committed_mib = int(megabytes(node, "committed"))
     return {
         "name": node["name"],
         "hostname": node["name"],
@@ -33,7 +33,9 @@ def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, A
         "version": VERSION,
         "state": _states(node),
         "partitions": [
-            partition.name for partition in known if any(other["name"] == node["name"] for other in partition.nodes)
+            partition.name
+            for partition in partitions
+            if any(other["name"] == node["name"] for other in partition.nodes)
         ],
         "boards": 1,
         "sockets": 1,
@@ -41,18 +43,18 @@ def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, A
         "threads": 1,
         "cpus": cores(node),
         "effective_cpus": cores(node),
-        "alloc_cpus": busy,
-        "alloc_idle_cpus": cores(node) - busy,
+        "alloc_cpus": busy_cores,
+        "alloc_idle_cpus": cores(node) - busy_cores,
         "cpu_load": node["used"]["cpu_milli"] // 10,
-        "real_memory": offered,
-        "alloc_memory": taken,
-        "free_mem": number(max(0, offered - int(megabytes(node, "used")))),
+        "real_memory": allocatable_mib,
+        "alloc_memory": committed_mib,
+        "free_mem": number(max(0, allocatable_mib - int(megabytes(node, "used")))),
         "features": node_features,
         "active_features": node_features,
         "gres": extras(node, "allocatable"),
         "gres_used": extras(node, "committed"),
         "tres": totals([node]),
-        "tres_used": totals([node], "committed") if busy else "",
+        "tres_used": totals([node], "committed") if busy_cores else "",
         "temporary_disk": 0,
         "weight": 1,
         "reason": reason(node),
@@ -72,20 +74,20 @@ def _states(node: NodeDocument) -> list[str]:
 
 def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
     """Return one sinfo entry, for a node in one of its partitions."""
-    whole = node_document(node, [partition])
-    total = whole["cpus"]
-    busy = whole["alloc_cpus"]
+    details = node_document(node, [partition])
+    total = details["cpus"]
+    busy = details["alloc_cpus"]
     state = state_of(node)
-    used = state in ("allocated", "mixed", "draining")
+    is_allocated = state in ("allocated", "mixed", "draining")
 
-    counts = {"allocated": int(used), "idle": int(state == "idle"), "total": 1}
+    counts = {"allocated": int(is_allocated), "idle": int(state == "idle"), "total": 1}
     return {
-        "node": {"state": whole["state"]},
+        "node": {"state": details["state"]},
         "nodes": {
             **counts,
             "other": 1 - counts["allocated"] - counts["idle"],
             "hostnames": [node["name"]],
-            "addresses": [whole["address"]],
+            "addresses": [details["address"]],
             "nodes": [node["name"]],
         },
         "cpus": {
@@ -97,13 +99,13 @@ def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
             "maximum": total,
         },
         "memory": {
-            "minimum": whole["real_memory"],
-            "maximum": whole["real_memory"],
-            "allocated": whole["alloc_memory"],
+            "minimum": details["real_memory"],
+            "maximum": details["real_memory"],
+            "allocated": details["alloc_memory"],
         },
-        "features": {"total": ",".join(whole["features"]), "active": ",".join(whole["features"])},
-        "gres": {"total": whole["gres"], "used": whole["gres_used"]},
-        "reason": {"description": whole["reason"]},
+        "features": {"total": ",".join(details["features"]), "active": ",".join(details["features"])},
+        "gres": {"total": details["gres"], "used": details["gres_used"]},
+        "reason": {"description": details["reason"]},
         "partition": partition_document(partition),
         "cluster": cluster_name(),
     }
@@ -146,7 +148,7 @@ def reservation_document(reservation: ReservationDocument) -> dict[str, Any]:
 
 def licence_document(licence: UsedLicence) -> dict[str, Any]:
     if "used" in licence:
-        use = {"Used": licence["used"], "Free": max(0, licence["count"] - licence["used"])}
+        usage = {"Used": licence["used"], "Free": max(0, licence["count"] - licence["used"])}
     else:
-        use = {}
-    return {"LicenseName": licence["name"], "Total": licence["count"], **use, "Remote": False}
+        usage = {}
+    return {"LicenseName": licence["name"], "Total": licence["count"], **usage, "Remote": False}

@@ -52,7 +52,9 @@ def outages(events: Sequence[EventDocument]) -> list[Outage]:
         for state in _ENDS.get(event["kind"], ()):
             if (node, state) in ongoing:
                 ongoing.pop((node, state)).end_unix_s = event["unix_s"]
-        if event["kind"] not in _BEGINS or (event["kind"] == "node.lost" and _is_from_isolated_node(event, failures)):
+        if event["kind"] not in _BEGINS:
+            continue
+        if event["kind"] == "node.lost" and _is_from_isolated_node(event, failures):
             continue
         reason = operators_reason(event["text"]) or event["text"]
         state = "DOWN" if is_set_down(reason) else _BEGINS[event["kind"]]
@@ -83,8 +85,8 @@ def _end_reported_during(isolation: Outage, ongoing: dict[tuple[str, str], Outag
 def _is_from_isolated_node(event: EventDocument, failures: Sequence[EventDocument]) -> bool:
     """Return whether a failure was reported from the smaller side of a partition, which loses more nodes."""
     lost_by: dict[str, set[str]] = {}
-    for other in failures:
-        if abs(other["unix_s"] - event["unix_s"]) <= DETECTION_S:
-            lost_by.setdefault(other["source"], set()).add(other.get("node", ""))
-    own = lost_by[event["source"]]
-    return any(event["source"] in lost_by.get(node, ()) and len(lost_by[node]) < len(own) for node in own)
+    for failure in failures:
+        if abs(failure["unix_s"] - event["unix_s"]) <= DETECTION_S:
+            lost_by.setdefault(failure["source"], set()).add(failure.get("node", ""))
+    lost_nodes = lost_by[event["source"]]
+    return any(event["source"] in lost_by.get(node, ()) and len(lost_by[node]) < len(lost_nodes) for node in lost_nodes)

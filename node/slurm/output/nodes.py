@@ -35,12 +35,12 @@ def in_state(node: PartialNodeDocument, word: str) -> bool:
 
     `drain` matches any node that accepts no new tasks, whether it is busy or not.
     """
-    wanted = word.lower().rstrip("*")
+    prefix = word.lower().rstrip("*")
     state = state_of(node)
-    short = {compact: state for state, compact in COMPACT.items() if compact != "drain"}
-    wanted = short.get(wanted) or next(
-        (candidate for candidate in STATES if len(wanted) > 1 and candidate.startswith(wanted)), ""
-    )
+    full_names = {compact: name for name, compact in COMPACT.items() if compact != "drain"}
+    wanted = full_names.get(prefix, "")
+    if not wanted and len(prefix) > 1:
+        wanted = next((candidate for candidate in STATES if candidate.startswith(prefix)), "")
     if word.lower() == "all":
         return True
     if not wanted:
@@ -98,16 +98,16 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     ]
     if not any(partition.default for partition in declared):
         declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
-    rules = next((setting for setting in settings if setting["kind"] == "preemption"), None)
-    if rules is None:
+    preemption = next((setting for setting in settings if setting["kind"] == "preemption"), None)
+    if preemption is None:
         return declared
-    mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
+    mode = preemption.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
     protected = {
         setting["name"]
         for setting in settings
         if setting["kind"] == "partition" and not setting.get("preemptible", True)
     }
-    grace_s = rules.get("grace_s", 0.0)
+    grace_s = preemption.get("grace_s", 0.0)
     return [
         partition._replace(
             preempt_mode="OFF" if partition.name in protected else mode, grace_s=partition.grace_s or grace_s
@@ -133,12 +133,12 @@ def state_of(node: PartialNodeDocument) -> str:
     """Return Slurm's name for a node's state."""
     if node["state"] in ("down", "failed", "left") or is_set_down(node.get("closed_for", "")):
         return "down"
-    busy = node["committed"]["cpu_milli"]
+    committed_milli = node["committed"]["cpu_milli"]
     if not node["accepting"]:
-        return "draining" if busy or node["containers"] else "drained"
-    if not busy:
+        return "draining" if committed_milli or node["containers"] else "drained"
+    if not committed_milli:
         return "idle"
-    if busy >= node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"]:
+    if committed_milli >= node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"]:
         return "allocated"
     return "mixed"
 
@@ -206,9 +206,8 @@ def extras(node: PartialNodeDocument, of: AmountsField) -> str:
             types = [resource for resource in counts if resource.startswith(f"{name}/")]
             if len(types) == 1:
                 counts[types[0]] = counts[name]
-            elif (
-                sum(counts[resource] for resource in types) != counts[name]
-            ):  # a request without a type can use any type
+            elif sum(counts[resource] for resource in types) != counts[name]:
+                # A request without a type can use any type.
                 counts = {resource: count for resource, count in counts.items() if resource not in types}
     return ",".join(format_extras(counts))
 
