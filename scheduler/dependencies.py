@@ -57,9 +57,13 @@ def workloads(
     for service in parts.services.definitions.all():
         for version in service.versions:
             kind = CONTAINER if version.spec.files.root_volume else SERVICE
-            yield Workload(kind, service.key, service.owner, version.spec, service.keeper == parts.node)
+            yield Workload(
+                kind, service.key, service.owner, version.spec, is_controlled_here=service.keeper == parts.node
+            )
     for schedule in parts.schedules.definitions.all():
-        yield Workload("schedule", schedule.key, schedule.owner, schedule.spec, schedule.keeper == parts.node)
+        yield Workload(
+            "schedule", schedule.key, schedule.owner, schedule.spec, is_controlled_here=schedule.keeper == parts.node
+        )
     for site in map(parts.sites.site, parts.sites.site_keys()):
         yield Workload("site", site.key, site.owner, site.spec)
     for job in parts.home.jobs.values():

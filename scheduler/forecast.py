@@ -98,7 +98,8 @@ def earliest_start(
             free_s, nodes = _earliest_capacity(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
             if free_s < inf:
                 return max(from_s, free_s) - now, nodes
-        from_s = job_policy.reservations(from_s)[1] + BOUNDARY_MARGIN_S
+        _, boundary_s = job_policy.reservations(from_s)
+        from_s = boundary_s + BOUNDARY_MARGIN_S
         if from_s == inf:
             break
     return None, ()
@@ -123,10 +124,10 @@ def _earliest_capacity(
     nodes.sort(key=lambda node: times[node.name])
     count = spec.gang.nodes if spec.gang else 1
     rule = rule_in(constraints)
-    enough = shortest_prefix(nodes, count, rule)
-    if not enough:
+    earliest_nodes = shortest_prefix(nodes, count, rule)
+    if not earliest_nodes:
         return inf, ()
-    return times[enough[-1].name], tuple(node.name for node in choose_nodes(enough, count, rule))
+    return times[earliest_nodes[-1].name], tuple(node.name for node in choose_nodes(earliest_nodes, count, rule))
 
 
 def find_stranded(
@@ -157,8 +158,11 @@ def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
         return msgspec.structs.replace(plan, would_fail=causes)
     # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.
     replaces = any(instance.action == "replace" for instance in plan.instances)
-    freed = replaces and (explanation.short or explanation.quota) and not (forecast.never or explanation.unschedulable)
-    if freed or (forecast.start_in_s is not None and not forecast.needs_preemption):
+    has_shortage = explanation.short or explanation.quota
+    is_permanent = forecast.never or explanation.unschedulable
+    if replaces and has_shortage and not is_permanent:
+        return plan
+    if forecast.start_in_s is not None and not forecast.needs_preemption:
         return plan
     unless = " unless it can preempt lower-tier tasks" if forecast.needs_preemption else ""
     return msgspec.structs.replace(plan, warnings=(*plan.warnings, f"a new instance would wait{unless}: {causes}"))

@@ -29,12 +29,12 @@ def held_jobs(
 
 def _matches(allocation: Allocation, job_filter: JobFilter) -> bool:
     spec = allocation.spec
-    return (
-        job_filter.owner in (None, allocation.owner)
-        and job_filter.name in (None, spec.name)
-        and (not job_filter.service or (spec.service is not None and spec.service.name == job_filter.service))
-        and (not job_filter.ids or not job_filter.ids.isdisjoint(_ids(allocation)))
-    )
+    if job_filter.owner not in (None, allocation.owner) or job_filter.name not in (None, spec.name):
+        return False
+    service = spec.service.name if spec.service is not None else ""
+    if job_filter.service and job_filter.service != service:
+        return False
+    return not job_filter.ids or not job_filter.ids.isdisjoint(_ids(allocation))
 
 
 def _ids(allocation: Allocation) -> tuple[int, ...]:
@@ -50,32 +50,32 @@ def _summarize_job(job: int, tasks: Sequence[Occupant], node: str, shown: ShownT
     allocation = tasks[0].allocation
     views = tuple(_task_view(local, node) for local in tasks)
     counts = Counter(view.state for view in views)
-    started = [view.started_unix_s for view in views if view.started_unix_s]
+    start_times = [view.started_unix_s for view in views if view.started_unix_s]
     return JobSummary(
         id=job,
         name=allocation.spec.name,
         home=allocation.home,
         state=State.RUNNING if counts[State.RUNNING] else State.PENDING,
         owner=allocation.owner,
-        submitted_unix_s=min(started, default=0.0),
+        submitted_unix_s=min(start_times, default=0.0),
         counts=dict(counts),
         frozen=sum(view.condition.frozen for view in views),
         spec=allocation.spec,
-        started_unix_s=min(started, default=0.0),
+        started_unix_s=min(start_times, default=0.0),
         tasks=views if shown is not ShownTasks.NONE else (),
     )
 
 
-def _task_view(held: Occupant, node: str) -> TaskView:
+def _task_view(occupant: Occupant, node: str) -> TaskView:
     """Return the view of a local task. An exited task counts as running until its home has processed the result."""
-    id_ = held.allocation.id
-    result = held.result
-    state = State.RUNNING if held.running or result is not None else State.PENDING
-    started_unix_s = held.started_unix_s if result is None else result.started_unix_s
+    id_ = occupant.allocation.id
+    result = occupant.result
+    state = State.RUNNING if occupant.running or result is not None else State.PENDING
+    started_unix_s = occupant.started_unix_s if result is None else result.started_unix_s
     if result is not None:
         reason = f"exited ({result.describe()}), but its home node has not received the result"
     else:
         reason = ""
     return TaskView(
-        id_.index, state, node, id_.attempt, None, reason, condition=held.condition, started_unix_s=started_unix_s
+        id_.index, state, node, id_.attempt, None, reason, condition=occupant.condition, started_unix_s=started_unix_s
     )

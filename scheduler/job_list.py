@@ -101,7 +101,8 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter, tasks_max: int) -> 
         for job in examined:
             shown_tasks = len(job.tasks) if has_tasks else 0
             sizes.append(len(job.record.spec.queueing.after) // DEPENDENCIES_PER_TASK + shown_tasks)
-        examined = examined[: max(1, bisect_right(list(accumulate(sizes)), tasks_max))]
+        fitting_count = bisect_right(list(accumulate(sizes)), tasks_max)
+        examined = examined[: max(1, fitting_count)]
         first += len(examined)
         batch = list(islice(filter(job_filter.matches, examined), remaining))
         remaining -= len(batch)

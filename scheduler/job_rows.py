@@ -64,7 +64,8 @@ class JobRows:
         """Yield a new summary of each job."""
         reasons = self._new_reasons()
         for job in jobs:
-            yield self._summary(job, job_filter.tasks, reasons)[0]
+            summary, _, _ = self._summary(job, job_filter.tasks, reasons)
+            yield summary
 
     def in_batches(self, job_filter: JobFilter, encode: Encode) -> Iterator[list[Row] | LongRow]:
         """Yield the matching rows in batches of bounded cost. The scheduler may handle events between batches.
@@ -77,7 +78,7 @@ class JobRows:
         for batch in select_in_batches(self._parts.home.jobs, job_filter, PART_TASKS):
             self._check_common_inputs(encode)
             reasons.begin_batch()
-            if batch and _is_long(batch[0], tasks):
+            if batch and _is_long(batch[0], tasks):  # Such a job is alone in its batch.
                 yield self._long_row(batch[0], tasks, reasons, ids)
             else:
                 yield self._rows(batch, tasks, reasons, encode, ids)
@@ -178,7 +179,8 @@ class JobRows:
     def _discard(self, entries: dict[int, _Entry], job_id: int) -> None:
         entry = entries.pop(job_id, None)
         if entry is not None:
-            self._size_bytes -= len(entry.row[2])
+            _, _, encoded = entry.row
+            self._size_bytes -= len(encoded)
 
     def _forget(self, job_id: int) -> None:
         for entries in self._entries.values():
@@ -228,13 +230,13 @@ class JobRows:
         if settings.empty:
             return summary
         spec = job.spec
-        former = {terms.partition for terms in job.record.former_terms} - {spec.queueing.partition}
+        former_partitions = {terms.partition for terms in job.record.former_terms} - {spec.queueing.partition}
         return replace(
             summary,
             qos_priority=policy.priority(spec) - spec.priority,
             billing_weights=dict(billing_weights(settings, spec.queueing.partition)),
             imposed_constraints=imposed_constraints(settings, spec),
-            former_billing_weights={name: dict(billing_weights(settings, name)) for name in former},
+            former_billing_weights={name: dict(billing_weights(settings, name)) for name in former_partitions},
         )
 
 

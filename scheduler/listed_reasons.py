@@ -65,14 +65,15 @@ class ListedReasons:
 
     def shape_of(self, job: Job) -> Shape:
         spec = job.spec
-        siblings = spec.placement.depends_on_siblings and job.id
-        key = (spec.request, requirements(spec), spec.gang, siblings, exclude_unfit_nodes(job))
+        job_id = job.id if spec.placement.depends_on_siblings else 0  # Such a job shares its shape with no other.
+        key = (spec.request, requirements(spec), spec.gang, job_id, exclude_unfit_nodes(job))
         return self._shapes.setdefault(key, Shape())
 
     def find(self, shape: Shape, job: Job) -> NodeReasons:
         """Return the reasons for a job of this shape."""
         reasons = self._unschedulable.get(shape) or self._scan(shape, job)
-        if self._has_reservations and (names := self._blocking_reservations(shape, job)):
+        names = self._blocking_reservations(shape, job) if self._has_reservations else ()
+        if names:
             return NodeReasons(reasons.unschedulable, names)
         return reasons
 

@@ -14,6 +14,7 @@ from node.base.notation.task_ranges import ORIGINAL_JOB, parse_job
 from scheduler.model.ranges import Ranges
 
 _DEPENDENCY_ID = re.compile(r"(?<![^:,?])[0-9_]+")
+"""Matches a job or element ID at the start of the text or after one of the separators `:`, `,` and `?`."""
 
 
 def current_id(text: str, variables: Mapping[str, str] = os.environ) -> str:

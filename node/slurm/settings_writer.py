@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 Named = Mapping[tuple[str, str], Mapping[str, Any]]
+"""The fields of settings, by kind and name."""
 _ORDER = ("qos", "account", "association", "user")
 
 
@@ -21,7 +22,7 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
 
     def depth(name: str) -> int:
         count = 0
-        while ("account", name) in settings and count < len(settings):
+        while ("account", name) in settings and count < len(settings):  # The bound stops a cycle of parents.
             name = settings["account", name].get("parent", "")
             count += 1
         return count
@@ -63,8 +64,9 @@ def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str],
     from node.api.schema.setting_fields import setting
     from scheduler.settings.store import ENTRIES_MAX
 
-    if len({*settings, *existing}) > ENTRIES_MAX:
-        raise InvalidValue("settings", len({*settings, *existing}), f"A cluster can have at most {ENTRIES_MAX:,}.")
+    total = len({*settings, *existing})
+    if total > ENTRIES_MAX:
+        raise InvalidValue("settings", total, f"A cluster can have at most {ENTRIES_MAX:,}.")
     for kind, name in in_order(settings):
         fields = dict(settings[kind, name])
         value = checked(kind, name, fields)

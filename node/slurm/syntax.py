@@ -20,6 +20,7 @@ _DAYS = re.compile(r"(\d{1,9})-(\d{1,9})(?::(\d{1,9}))?(?::(\d{1,9}))?", re.ASCI
 _CLOCK = re.compile(r"(\d{1,9})(?::(\d{1,9}))?(?::(\d{1,9}))?", re.ASCII)
 _MEMORY = re.compile(r"(\d{1,18})(?:\.0+)?([kmgt]?)b?", re.ASCII | re.IGNORECASE)
 _UNITS = {"k": 10, "": 20, "m": 20, "g": 30, "t": 40}
+"""The power of two that each unit stands for."""
 
 
 def parse_time(text: str, field: str = "time") -> float | None:
@@ -34,9 +35,9 @@ def parse_time(text: str, field: str = "time") -> float | None:
     if match is None:
         raise InvalidValue(field, text, TIME_EXPECTED)
     first, second, third = match.groups()
-    if third is not None:
+    if third is not None:  # HH:MM:SS
         return float((int(first) * 60 + int(second)) * 60 + int(third))
-    return float(int(first) * 60 + int(second or 0))
+    return float(int(first) * 60 + int(second or 0))  # MM or MM:SS
 
 
 def format_time(seconds: float | None) -> str:
@@ -81,4 +82,5 @@ def parse_memory(text: str, field: str = "mem") -> int:
     match = _MEMORY.fullmatch(text.strip())
     if match is None:
         raise InvalidValue(field, text, MEMORY_EXPECTED)
-    return int(match[1]) << _UNITS[match[2].lower()]
+    number, unit = match.groups()
+    return int(number) << _UNITS[unit.lower()]

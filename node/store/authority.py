@@ -56,18 +56,19 @@ class Authority:
         """Write the replica's records of some keys to etcd, and return whether a quorum has all of them."""
         replica = self._cache.replica
         for batch in quorum.batches(keys, replica):
-            if await self._drive(quorum.promote(batch, replica, self._cache.merge, time.time())) != Outcome.COMMITTED:
+            outcome = await self._drive(quorum.promote(batch, replica, self._cache.merge, time.time()))
+            if outcome != Outcome.COMMITTED:
                 return False
         return True
 
     async def fetch(self) -> Sequence[str] | None:
         """Merge etcd's records, and return the keys for which etcd is outdated. Return None if it is unavailable."""
-        before = self._cache.replica.records()  # Later records are on their way to etcd, or came from it.
+        local_records = self._cache.replica.records()  # Later records are on their way to etcd, or came from it.
         stored = await self.etcd.read_all()
         if stored is None:
             return None
         self._cache.merge(stored.values())
-        return quorum.outdated_keys(stored, before, time.time())
+        return quorum.outdated_keys(stored, local_records, time.time())
 
     async def reconcile(self) -> bool:
         """Give etcd and the replica each other's newer records, and return whether that succeeded."""
@@ -79,7 +80,8 @@ class Authority:
         try:
             while True:
                 await self.etcd.wait_until_enabled()
-                factor = self._node_count() if await self.reconcile() else 1
+                succeeded = await self.reconcile()
+                factor = self._node_count() if succeeded else 1  # All nodes share the interval.
                 await trio.sleep(random.uniform(0.5, 1.5) * RECONCILE_INTERVAL_S * factor)
         finally:
             with trio.CancelScope(shield=True):

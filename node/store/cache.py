@@ -115,7 +115,8 @@ class Cache:
             while True:
                 if not self._unsaved:
                     await self.changed.wait()
-                if await self.save():
+                failure = await self.save()
+                if failure:
                     await trio.sleep(RETRY_S)
 
     async def _expire_forever(self) -> None:
@@ -130,15 +131,18 @@ class Cache:
     def _notify(self, records: Sequence[Record], expired: Sequence[str]) -> None:
         kinds: defaultdict[str, tuple[list[Record], list[str]]] = defaultdict(lambda: ([], []))
         for record in records:
-            kinds[record.kind][0].append(record)
-        for kind, _, name in (key.partition("/") for key in expired):
-            kinds[kind][1].append(name)
+            changed_records, _ = kinds[record.kind]
+            changed_records.append(record)
+        for key in expired:
+            kind, _, name = key.partition("/")
+            _, expired_names = kinds[kind]
+            expired_names.append(name)
         for key in (*expired, *(record.key for record in records)):
             self.unusable.pop(key, None)
         if kinds:
             self._unsaved.update(expired, (record.key for record in records))
             self.changed.set()
             self.changed = trio.Event()
-        for kind, changes in kinds.items():
+        for kind, (changed_records, expired_names) in kinds.items():
             for listener in self._listeners[kind]:
-                self._call(listener, *changes)
+                self._call(listener, changed_records, expired_names)

@@ -45,9 +45,10 @@ def read_records(path: Path) -> list[Record]:
 
 def write_records(path: Path, changes: Mapping[str, Record | None]) -> None:
     """Store or delete records in one durable transaction. Raises OSError, with nothing changed, on failure."""
+    # Create the file before SQLite does, so that only its owner can read it.
     os.close(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     try:
-        with _connect(path) as connection, connection:
+        with _connect(path) as connection, connection:  # The second context commits or rolls back.
             rows = ((key, encode(record)) for key, record in changes.items() if record is not None)
             connection.executemany("INSERT OR REPLACE INTO objects VALUES (?, ?)", rows)
             deleted = ((key,) for key, record in changes.items() if record is None)

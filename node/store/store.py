@@ -121,9 +121,11 @@ class Store:
 
     def offer_soon(self, records: Iterable[Record], *, announce: bool = True) -> None:
         """Apply records, and replicate the newer ones in the background."""
-        if keys := dict.fromkeys(record.key for record in self.cache.merge(records)):
+        keys = dict.fromkeys(record.key for record in self.cache.merge(records))
+        if keys:
             self._unpromoted |= keys
-            self._unsent |= keys if announce else {}
+            if announce:
+                self._unsent |= keys
             self._offered.set()
 
     async def offer(self, records: Sequence[Record]) -> Receipt:
@@ -176,7 +178,7 @@ class Store:
                 keys = list(self._unsent)
                 self._unsent = {}
                 nursery.start_soon(self._send, keys)
-                if not promoting.statistics().tasks_waiting:
+                if not promoting.statistics().tasks_waiting:  # A waiting task will also promote these offers.
                     nursery.start_soon(self._promote_offers, promoting)
 
     def _active_authority(self) -> Authority | None:

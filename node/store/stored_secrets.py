@@ -43,9 +43,9 @@ SECRETS = Kind(
     "secrets",
     StoredSecret,
     OwnVersion(
-        lambda secret: secret.key,
-        msgspec.msgpack.Decoder(list[StoredSecret]).decode,
-        lambda secret: tombstone_lifetime_s(is_tombstone=not secret.sealed),
+        name_of=lambda secret: secret.key,
+        decode_list=msgspec.msgpack.Decoder(list[StoredSecret]).decode,
+        lifetime_s=lambda secret: tombstone_lifetime_s(is_tombstone=not secret.sealed),
     ),
     encrypted={"sealed": lambda secret: secret.key},
 )
@@ -111,7 +111,7 @@ class StoredSecrets(EncryptedEntries):
             return StoredSecret(owner, name)
 
         await self._table.update(f"{owner}/{name}", remove)
-        return removed[-1]
+        return removed[-1]  # The store may call `remove` more than once.
 
     def _require(self, owner: str, name: str) -> StoredSecret:
         entry = self._find(owner, name)
@@ -125,13 +125,11 @@ class StoredSecrets(EncryptedEntries):
         if former is not None and not replace:
             raise Conflict(f"The secret {entry.name} already exists. To change its content, add --replace.")
         for scope, label, limit in ((owner, f"user {owner}", OWNER_BYTES_MAX), ("", "all users", CLUSTER_BYTES_MAX)):
-            if (
-                sum(len(secret.sealed) + OVERHEAD_BYTES for secret in (*self.of(scope), entry) if secret != former)
-                > limit
-            ):
+            after_change = [secret for secret in (*self.of(scope), entry) if secret != former]
+            total_bytes = sum(len(secret.sealed) + OVERHEAD_BYTES for secret in after_change)
+            if total_bytes > limit:
                 raise Conflict(f"The secrets of {label} would exceed {limit >> 10} KiB. Run `fofoca secret rm`.")
 
     def _not_found(self, owner: str, name: str) -> str:
-        return (
-            f'User {owner} has no secret "{name[:63]}".{did_you_mean(name, (secret.name for secret in self.of(owner)))}'
-        )
+        suggestion = did_you_mean(name, (secret.name for secret in self.of(owner)))
+        return f'User {owner} has no secret "{name[:63]}".{suggestion}'

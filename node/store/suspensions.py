@@ -32,10 +32,10 @@ SUSPENSIONS = Kind(
     "suspensions",
     Suspension,
     OwnVersion(
-        lambda entry: entry.user,
-        msgspec.msgpack.Decoder(list[Suspension]).decode,
-        lambda entry: tombstone_lifetime_s(is_tombstone=not entry.suspended),
-        lambda entry: int(entry.suspended),
+        name_of=lambda entry: entry.user,
+        decode_list=msgspec.msgpack.Decoder(list[Suspension]).decode,
+        lifetime_s=lambda entry: tombstone_lifetime_s(is_tombstone=not entry.suspended),
+        revision=lambda entry: int(entry.suspended),
     ),
 )
 
@@ -62,7 +62,8 @@ class Suspensions:
 
     async def change(self, user: str, by: str, *, suspended: bool) -> Sequence[str]:
         """Suspend or resume a user, and return the reachable nodes that did not confirm it. See `Store.commit`."""
-        return (await self._table.put(Suspension(user, suspended, by, time.time()))).unconfirmed
+        receipt = await self._table.put(Suspension(user, suspended, by, time.time()))
+        return receipt.unconfirmed
 
     def _refresh(self) -> None:
         self._active = {suspension.user: suspension for suspension in self._table.entries() if suspension.suspended}

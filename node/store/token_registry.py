@@ -89,7 +89,8 @@ class TokenRegistry:
         if claims.id in self._seen:
             return False
         if len(self._seen) >= SEEN_MAX:
-            del self._seen[min(self._seen, key=lambda token_id: self._seen[token_id].expires_unix_s)]
+            first_to_expire = min(self._seen, key=lambda token_id: self._seen[token_id].expires_unix_s)
+            del self._seen[first_to_expire]
         self._seen[claims.id] = SeenToken(
             claims.id, claims.name, claims.role, claims.issued_unix_s, claims.expires_unix_s
         )
@@ -131,7 +132,8 @@ class TokenRegistry:
         while True:
             await self._changed.wait()
             self._changed = trio.Event()
-            if await self._write():
+            failure = await self._write()
+            if failure:
                 self._changed.set()
                 await trio.sleep(RETRY_S)
 
@@ -142,8 +144,10 @@ class TokenRegistry:
             self._issued.pop(id_, None)
 
     def _on_records(self, records: Sequence[Record], expired: Sequence[str]) -> None:
-        if new := {record.name: record.version for record in records if record.name not in self._revoked}:
-            self._revoked |= new
+        # The version of a revocation is the expiry time of its token.
+        newly_revoked = {record.name: record.version for record in records if record.name not in self._revoked}
+        if newly_revoked:
+            self._revoked |= newly_revoked
             self.revision += 1
             self._changed.set()
         for id_ in expired:

@@ -172,7 +172,8 @@ class VersionMonitor:
         try:
             if self._local.hold_file.exists():
                 await self.set_held(True)
-            if (self._recorded.get(CLUSTER) or UNDECIDED) < self._local.number == CURRENT and self._is_first_host():
+            recorded = self._recorded.get(CLUSTER) or UNDECIDED
+            if self._local.number == CURRENT and recorded < CURRENT and self._is_first_host():
                 await self._recorded.update(CLUSTER, lambda old: max(old or UNDECIDED, CURRENT), announce=False)
         except (OSError, NodeError) as error:
             log.info("cannot update the cluster version in the store; will retry", why=str(error))
@@ -186,10 +187,11 @@ class VersionMonitor:
         step = view.next_step()
         if step is not Step.PROPOSE:
             return step
-        if not all((await call_all(view.agents, self._request_consent)).values()):
+        consents = await call_all(view.agents, self._request_consent)
+        if not all(consents.values()):
             return Step.WAIT
-        now = self._view()
-        if now.next_step() is Step.PROPOSE and now.agents.keys() == view.agents.keys():
+        current_view = self._view()
+        if current_view.next_step() is Step.PROPOSE and current_view.agents.keys() == view.agents.keys():
             return Step.RISE
         return Step.WAIT
 
@@ -234,12 +236,7 @@ class VersionMonitor:
     def _view(self, *, is_founder: bool = False) -> VersionView:
         me, *others = self._gossip.members()
         reachable = [
-            me,
-            *(
-                member
-                for member in others
-                if member.state <= Status.SUSPECT and self._holder(member.name) == member.name
-            ),
+            member for member in others if member.state <= Status.SUSPECT and self._holder(member.name) == member.name
         ]
         return VersionView(
             me=me.name,

@@ -74,6 +74,8 @@ def confine(directory: str) -> None:
     os.chroot(directory)
     os.chdir("/")
     sys.path.clear()
+    # The header has the version and the PID, where 0 is this process. The data has the effective, permitted and
+    # inheritable sets, first for the capabilities 0 to 31 and then for the higher ones.
     header = ctypes.create_string_buffer(struct.pack("Ii", CAPABILITY_VERSION, 0))
     if libc.capset(header, struct.pack("6I", CAPABILITIES, CAPABILITIES, 0, 0, 0, 0)):
         raise OSError(ctypes.get_errno(), "cannot drop capabilities")
@@ -94,8 +96,9 @@ def pack(output: IO[bytes]) -> None:
                 size += sum(map(output.write, _member(path, status, links)))
         except FileNotFoundError:  # raised before any part of the member is written
             warnings["files that were deleted during the export are omitted"] += 1
-    end = 2 * tarfile.BLOCKSIZE
-    output.write(bytes(end + -(size + end) % tarfile.RECORDSIZE))
+    end_marker_bytes = 2 * tarfile.BLOCKSIZE
+    padding_bytes = -(size + end_marker_bytes) % tarfile.RECORDSIZE
+    output.write(bytes(end_marker_bytes + padding_bytes))
     output.flush()
 
 
@@ -165,7 +168,7 @@ def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[byte
         extended = tarfile.TarInfo("./PaxHeader")
         extended.type = tarfile.XHDTYPE
         extended.size = len(records.rstrip(b"\0"))
-        fits_ustar = entry.size < 8**11 and entry.mtime >= 0
+        fits_ustar = entry.size < 8**11 and entry.mtime >= 0  # A ustar size has 11 octal digits.
         header = entry.tobuf(tarfile.USTAR_FORMAT if fits_ustar else tarfile.GNU_FORMAT)
         yield extended.tobuf(tarfile.USTAR_FORMAT) + records + header + table
     else:
@@ -238,9 +241,9 @@ class Merge:
             _flush()
             self._commit()
         finally:
-            top = os.stat(".")
+            root_status = os.stat(".")  # The removal would change the time of the volume's root.
             shutil.rmtree(PENDING)
-            os.utime(".", ns=(top.st_atime_ns, top.st_mtime_ns))
+            os.utime(".", ns=(root_status.st_atime_ns, root_status.st_mtime_ns))
         _flush()
 
     def _receive(self, member: ArchiveMember) -> None:

@@ -28,13 +28,13 @@ def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tu
     """Return the volumes that belong on the same node as `name`, and the specs that mount any of them."""
     names = {name}
     while True:
-        using = [spec for spec in specs if not names.isdisjoint(spec.files.personal_volumes)]
-        grown = names.union(*(spec.files.personal_volumes for spec in using))
-        containers = set(map(container_of, grown)) - {""}
-        grown |= {volume for volume in volumes if container_of(volume) in containers}
-        if grown == names:
-            return names, using
-        names = grown
+        mounting_specs = [spec for spec in specs if not names.isdisjoint(spec.files.personal_volumes)]
+        related_names = names.union(*(spec.files.personal_volumes for spec in mounting_specs))
+        containers = set(map(container_of, related_names)) - {""}
+        related_names |= {volume for volume in volumes if container_of(volume) in containers}
+        if related_names == names:
+            return names, mounting_specs
+        names = related_names
 
 
 def awaited_demand(machine: Scheduler, node_of: Callable[[str, str], str], now: float) -> dict[str, Resources]:
@@ -74,25 +74,27 @@ def candidates(
     hosts = {node.name: node.report for node in machine.nodes() if is_reachable_host(node)}
     elsewhere = [volume_name for volume_name in names if stored.get(volume_name) not in (None, stored.get(name))]
     elsewhere.sort(key=lambda volume_name: (_is_snapshot(volume_name), stored[volume_name], volume_name))
-    for other in elsewhere:
-        if stored[other] in hosts:
-            return [stored[other]]
-        if not _is_snapshot(other):
+    for related_volume in elsewhere:
+        if stored[related_volume] in hosts:
+            return [stored[related_volume]]
+        if not _is_snapshot(related_volume):
             raise Conflict(
-                f"Cannot place the volume {name}: it belongs on the node of the {describe_volume(other)}, and "
-                f"{stored[other]} is unreachable. If that host is permanently gone, run "
-                f"`fofoca volume rm --lost {other}` first."
+                f"Cannot place the volume {name}: it belongs on the node of the {describe_volume(related_volume)}, and "
+                f"{stored[related_volume]} is unreachable. If that host is permanently gone, run "
+                f"`fofoca volume rm --lost {related_volume}` first."
             )
     reports = [report for node, report in hosts.items() if node in providers and node != stored.get(name)]
     accepting = [report for report in reports if report is not None and report.accepting]
-    nodes = [report.node for report in sorted(accepting, key=lambda node_report: node_report.committed.memory_bytes)]
+    least_loaded_first = sorted(accepting, key=lambda report: report.committed.memory_bytes)
+    nodes = [report.node for report in least_loaded_first]
     for spec in specs:
         has_capacity = machine.nodes_for_stored_work(replace(spec, files=Files()))
-        nodes = sorted((node for node in nodes if node in has_capacity), key=lambda node: not has_capacity[node])
+        nodes = [node for node in nodes if node in has_capacity]
+        nodes.sort(key=lambda node: not has_capacity[node])
     if not specs and "_" in name:
         # After `compose down`, only the names PROJECT_VOLUME show which volumes may be mounted together.
         prefix = name.partition("_")[0] + "_"
-        siblings = Counter(node for other, node in stored.items() if other.startswith(prefix))
+        siblings = Counter(node for volume, node in stored.items() if volume.startswith(prefix))
         nodes.sort(key=lambda node: -siblings[node])
     needed = sum((spec.request for spec in specs), NOTHING)
     free = {report.node: report.permitted - report.committed for report in accepting}

@@ -28,6 +28,7 @@ class GrowthMeter:
             owner, _, name = path.partition("/")
             if owner and name and size > self._last.get(path, 0):
                 job = name.removeprefix(INSTANCE).partition("-")[0] if name.startswith(INSTANCE) else ""
-                growing.append(VolumeGrowth(owner, name, size - self._first.get(path, 0), int(job or 0)))
+                growth = size - self._first.get(path, 0)
+                growing.append(VolumeGrowth(owner, name, growth, int(job or 0)))
         self._last = sizes
         return tuple(growing)

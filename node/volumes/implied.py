@@ -32,8 +32,9 @@ def with_root_volume(spec: JobSpec) -> JobSpec:
         "needs an image, and cannot be used by a batch script": spec.image == HOST_IMAGE or spec.user is not None,
         "is limited by your volume quota. Omit --root-size": spec.files.root_bytes,
     }
-    if problem := next((text for text, applies in problems.items() if applies), ""):
-        raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
+    for problem, applies in problems.items():
+        if applies:
+            raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
     return spec
 
 
@@ -82,14 +83,15 @@ def image_volumes(spec: JobSpec) -> list[Volume]:
 
 def without_image_volumes(spec: JobSpec) -> JobSpec:
     added = image_volumes(spec)
-    return replace(
-        spec, files=replace(spec.files, volumes=tuple(volume for volume in spec.files.volumes if volume not in added))
-    )
+    remaining = tuple(volume for volume in spec.files.volumes if volume not in added)
+    return replace(spec, files=replace(spec.files, volumes=remaining))
 
 
 def _image_volume(service: str, path: str) -> Volume:
-    words = re.sub(r"[^a-z0-9]+", "-", path.rpartition("/")[2].lower()).strip("-")[:20]
-    name = f"{service}_{words}-{zlib.crc32(path.encode()) & 0xFFFFFF:06x}"
+    _, _, basename = path.rpartition("/")
+    slug = re.sub(r"[^a-z0-9]+", "-", basename.lower()).strip("-")[:20]
+    checksum = zlib.crc32(path.encode()) & 0xFFFFFF  # Distinguishes paths that have the same slug.
+    name = f"{service}_{slug}-{checksum:06x}"
     return Volume(name=PERSONAL_VOLUMES_ROOT, folder=name, target=path)
 
 

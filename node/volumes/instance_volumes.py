@@ -39,7 +39,10 @@ class InstanceVolumes:
         """Return a service instance with its private volumes added to its spec."""
         owner = allocation.owner
         spec = allocation.spec
-        if spec.service is None or not (paths := spec.deploy.private_paths):
+        if spec.service is None:
+            return allocation
+        paths = spec.deploy.private_paths
+        if not paths:
             return allocation
         for target in implied.unmounted(spec, paths):
             name = f"{staging.INSTANCE}{allocation.id.job}-{zlib.crc32(target.encode()):08x}"
@@ -66,7 +69,8 @@ class InstanceVolumes:
         now = trio.current_time()
         jobs = {str(allocation.id.job) for allocation in allocations()}
         for path in paths:
-            if path.name.removeprefix(staging.INSTANCE).partition("-")[0] in jobs:
+            job, _, _ = path.name.removeprefix(staging.INSTANCE).partition("-")
+            if job in jobs:
                 self._used_s[path] = now
             elif now - self._used_s.setdefault(path, now) >= UNUSED_S:
                 del self._used_s[path]

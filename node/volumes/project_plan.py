@@ -35,8 +35,9 @@ async def plan_together(
     planned: dict[str, str] = {}
     wanted = {name for spec in specs for name in spec.files.personal_volumes if name not in spec.files.external_volumes}
     await volumes.refresh_if_unknown(owner, sorted(wanted))
-    if count := sum(not volumes.registry.node_of(owner, name) for name in wanted):
-        volumes.registry.check_limits(owner, count)
+    new_count = sum(1 for name in wanted if not volumes.registry.node_of(owner, name))
+    if new_count:
+        volumes.registry.check_limits(owner, new_count)
     for names, group in _groups(specs):
         await volumes.refresh_if_unknown(owner, names)
         nodes = {name: volumes.registry.node_of(owner, name) for name in names}
@@ -49,15 +50,15 @@ async def plan_together(
                 "run `fofoca volume move NAME NODE`."
             )
         external = {name for spec in group for name in spec.files.external_volumes}
-        new = [name for name in names if name not in stored and name not in external]
-        if not new:
+        new_volumes = [name for name in names if name not in stored and name not in external]
+        if not new_volumes:
             continue
         if stored:
             node = next(iter(stored.values()))
         else:
             node = await volumes.first_with_quota(owner, _candidates(machine, owner, group, services))
         if node:
-            planned |= dict.fromkeys(new, node)
+            planned |= dict.fromkeys(new_volumes, node)
     return planned
 
 
@@ -90,6 +91,7 @@ def _candidates(machine: Scheduler, owner: str, group: Sequence[JobSpec], servic
 
     def rank(node: str) -> tuple[bool, int]:
         fits_when_empty = machine.is_feasible_on(node, total, ())
-        return not fits_when_empty, reports[node].committed.memory_bytes if node in reports else 0
+        committed_bytes = reports[node].committed.memory_bytes if node in reports else 0
+        return not fits_when_empty, committed_bytes
 
     return sorted(common, key=rank)

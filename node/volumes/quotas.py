@@ -47,11 +47,9 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
         accounts = (settings.get(f"account/{name}") for name in self.accounts)
         by_default = isinstance(user, User) and user.account in self.accounts
         associated = any(f"association/{name}:{owner}" in settings for name in self.accounts)
-        return (
-            by_default
-            or associated
-            or any(isinstance(partition, Account) and owner in partition.users for partition in accounts)
-        )
+        if by_default or associated:
+            return True
+        return any(isinstance(account, Account) and owner in account.users for account in accounts)
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -66,9 +64,9 @@ VOLUME_QUOTAS = Kind(
     "volume-quotas",
     QuotaEntry,
     OwnVersion(
-        lambda entry: entry.name,
-        msgspec.msgpack.Decoder(list[QuotaEntry]).decode,
-        lambda entry: tombstone_lifetime_s(is_tombstone=entry.quota is None),
+        name_of=lambda entry: entry.name,
+        decode_list=msgspec.msgpack.Decoder(list[QuotaEntry]).decode,
+        lifetime_s=lambda entry: tombstone_lifetime_s(is_tombstone=entry.quota is None),
     ),
 )
 
@@ -106,6 +104,7 @@ class VolumeQuotas(Table[QuotaEntry]):
             quota.size_bytes_max,
             "Use a size between 1M and 1P.",
         )
+        # The name and these fields follow the same rules as those of a partition.
         check_setting(
             f"partition/{name}", Partition(constraints=quota.constraints, users=quota.users, accounts=quota.accounts)
         )
@@ -121,12 +120,15 @@ def quota_refusal(
     `usage` is the size of each user's volumes on that node.
     """
     reason = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
-    for quota in (quota for quota in quotas if quota.applies_to(owner, settings)):
+    for quota in quotas:
+        if not quota.applies_to(owner, settings):
+            continue
         owner_bytes = usage.get(owner, 0)
         limit = quota.size_bytes_max
         total_bytes = sum(size for user, size in usage.items() if quota.applies_to(user, settings))
-        if owner_bytes >= limit // PER_OWNER_DIVISOR:
-            reason = f"the volumes of {owner} there use {owner_bytes >> 20} of {limit // PER_OWNER_DIVISOR >> 20} MiB"
+        owner_limit = limit // PER_OWNER_DIVISOR
+        if owner_bytes >= owner_limit:
+            reason = f"the volumes of {owner} there use {owner_bytes >> 20} of {owner_limit >> 20} MiB"
         elif total_bytes >= limit:
             reason = f"the volumes of all users there use {total_bytes >> 20} of {limit >> 20} MiB"
         else:

@@ -72,10 +72,10 @@ VOLUMES = Kind(
     "volumes",
     UserVolume,
     OwnVersion(
-        lambda volume: volume.key,
-        decode,
-        lambda volume: tombstone_lifetime_s(is_tombstone=not volume.node),
-        lambda volume: 2 * volume.revision + volume.created,
+        name_of=lambda volume: volume.key,
+        decode_list=decode,
+        lifetime_s=lambda volume: tombstone_lifetime_s(is_tombstone=not volume.node),
+        revision=lambda volume: 2 * volume.revision + int(volume.created),  # Orders by revision, then by `created`.
     ),
 )
 
@@ -117,15 +117,16 @@ class VolumeRegistry:
 
     def moved_entry(self, entry: UserVolume, node: str, unix_s: float, *, created: bool) -> UserVolume:
         """Return the entry that a volume will have after a move to `node`."""
-        moved = self._new_version(entry.owner, entry.name, node, unix_s)
-        return msgspec.structs.replace(moved, id=entry.id or moved.id, created=created, moved_from=entry.node)
+        successor = self._new_version(entry.owner, entry.name, node, unix_s)
+        return msgspec.structs.replace(successor, id=entry.id or successor.id, created=created, moved_from=entry.node)
 
     def check_limits(self, owner: str, count: int) -> None:
         """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
         owners = [volume.owner for volume in self.table.entries() if volume.node]
         advice = "remove some with `fofoca volume rm`"
-        if (own := owners.count(owner)) + count > VOLUMES_PER_OWNER_MAX:
-            raise Busy(f"{owner} has {own} volumes, and the limit is {VOLUMES_PER_OWNER_MAX}; {advice}")
+        owned_count = owners.count(owner)
+        if owned_count + count > VOLUMES_PER_OWNER_MAX:
+            raise Busy(f"{owner} has {owned_count} volumes, and the limit is {VOLUMES_PER_OWNER_MAX}; {advice}")
         if len(owners) + count > VOLUMES_MAX:
             raise Busy(f"the cluster has {len(owners):,} volumes, and the limit is {VOLUMES_MAX:,}; {advice}")
 
@@ -141,13 +142,13 @@ class VolumeRegistry:
         entry that a crash left without its directory is reused.
         """
         for number in count(1):
-            new = f"{name}-on-{node}{f'-{number}' if number > 1 else ''}"
-            entry = self.table.get(f"{owner}/{new}")
-            if new not in directories and (
-                entry is None or not entry.node or (entry.node, entry.former_name) == (node, name)
-            ):
+            suffix = f"-{number}" if number > 1 else ""
+            new_name = f"{name}-on-{node}{suffix}"
+            entry = self.table.get(f"{owner}/{new_name}")
+            is_available = entry is None or not entry.node or (entry.node, entry.former_name) == (node, name)
+            if is_available and new_name not in directories:
                 break
-        return self._new_version(owner, new, node, unix_s, former_name=name)
+        return self._new_version(owner, new_name, node, unix_s, former_name=name)
 
     def _new_version(self, owner: str, name: str, node: str, unix_s: float, former_name: str = "") -> UserVolume:
         before = self.table.get(f"{owner}/{name}")

@@ -51,10 +51,10 @@ def install(staged: Path, path: Path) -> None:
     """Move a directory to `path` atomically and durably. A directory that was at `path` is then at `staged`."""
     if not path.exists():
         rename_in_place(staged, path.name)
-    elif ctypes.CDLL(None, use_errno=True).renameat2(
-        _AT_FDCWD, bytes(staged), _AT_FDCWD, bytes(path), _RENAME_EXCHANGE
-    ):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    else:
+        libc = ctypes.CDLL(None, use_errno=True)
+        if libc.renameat2(_AT_FDCWD, bytes(staged), _AT_FDCWD, bytes(path), _RENAME_EXCHANGE) != 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     sync_directory(path.parent)
 
 

@@ -13,8 +13,8 @@ from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Volume
 
 def mounts(spec: JobSpec) -> list[Volume]:
     """Return a spec's mounts of directories inside user volumes."""
-    own = (volume for volume in spec.files.volumes if volume.name == PERSONAL_VOLUMES_ROOT)
-    return [volume for volume in own if "/" in volume.folder and volume.target not in spec.files.volume_files]
+    user_volumes = (volume for volume in spec.files.volumes if volume.name == PERSONAL_VOLUMES_ROOT)
+    return [volume for volume in user_volumes if "/" in volume.folder and volume.target not in spec.files.volume_files]
 
 
 def may_create(_mount: Volume, spec: JobSpec) -> bool:

@@ -84,7 +84,8 @@ class Transfer:
         """Append a chunk to the archive. `status.bytes` stays unchanged if the worker is busy or has failed."""
         with trio.move_on_after(WAIT_S):
             async with self._lock:
-                if not chunk or offset + len(chunk) != self.status.bytes:
+                is_repeated = bool(chunk) and offset + len(chunk) == self.status.bytes
+                if not is_repeated:
                     self._require_offset(offset)
                     try:
                         await self.sender.send(chunk)
@@ -164,7 +165,8 @@ async def _run(command: list[str], communicate: Callable[[Process], Awaitable[No
         if communicate is not None:
             await communicate(process)
         await process.stdin.aclose()
-        lines = b"".join([chunk async for chunk in process.stderr]).decode(errors="replace").splitlines()
+        stderr = b"".join([chunk async for chunk in process.stderr])
+        lines = stderr.decode(errors="replace").splitlines()
         if code := await process.wait():
             raise Conflict(lines[-1] if lines else f"its worker process failed with status {code}")
         return lines

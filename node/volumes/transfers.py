@@ -101,7 +101,7 @@ class VolumeTransfers:
             if self._volumes.has_directory(entry.owner, entry.name):
                 transfer.status.warnings += await pack(self._root / entry.key, transfer.sender.send)
             else:  # no task has used it yet
-                await transfer.sender.send(bytes(10_240))
+                await transfer.sender.send(bytes(10_240))  # An empty tar archive is one record of zeros.
 
         with ExitStack() as locks:
             locks.enter_context(self._volumes.locked(entry.owner, entry.name, "exported", exclusive=False))
@@ -118,11 +118,12 @@ class VolumeTransfers:
             if self._volumes.has_directory(owner, name):
                 raise Conflict("a task that was already starting has created the volume. Stop it, and try again")
 
-        for user in self._volumes.users(owner, name):
-            if user.spec.files.root_volume == name:  # overlayfs does not allow changes below a mounted file system
+        for allocation in self._volumes.users(owner, name):
+            # overlayfs does not allow changes below a mounted file system.
+            if allocation.spec.files.root_volume == name:
                 raise Conflict(
-                    f"Cannot import into the volume {name}: it is the root file system of {user.spec.name} (task "
-                    f"{user.id}), which is running. Stop it first."
+                    f"Cannot import into the volume {name}: it is the root file system of {allocation.spec.name} (task "
+                    f"{allocation.id}), which is running. Stop it first."
                 )
         path = self._root / owner / name
         with ExitStack() as locks:
@@ -140,7 +141,9 @@ class VolumeTransfers:
         async def fill(_transfer: Transfer, directory: Path) -> None:
             if self._volumes.has_directory(source.owner, source.name):
                 await copy(self._root / source.key, directory)
-            if container_of(source.name) not in ("", container_of(name)) and container_of(name):
+            source_container = container_of(source.name)
+            target_container = container_of(name)
+            if source_container and target_container and source_container != target_container:
                 await trio.to_thread.run_sync(_reset_machine_id, directory)
 
         if self._volumes.registry.get(source.owner, name) is None:
@@ -192,7 +195,7 @@ class VolumeTransfers:
         """
         volumes = self._volumes
         path = self._root / owner / name
-        former = volumes.registry.table.get(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
+        former = volumes.registry.table.get(f"{owner}/{name}") or UserVolume(owner, name, node="", version=0)
 
         async def work(transfer: Transfer) -> None:
             entry = volumes.registry.next_entry(owner, name, self._peers.name, time.time())
@@ -209,8 +212,8 @@ class VolumeTransfers:
                 # Until the files are set aside, the volume does not count as missing, so the copy is not installed.
                 await volumes.commit_move(former, entry)
                 if volumes.has_directory(owner, name) and await trio.Path(received).exists():
-                    aside = await volumes.set_aside(path)
-                    transfer.status.warnings.append(f"its earlier files are now the volume {aside.name}")
+                    earlier_copy = await volumes.set_aside(path)
+                    transfer.status.warnings.append(f"its earlier files are now the volume {earlier_copy.name}")
                 volumes.require_present(owner, name)
                 await volumes.mark_entries_created([volumes.registry.get(owner, name)], replaced=True)
 
@@ -326,23 +329,23 @@ class VolumeTransfers:
     async def _move(self, entry: UserVolume, target: str, transfer: Transfer) -> None:
         volumes = self._volumes
         path = self._root / entry.key
-        moved = volumes.registry.moved_entry(
+        new_entry = volumes.registry.moved_entry(
             entry, target, time.time(), created=volumes.has_directory(entry.owner, entry.name)
         )
-        remote = await self._peers.call(target, RECEIVE_METHOD, moved, CALL_TIMEOUT_S)
+        remote = await self._peers.call(target, RECEIVE_METHOD, new_entry, CALL_TIMEOUT_S)
         try:
-            await self._replicate(entry, moved, partial(self._send, transfer, remote))
+            await self._replicate(entry, new_entry, partial(self._send, transfer, remote))
         except BaseException:
             with trio.CancelScope(shield=True):
                 try:
-                    await self._peers.call(target, CANCEL_METHOD, moved, CALL_TIMEOUT_S)
+                    await self._peers.call(target, CANCEL_METHOD, new_entry, CALL_TIMEOUT_S)
                 except (PeerError, Busy) as error:
                     log.info("cannot cancel a move on its target, where it will expire", node=target, why=str(error))
             raise
         with trio.CancelScope(shield=True):
-            await volumes.commit_move(entry, moved)
+            await volumes.commit_move(entry, new_entry)
             try:
-                await self._peers.call(target, COMMIT_METHOD, moved, CALL_TIMEOUT_S)
+                await self._peers.call(target, COMMIT_METHOD, new_entry, CALL_TIMEOUT_S)
             except (PeerError, Busy) as error:
                 transfer.status.warnings.append(
                     f"the move is not confirmed ({error}), so {self._peers.name} retains a copy as a separate volume"
@@ -351,13 +354,14 @@ class VolumeTransfers:
             await _discard(path)
 
     async def _replicate(
-        self, entry: UserVolume, moved: UserVolume, send: Callable[[bytes], Awaitable[TransferDocument]]
+        self, entry: UserVolume, new_entry: UserVolume, send: Callable[[bytes], Awaitable[TransferDocument]]
     ) -> None:
         """Store a complete copy on the target. Raises Conflict or PeerError if the move must not be committed."""
-        if moved.created:
+        if new_entry.created:
             await pack(self._root / entry.key, send)
-        if warnings := (await send(b"")).warnings:
-            raise Conflict(f"{moved.node} cannot store an exact copy: {warnings[0]}")
+        status = await send(b"")  # The empty chunk ends the archive.
+        if status.warnings:
+            raise Conflict(f"{new_entry.node} cannot store an exact copy: {status.warnings[0]}")
         current = self._volumes.registry.get(entry.owner, entry.name)
         if current is None or current.version != entry.version:
             raise Conflict("the volume was deleted or replaced during the move")

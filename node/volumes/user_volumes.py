@@ -7,9 +7,8 @@ Without etcd, both sides of a network partition can create a volume with the sam
 also return. The newer registry entry then wins, and the other node renames its directory to a separate volume.
 
 Once a volume's directory exists, its node marks the entry as created on all nodes. If the directory is absent later
-or an
-empty one has replaced it, because the host was reinstalled or a disk is not mounted, the volume is missing. Its tasks
-then wait until the directory is back or the owner removes the volume.
+or an empty one has replaced it, because the host was reinstalled or a disk is not mounted, the volume is missing. Its
+tasks then wait until the directory is back or the owner removes the volume.
 """
 
 from __future__ import annotations
@@ -146,30 +145,30 @@ class UserVolumes:
             raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
         await self.refresh_if_unknown(owner, names)
         nodes = {name: self.registry.node_of(owner, name) or planned.get(name, "") for name in names}
-        known = sorted({node for node in nodes.values() if node})
-        if len(known) > 1:
+        assigned_nodes = sorted({node for node in nodes.values() if node})
+        if len(assigned_nodes) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue(
                 "files.volumes",
-                next(name for name, node in nodes.items() if node and node != known[0]),
+                next(name for name, node in nodes.items() if node and node != assigned_nodes[0]),
                 f"All of a job's volumes must be on the same node, but {where}. To move a volume, run "
                 "`fofoca volume move NAME NODE`.",
             )
-        new = [name for name, node in nodes.items() if not node and name not in spec.files.external_volumes]
-        if not new:
+        new_volumes = [name for name, node in nodes.items() if not node and name not in spec.files.external_volumes]
+        if not new_volumes:
             return {}
-        self.registry.check_limits(owner, len(planned) + len(new))
-        node = known[0] if known else await self._choose(machine, owner, spec)
-        return dict.fromkeys(new, node) if node else {}
+        self.registry.check_limits(owner, len(planned) + len(new_volumes))
+        node = assigned_nodes[0] if assigned_nodes else await self._choose(machine, owner, spec)
+        return dict.fromkeys(new_volumes, node) if node else {}
 
     async def create(self, owner: str, planned: Mapping[str, str]) -> None:
         """Register the volumes that `plan` chose nodes for. Raises Busy if a limit was reached in the meantime.
 
         If a concurrent request put one of them on another node, the volumes that were planned beside it follow.
         """
-        instead: dict[str, str] = {}
+        actual_nodes: dict[str, str] = {}
         for name, node in planned.items():
-            instead[node] = await self._claim(owner, name, instead.get(node, node))
+            actual_nodes[node] = await self._claim(owner, name, actual_nodes.get(node, node))
 
     async def prepare(self, owner: str, spec: JobSpec) -> None:
         """Prepare a task's volumes on this node, and register those that are new.
@@ -213,7 +212,10 @@ class UserVolumes:
         """Make the file system enforce a user's quota, if it can."""
         settings = self._settings()
         quotas = [quota.size_bytes_max for quota in self._local_quotas() if quota.applies_to(owner, settings)]
-        if quotas and self._applied_limits.get(owner) != (limit := max(quotas) // PER_OWNER_DIVISOR):
+        if not quotas:
+            return
+        limit = max(quotas) // PER_OWNER_DIVISOR
+        if self._applied_limits.get(owner) != limit:
             if not await trio.to_thread.run_sync(create_with_quota, self.directory / owner, limit):
                 log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
             self._applied_limits[owner] = limit
@@ -223,7 +225,9 @@ class UserVolumes:
         for mount in subdirectories.mounts(spec):
             is_refused = mount.read_only and self._refuses_risks()
             may_create = subdirectories.may_create(mount, spec)
-            if (may_create and not is_refused) or not subdirectories.is_absent(self.directory, owner, mount.folder):
+            if may_create and not is_refused:
+                continue
+            if not subdirectories.is_absent(self.directory, owner, mount.folder):
                 continue
             if not may_create:
                 raise VolumeError(subdirectories.describe_absent(mount, spec))
@@ -233,10 +237,9 @@ class UserVolumes:
             )
 
     def _refuses_risks(self) -> bool:
-        if self._machine is not None:
-            safety = self._machine.cluster_settings.get(Safety, "default")
-        else:
-            safety = None
+        if self._machine is None:
+            return False
+        safety = self._machine.cluster_settings.get(Safety, "default")
         return safety is not None and safety.refuse_risky
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
@@ -276,11 +279,14 @@ class UserVolumes:
 
     async def mark_entries_created(self, entries: Iterable[UserVolume | None], *, replaced: bool = False) -> None:
         """Record on all nodes which directories hold the local volumes among `entries`. See `directories.record`."""
-        here = [volume for volume in entries if volume is not None and volume.node == self._peers.name]
-        new = [volume for volume in here if not directories.is_recorded(self.directory, volume)]
-        if not new:
+        local_volumes = [volume for volume in entries if volume is not None and volume.node == self._peers.name]
+        unrecorded = [volume for volume in local_volumes if not directories.is_recorded(self.directory, volume)]
+        if not unrecorded:
             return
-        if marked := await trio.to_thread.run_sync(lambda: directories.record(self.directory, new, replaced=replaced)):
+        marked = await trio.to_thread.run_sync(
+            lambda: directories.record(self.directory, unrecorded, replaced=replaced)
+        )
+        if marked:
             await self.registry.offer(marked)
 
     async def refresh_if_unknown(self, owner: str, names: Sequence[str]) -> None:
@@ -455,7 +461,8 @@ class UserVolumes:
 
     def is_present(self, owner: str, name: str) -> bool:
         """Return whether a volume is registered and this node has its directory."""
-        return (entry := self.registry.get(owner, name)) is not None and directories.is_present(self.directory, entry)
+        entry = self.registry.get(owner, name)
+        return entry is not None and directories.is_present(self.directory, entry)
 
     def _require_disk(self) -> None:
         if not self.has_disk:
@@ -492,11 +499,12 @@ class UserVolumes:
 
         While the lock is exclusive, no task starts on the volume.
         """
-        lock = (f"{owner}/{name}", activity, exclusive)
-        for key, other, is_exclusive in self._locks:
-            if key == lock[0] and (exclusive or is_exclusive):
+        key = f"{owner}/{name}"
+        lock = (key, activity, exclusive)
+        for held_key, held_activity, is_exclusive in self._locks:
+            if held_key == key and (exclusive or is_exclusive):
                 raise Conflict(
-                    f"The volume {name} is being {other}. Try again when that has finished. If its command was "
+                    f"The volume {name} is being {held_activity}. Try again when that has finished. If its command was "
                     "killed, the volume is released within a minute.",
                     code="try-again",
                 )
@@ -511,12 +519,12 @@ class UserVolumes:
 
         Locks do not survive a restart of the agent, so an unfinished import is recognized by its staging file.
         """
-        activities = (activity for key, activity, exclusive in self._locks if exclusive and key == f"{owner}/{name}")
+        for key, activity, exclusive in self._locks:
+            if exclusive and key == f"{owner}/{name}":
+                return activity
         if os.path.exists(self.directory / owner / (staging.CREATING + name)):
-            staged_activity = "imported"
-        else:
-            staged_activity = ""
-        return next(activities, staged_activity)
+            return "imported"
+        return ""
 
     def measure_soon(self) -> None:
         """Measure the local volumes without waiting for the next interval."""
@@ -566,7 +574,8 @@ class UserVolumes:
 
     async def forget(self, owner: str, name: str, last_node: str = "") -> None:
         """Remove a volume from the registry on all nodes. `last_node` defaults to the volume's node."""
-        tombstone = UserVolume(owner, name, "", 0, moved_from=last_node or self.registry.node_of(owner, name))
+        last_node = last_node or self.registry.node_of(owner, name)
+        tombstone = UserVolume(owner, name, node="", version=0, moved_from=last_node)
         await self.registry.table.put(tombstone, frees_space=True)
 
     async def _on_check_quota(self, sender: str, owner: str) -> None:
@@ -577,7 +586,8 @@ class UserVolumes:
         self._require_disk()
         usage: Counter[str] = Counter()
         for key, size in self.sizes.items():
-            usage[key.partition("/")[0]] += size
+            volume_owner, _, _ = key.partition("/")
+            usage[volume_owner] += size
         if reason := quota_refusal(self._local_quotas(), owner, usage, self._settings()):
             raise Conflict(reason)
 
@@ -601,9 +611,9 @@ class UserVolumes:
 
         Mark the volumes that exist as created, which also covers volumes from earlier releases.
         """
-        here = [volume for volume in self.registry.table.entries() if volume.node == self._peers.name]
+        local_volumes = [volume for volume in self.registry.table.entries() if volume.node == self._peers.name]
         changed = await trio.to_thread.run_sync(
-            lambda: [volume for volume in here if not directories.is_recorded(self.directory, volume)]
+            lambda: [volume for volume in local_volumes if not directories.is_recorded(self.directory, volume)]
         )
         for entry in {*self._missing, *changed}:
             self._report_if_missing(entry)

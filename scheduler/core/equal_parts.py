@@ -30,16 +30,16 @@ class EqualParts:
         if self._size_bytes > KNOWN_BYTES_MAX:
             self._known.clear()
             self._size_bytes = 0
-        shared = {}
+        reused_fields = {}
         for name in self._fields:
             value = getattr(record, name)
             if not value:
                 continue
             encoded = _encode(value)  # Some values are not hashable.
-            known = self._known.get((name, encoded))
-            if known is not None:
-                shared[name] = known
+            earlier_value = self._known.get((name, encoded))
+            if earlier_value is not None:
+                reused_fields[name] = earlier_value
             else:
                 self._known[name, encoded] = value
                 self._size_bytes += ENTRY_BYTES + len(encoded)
-        return msgspec.structs.replace(record, **shared)
+        return msgspec.structs.replace(record, **reused_fields)

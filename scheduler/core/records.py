@@ -169,18 +169,21 @@ def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
     stored = rows.get(table, {})
     if not contains_specs(kind):
         return {key: decode(row) for key, row in stored.items()}
-    return {key: upgrade(decode(upgrade_job_row(row) if table == JOBS else row)) for key, row in stored.items()}
+    if table == JOBS:
+        return {key: upgrade(decode(upgrade_job_row(row))) for key, row in stored.items()}
+    return {key: upgrade(decode(row)) for key, row in stored.items()}
 
 
 def read_tasks_by_job(rows: Rows) -> Iterator[tuple[int, dict[int, TaskRecord]]]:
     """Yield each job's task records by index. Decoding all jobs at once would need much more memory."""
     decode = msgspec.msgpack.Decoder(TaskRecord).decode
     stored = rows.get(TASKS, {})
-    keys: dict[str, list[str]] = {}
+    keys_by_job: dict[str, list[str]] = {}
     for key in stored:
-        keys.setdefault(key[: key.index(".")], []).append(key)
-    for job, own in keys.items():
-        yield int(job), {int(key[len(job) + 1 :]): decode(stored[key]) for key in own}
+        keys_by_job.setdefault(key[: key.index(".")], []).append(key)
+    for job, task_keys in keys_by_job.items():
+        index_start = len(job) + 1  # A key is JOB.INDEX.
+        yield int(job), {int(key[index_start:]): decode(stored[key]) for key in task_keys}
 
 
 def parse_task_key(key: str) -> tuple[int, int]:

@@ -46,7 +46,8 @@ class ReplicatedMap(Generic[E]):
         for entry in entries:
             key = self.key(entry)
             current = self._entries.get(key)
-            if (current is None or self._rank(entry) > self._rank(current)) and accepts(entry):
+            is_newer = current is None or self._rank(entry) > self._rank(current)
+            if is_newer and accepts(entry):
                 self._entries[key] = entry
                 self._digest = b""
                 newer.append(entry)

@@ -103,7 +103,8 @@ class Retransmitter(Generic[K]):
             return
         sent = state.sent.pop(key, None)
         if sent is not None:
-            state.acked_sent_s = min(state.acked_sent_s, sent[1])
+            _, sent_s = sent
+            state.acked_sent_s = min(state.acked_sent_s, sent_s)
         state.unsent.pop(key, None)
         state.wait_s = self._slow.get(peer, self._wait_s)
         self._touched[peer] = None
@@ -167,7 +168,8 @@ class Retransmitter(Generic[K]):
             return
         if not self._reachable(peer):
             return
-        keys = list(islice(state.unsent, max(0, self._config.window - len(state.sent))))
+        free_slots = max(0, self._config.window - len(state.sent))
+        keys = list(islice(state.unsent, free_slots))
         for key in keys:
             del state.unsent[key]
             state.sent[key] = state.timeouts, fx.now
@@ -185,7 +187,8 @@ class Retransmitter(Generic[K]):
 
         The time is measured from the entry's first transmission, even if it was resent, so that the timeout can grow.
         """
-        wait_s = min(max(2 * took_s, TIMEOUT_DECAY * self._slow.get(peer, 0.0)), self._wait_max_s)
+        decayed_s = TIMEOUT_DECAY * self._slow.get(peer, 0.0)
+        wait_s = min(max(2 * took_s, decayed_s), self._wait_max_s)
         if wait_s > self._wait_s:
             self._slow[peer] = wait_s
         else:

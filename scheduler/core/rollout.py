@@ -96,14 +96,16 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     new = [instance for instance in active if instance.version == goal.version and not instance.must_replace]
     old = [instance for instance in active if instance.version != goal.version or instance.must_replace]
     leaving = [instance for instance in instances if instance.leaving]
-    if not goal.proven and (reason := _abort_reason(goal, new)):
+    reason = "" if goal.proven else _abort_reason(goal, new)
+    if reason:
         return RolloutStep(abort_reason=reason, activity=f"version {goal.version} failed: {reason}")
     ready = [instance for instance in new if instance.ready]
     starting = [instance for instance in new if not instance.ready]
     idle = [instance for instance in old if not instance.ready]
     serving = [instance for instance in old if instance.ready]
     stop = pick_surplus(new, len(new) - goal.replicas)
-    surplus = [*idle, *pick_surplus(serving, len(serving) - max(0, goal.replicas - len(ready)))]
+    old_needed = max(0, goal.replicas - len(ready))
+    surplus = [*idle, *pick_surplus(serving, len(serving) - old_needed)]
     missing = max(0, goal.replicas - len(new))
     start = min(missing, max(0, goal.at_once - len(starting))) if old else missing
     if goal.in_place:
@@ -111,7 +113,9 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     # Stop no more serving instances than are allowed to be missing.
     spare = len(ready) + len(serving) - (min(goal.replicas, goal.served) - goal.at_once)
     stuck = any((instance.waits_s or 0.0) >= CAPACITY_WAIT_S and not instance.behind_others for instance in starting)
-    blocked = (stuck and not leaving) or (goal.in_place and missing > start)
+    needs_capacity = stuck and not leaving
+    needs_old_stopped = goal.in_place and missing > start
+    blocked = needs_capacity or needs_old_stopped
     if surplus or not blocked:
         to_evict = []
     else:
@@ -122,7 +126,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
         activity = ""
     else:
         activity = _describe_step(goal, start, stop, starting, to_evict, leaving or old)
-    return RolloutStep(start, tuple(instance.job for instance in stop), "", done, activity)
+    return RolloutStep(start=start, stop=tuple(instance.job for instance in stop), done=done, activity=activity)
 
 
 def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
@@ -136,9 +140,9 @@ def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     if goal.failures + sum(instance.failures for instance in new) >= FAILURES_MAX:
         reason = next((instance.why for instance in new if instance.failures and instance.why), "")
         return reason or f"its instances exited {FAILURES_MAX} times before becoming ready"
-    lost = [instance for instance in new if instance.failures and (instance.waits_s or 0.0) >= CAPACITY_WAIT_S]
-    if goal.stuck_s and lost:
-        return f"{lost[0].why or 'an instance exited'}; other jobs then took its capacity"
+    displaced = [instance for instance in new if instance.failures and (instance.waits_s or 0.0) >= CAPACITY_WAIT_S]
+    if goal.stuck_s and displaced:
+        return f"{displaced[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
         reason = next((f": {instance.why}" for instance in new if not instance.ready and instance.why), "")
         return f"no further instance became ready for {STUCK_S / 60:g} minutes{reason}"
@@ -176,15 +180,15 @@ def _describe_step(
     phrases = []
     if goal.stop_first:
         cause = "the update order is stop-first"
+    elif goal.in_place:
+        cause = "old and new instances would write to the same volumes"
     else:
-        if goal.in_place:
-            cause = "old and new instances would write to the same volumes"
-        else:
-            cause = "there is no capacity for both old and new instances"
+        cause = "there is no capacity for both old and new instances"
     if start:
         phrases.append(f"starting {_format_count(start)} of version {goal.version}")
     if stop:
-        phrases.append(f"stopping {_format_instances(stop)}{f' first, because {cause}' if to_evict else ''}")
+        explanation = f" first, because {cause}" if to_evict else ""
+        phrases.append(f"stopping {_format_instances(stop)}{explanation}")
     if not start and not stop and starting:
         first = starting[0]
         reason = f": {first.why}" if first.why else ""
@@ -194,9 +198,8 @@ def _describe_step(
             where = ""
         phrases.append(f"waiting for {_format_count(len(starting))} of version {goal.version}{where}{reason}")
     elif not phrases:
-        phrases.append(
-            f"waiting for {_format_instances(stopping)} to stop{f' first, because {cause}' if goal.in_place else ''}"
-        )
+        explanation = f" first, because {cause}" if goal.in_place else ""
+        phrases.append(f"waiting for {_format_instances(stopping)} to stop{explanation}")
     return ", ".join(phrases)
 
 

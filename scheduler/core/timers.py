@@ -21,7 +21,9 @@ class Timers:
 
     def __init__(self) -> None:
         self._at: dict[Key, tuple[float, int]] = {}
+        """The current deadline and mark of each timer."""
         self._heap: list[tuple[float, int, Key]] = []
+        """Entries of (deadline, mark, key). An entry that differs from `_at` is stale."""
         self.mark = 0
         """A counter that increases with each `set`. It distinguishes existing timers from those that are set later."""
         self._handlers: dict[str, Handler] = {}
@@ -43,7 +45,7 @@ class Timers:
         self.mark += 1
         self._at[key] = (at, self.mark)
         heapq.heappush(self._heap, (at, self.mark, key))
-        if len(self._heap) > 64 + 4 * len(self._at):
+        if len(self._heap) > 64 + 4 * len(self._at):  # Most entries are stale.
             self._compact()
 
     def set_if_unset(self, key: Key, at: float) -> None:
@@ -55,11 +57,17 @@ class Timers:
         self._at.pop(key, None)
 
     def due_s(self, key: Key) -> float | None:
-        return self._at[key][0] if key in self._at else None
+        if key not in self._at:
+            return None
+        due_s, _ = self._at[key]
+        return due_s
 
     def next(self) -> float | None:
         self._drop_stale()
-        return self._heap[0][0] if self._heap else None
+        if not self._heap:
+            return None
+        due_s, _, _ = self._heap[0]
+        return due_s
 
     def pop_due(self, now: float, mark: int) -> Key | None:
         """Remove and return the earliest key that is due at `now`, or None.
@@ -68,16 +76,22 @@ class Timers:
         its own timer to expire immediately.
         """
         self._drop_stale()
-        if not self._heap or self._heap[0][0] > now or self._heap[0][1] > mark:
+        if not self._heap:
             return None
-        key = heapq.heappop(self._heap)[2]
+        due_s, timer_mark, key = self._heap[0]
+        if due_s > now or timer_mark > mark:
+            return None
+        heapq.heappop(self._heap)
         del self._at[key]
         return key
 
     def _drop_stale(self) -> None:
-        while self._heap and self._at.get(self._heap[0][2]) != self._heap[0][:2]:
+        while self._heap:
+            due_s, mark, key = self._heap[0]
+            if self._at.get(key) == (due_s, mark):
+                return
             heapq.heappop(self._heap)
 
     def _compact(self) -> None:
-        self._heap = [(due_s, count, key) for key, (due_s, count) in self._at.items()]
+        self._heap = [(due_s, mark, key) for key, (due_s, mark) in self._at.items()]
         heapq.heapify(self._heap)

@@ -47,14 +47,17 @@ def next_version(old: VersionedEntry | None, unix_s: float) -> int:
     The time bound matters for a node that has lost its ledger. Its change must win even against entries that it has not
     received yet.
     """
-    return max(old.version + VERSION_STEP if old is not None else 1, int(unix_s * 1000))
+    lowest_version = old.version + VERSION_STEP if old is not None else 1
+    return max(lowest_version, int(unix_s * 1000))
 
 
 class VersionedMap(ReplicatedMap[E]):
     """The local replica of a map with at most `entries_max` entries."""
 
     def __init__(self, entries_max: int) -> None:
-        super().__init__(lambda entry: entry.name, version_key, lambda entry: entry.forget_unix_s)
+        super().__init__(
+            key=lambda entry: entry.name, rank=version_key, expiry_unix_s=lambda entry: entry.forget_unix_s
+        )
         self._entries_max = entries_max
 
     @property
@@ -84,7 +87,9 @@ class VersionedMap(ReplicatedMap[E]):
         Return the evicted name, or "" if nothing was evicted. A node that missed the removal can restore the evicted
         entry.
         """
-        oldest = self._oldest_tombstone() if self.full and entry.name not in self._entries else None
+        if not self.full or entry.name in self._entries:
+            return ""
+        oldest = self._oldest_tombstone()
         if oldest is None or version_key(oldest) >= version_key(entry):
             return ""
         self.discard(oldest.name)
@@ -102,7 +107,8 @@ class VersionedMap(ReplicatedMap[E]):
 
         def is_allowed(entry: E) -> bool:
             has_space = entry.name in self._entries or not self.full
-            return not 0 < entry.forget_unix_s < unix_s and self.accepts(entry) and has_space
+            is_expired = 0 < entry.forget_unix_s < unix_s
+            return not is_expired and self.accepts(entry) and has_space
 
         return self.store_newer(entries, is_allowed)
 

@@ -83,9 +83,9 @@ class Admission(NodePart):
         constraint = first_unmet(constraints, self._labels(running_tags=bool(affinity)))
         if constraint is not None:
             return describe_missing(constraint), 0, 0
-        reserved = self._job_policy.refusal(request.spec, self._me, fx.now)
-        if reserved is not None:
-            return JobWarning(reserved, WarningCode.RESERVED), 0, 0
+        reservation_refusal = self._job_policy.refusal(request.spec, self._me, fx.now)
+        if reservation_refusal is not None:
+            return JobWarning(reservation_refusal, WarningCode.RESERVED), 0, 0
         if self.is_second_writer(request):
             return "another instance of the service is still using its volume", 0, 0
         if volume := self._root_volume_in_use(request):
@@ -109,8 +109,8 @@ class Admission(NodePart):
         if not name:
             return ""
         for local in self._allocations.values():
-            other = local.allocation
-            if local.live and other.owner == request.owner and other.spec.files.root_volume == name:
+            allocation = local.allocation
+            if local.live and allocation.owner == request.owner and allocation.spec.files.root_volume == name:
                 return name
         return ""
 

@@ -62,7 +62,7 @@ class AllocationRows:
         self._release(fx, id_)
         self._shared[id_] = spec, key
         self._latest = id_
-        outline = JobSpec(spec.name, (), spec.request)
+        outline = JobSpec(name=spec.name, argv=(), request=spec.request)
         put_allocation(fx, replace(record, allocation=replace(record.allocation, spec=outline), spec_key=key))
 
     def delete(self, fx: Effects, id_: AllocationId) -> None:
@@ -71,9 +71,11 @@ class AllocationRows:
 
     def _store_spec(self, fx: Effects, id_: AllocationId, spec: JobSpec) -> str:
         """Return the key of a spec's own row, or "" if it belongs in the allocation's row."""
-        for other in (id_, self._latest):
-            if other is not None and other in self._shared and self._shared[other][0] == spec:
-                return self._shared[other][1]
+        for candidate_id in (id_, self._latest):  # A match saves encoding and hashing the spec.
+            if candidate_id is not None and candidate_id in self._shared:
+                stored_spec, stored_key = self._shared[candidate_id]
+                if stored_spec == spec:
+                    return stored_key
         row = fx.row(spec)
         if len(row) < SHARED_BYTES_MIN:
             return ""

@@ -73,8 +73,9 @@ class NodeCapacity:
         released = [self._reserved[key].amount for key in keys]
         if self._exclusive > sum(amount.get(WHOLE_NODE) for amount in released):
             return Resources()
-        lent = Resources(sum(self._reserved[key].amount.cpu_milli for key in frozen))
-        committed = self._committed - self.overcommit.freed_by(sum(released, lent), self._committed)
+        lent = Resources(cpu_milli=sum(self._reserved[key].amount.cpu_milli for key in frozen))
+        released_total = sum(released, start=lent)
+        committed = self._committed - self.overcommit.freed_by(released_total, self._committed)
         if self.containers > len(released):
             committed += WHOLE
         return self.permitted - committed

@@ -68,24 +68,24 @@ class ClockCheck:
             return False
         if self._wall is None:
             self._wall = WallClock()
-        moved_s = unix_s - self._wall.unix_s(now)
-        was_set = abs(moved_s) > 1.0
-        if was_set and self._peer_clocks:
+        jump_s = unix_s - self._wall.unix_s(now)
+        has_jumped = abs(jump_s) > 1.0
+        if has_jumped and self._peer_clocks:
             # The local clock jumped, so the offsets of the other nodes must be corrected.
             self._peer_clocks = {
-                name: clock._replace(ahead_s=clock.ahead_s - moved_s) for name, clock in self._peer_clocks.items()
+                name: clock._replace(ahead_s=clock.ahead_s - jump_s) for name, clock in self._peer_clocks.items()
             }
         self._wall.sync(now, unix_s)
         offset_s = self._offset_from_majority()
         if not offset_s:
             self._skewed_since_s = None
             self.offset_s = 0
-            return was_set
+            return has_jumped
         if self._skewed_since_s is None:
             self._skewed_since_s = now
         if now - self._skewed_since_s >= self.grace_s:
             self.offset_s = offset_s
-        return was_set
+        return has_jumped
 
     def _offset_from_majority(self, jump_s: float = 0.0) -> int:
         """Return this clock's offset from the largest group of agreeing clocks, or 0 if it belongs to that group.
@@ -95,7 +95,7 @@ class ClockCheck:
         if all(abs(clock.ahead_s - jump_s) <= SKEW_MAX_S for clock in self._peer_clocks.values()):
             return 0
         clocks = sorted([_PeerClock(jump_s, self._number), *self._peer_clocks.values()])
-        groups = []
+        groups = []  # The size and first index of each window of clocks that agree.
         first = 0
         for last, clock in enumerate(clocks):
             while clock.ahead_s - clocks[first].ahead_s > SKEW_MAX_S:
@@ -104,5 +104,6 @@ class ClockCheck:
         size, _ = max(groups)
         largest = (clocks[first : first + size] for count, first in groups if count == size)
         group = min(largest, key=lambda group: min(clock.number for clock in group))
-        ahead_s = group[size // 2].ahead_s - jump_s
+        median_clock = group[size // 2]
+        ahead_s = median_clock.ahead_s - jump_s
         return 0 if abs(ahead_s) <= SKEW_MAX_S else -round(ahead_s)

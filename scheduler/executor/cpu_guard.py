@@ -38,6 +38,7 @@ RECOVER_AFTER = 2
 """Consecutive overloaded samples before a task is frozen or evicted, and consecutive normal samples that end a
 shortage.
 """
+NORMAL_PERMILLE = 1000
 THROTTLED_PERMILLE = 100
 """The CPU weight of a throttled task, in thousandths of its normal weight."""
 GRACE_S = 30.0
@@ -102,13 +103,13 @@ class CpuGuard(NodePart):
                     )
                 elif id_ in self._throttled and excess[id_] < 0:
                     self._unthrottle(fx, id_, "the task no longer uses more than it requested")
-        if not self.under_pressure:
+        else:
             for id_ in tuple(self._throttled):
                 self._unthrottle(fx, id_, f"{self._me} has enough CPU again")
 
     def _unthrottle(self, fx: Effects, id_: AllocationId, reason: str) -> None:
         self._throttled.discard(id_)
-        fx.act(SetCpuWeight(id_, 1000))
+        fx.act(SetCpuWeight(id_, NORMAL_PERMILLE))
         emit_task_event(
             fx,
             self._me,

@@ -36,7 +36,8 @@ class DiskGuard(NodePart):
     def on_measured(self, fx: Effects, event: DiskMeasured) -> None:
         """Handle low disk space by stopping one task, unless the tasks that are already exiting free enough."""
         critical = event.minimum // CRITICAL_DIVISOR
-        for volume in (volume for volume in event.volumes if event.free < critical <= volume.amount):
+        filling_volumes = [volume for volume in event.volumes if event.free < critical <= volume.amount]
+        for volume in filling_volumes:
             for writer in self._volume_writers(volume, event):
                 usage = _format_usage(volume.amount, event.counts_files)
                 self._stop(fx, writer, f"{usage} in the volume {volume.name} after the disk had become low", event)
@@ -45,7 +46,8 @@ class DiskGuard(NodePart):
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)
             if local is not None and local.live:
-                excess[id_] = amount - (0 if event.counts_files else _requested_bytes(local.allocation.spec.files))
+                requested = 0 if event.counts_files else _requested_bytes(local.allocation.spec.files)
+                excess[id_] = amount - requested
                 continue
             reclaimable += amount
             if local is not None and local.result is not None:
@@ -81,7 +83,7 @@ class DiskGuard(NodePart):
     def _stop(self, fx: Effects, local: LocalAllocation, wrote: str, event: DiskMeasured) -> None:
         free = _format_usage(event.free, event.counts_files)
         local.unhealthy = f"wrote {wrote} to the disk of {self._me}, which has {free} left"
-        self._stop_task(fx, local, local.unhealthy, 0.0)
+        self._stop_task(fx, local, local.unhealthy, 0.0)  # without a grace period
 
 
 def _main_writers(growth: Mapping[AllocationId, int], other_growth: int) -> list[AllocationId]:

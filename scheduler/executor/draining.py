@@ -54,6 +54,7 @@ class DrainState(NodePart):
         raw = rows.get(META, {}).get(DRAIN_KEY)
         if raw is not None:
             row = msgspec.msgpack.decode(raw, type=DrainRecord)
+            # Reports omit the field only if it is the very same object as their default.
             self._reporter.cordon_reason = row.closed_for if row.closed_for != NO_REASON else NO_REASON
             self._set(fx, row.accepting, row.draining, row.deadline_unix_s)
 
@@ -74,7 +75,7 @@ class DrainState(NodePart):
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
         if event.reason or not self._is_cordoned:  # Adding a deadline must not erase the reason.
             self._reporter.cordon_reason = _reason(event)
-        self._set(fx, False, True, deadline)
+        self._set(fx, accepting=False, draining=True, deadline_unix_s=deadline)
         self._write(fx)
         if event.deadline_s is None:
             when = "may finish"
@@ -130,9 +131,13 @@ class DrainState(NodePart):
         count = sum(unreachable.values())
         names = sorted(unreachable)
         home_list = abbreviate_list(names, HOMES_LISTED_MAX)
-        subject = "their home nodes are" if len(names) > 1 else "their home node is"
-        cause = f"{'its home node is' if count == 1 else subject} unreachable"
-        return f"{count} {pluralize('task', count)} cannot be moved: {cause}: {home_list}"
+        if count == 1:
+            subject = "its home node is"
+        elif len(names) == 1:
+            subject = "their home node is"
+        else:
+            subject = "their home nodes are"
+        return f"{count} {pluralize('task', count)} cannot be moved: {subject} unreachable: {home_list}"
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)

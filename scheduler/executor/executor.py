@@ -228,9 +228,10 @@ class Executor(Component):
             self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)
         self._update_overcommit_halt()
         is_failover = FAILOVER_LABEL in dict(event.labels)  # The node's failure is already an event.
-        if event.fault and (old is None or not old.fault) and not is_failover:
+        had_fault = old is not None and bool(old.fault)
+        if event.fault and not had_fault and not is_failover:
             fx.notify(Notice(NoticeKind.NODE_UNFIT, format_notice_text(event.fault), node=self._me))
-        elif old is not None and old.fault and not event.fault:
+        elif had_fault and not event.fault:
             fx.notify(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
@@ -255,7 +256,8 @@ class Executor(Component):
         fx.count(Count.ADMISSION, len(admitted))
         fx.count(Count.REFUSAL, sum(map(len, refused.values())))
         if admitted:
-            fx.send(home, (Reserved if request.reserve_s else Admitted)(request.job, tuple(admitted)))
+            response_type = Reserved if request.reserve_s else Admitted
+            fx.send(home, response_type(request.job, tuple(admitted)))
         for (cause, need, free), tasks in refused.items():
             code = warning_code(cause)
             refusal_message = Refused(request.job, tuple(tasks), cause=str(cause), need=need, free=free, code=code)
@@ -326,7 +328,7 @@ class Executor(Component):
         fx.send(local.allocation.home, Started(event.id, event.endpoint, event.started_unix_s))
         self.memory_guard.on_started(fx, local)
         if local.eviction_reason:
-            self._evict(fx, local, local.eviction_reason, 0.0)
+            self._evict(fx, local, local.eviction_reason, grace_s=0.0)
         elif local.unhealthy:
             self._stop(fx, local, local.unhealthy)
 
@@ -530,9 +532,9 @@ class Executor(Component):
             else:
                 started_unix_s = ()
             fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
-        more = state.next_sent < len(ids)
+        has_more_batches = state.next_sent < len(ids)
         pause_s = self._config.holding_interval_s
-        self._timers.set(("allocation_status", home), fx.now + (pause_s / 100 if more else pause_s))
+        self._timers.set(("allocation_status", home), fx.now + (pause_s / 100 if has_more_batches else pause_s))
 
     def flush(self, fx: Effects) -> None:
         self.freezer.return_cpu(fx)

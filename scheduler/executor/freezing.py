@@ -188,13 +188,13 @@ class PreemptionFreezer(NodePart):
         allocations = (self._allocations[id_] for id_ in demand)
         candidates = [local for local in allocations if local.running and self.can_freeze(local)]
         tier = self._job_policy.tier
-        lowest = min((tier(local.allocation.spec) for local in candidates), default=0)
+        lowest_tier = min((tier(local.allocation.spec) for local in candidates), default=0)
 
         def suitability(local: LocalAllocation) -> tuple[float, float]:
             frozen_s = local.freeze_totals.sum_s if local.freeze_totals is not None else 0.0
             return -frozen_s, demand[local.allocation.id]
 
-        in_lowest_tier = (local for local in candidates if tier(local.allocation.spec) == lowest)
+        in_lowest_tier = (local for local in candidates if tier(local.allocation.spec) == lowest_tier)
         victim = max(in_lowest_tier, key=suitability, default=None)
         if victim is None:
             return False
@@ -211,7 +211,7 @@ class PreemptionFreezer(NodePart):
         if task is not None and task.is_suspended:
             if task.stage is FreezeStage.FROZEN and not event.suspended:
                 self._thaw(fx, task)
-            elif event.suspended == (task.stage is FreezeStage.THAWING):
+            elif event.suspended == (task.stage is FreezeStage.THAWING):  # The opposite change is in progress.
                 raise JobBusy(f"Task {event.id} is being suspended or resumed. Try again in a moment.")
             return True
         if not event.suspended:
@@ -251,14 +251,14 @@ class PreemptionFreezer(NodePart):
             self._forget(fx, task)
             if task.request is not None:
                 leader, item = task.request
-                fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, 0.0))
+                fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, enough=False, within_s=0.0))
             return None
         task.stage = FreezeStage.FROZEN
         end_s = self._capacity.end_of(event.id)
         task.remaining_s = max(0.0, end_s - fx.now)
         self._capacity.set_end(event.id, inf)
         if task.lends_cpu:
-            self._reserve_cpu(task, 0)
+            self._reserve_cpu(task, cpu_milli=0)
         return task.local
 
     def on_thawed(self, fx: Effects, event: ContainerThawed) -> LocalAllocation | None:
@@ -287,10 +287,12 @@ class PreemptionFreezer(NodePart):
             return
         next_s = min(self._holds.next_expiry_s(fx.now), self._expire_pressure_freezes(fx))
         frozen = [task for task in self._all_frozen() if task.lends_cpu]
-        free = self._capacity.free_without((), [task.local.allocation.id for task in frozen]).cpu_milli
+        frozen_ids = [task.local.allocation.id for task in frozen]
+        free = self._capacity.free_without(keys=(), frozen=frozen_ids).cpu_milli
         for task in sorted(frozen, key=self._thaw_order):
             need = task.local.allocation.spec.request.cpu_milli
-            share = max(0, min(need, free - self._holds.cpu_above(fx.now, self._tier(task))))
+            held_for_higher_tiers = self._holds.cpu_above(fx.now, self._tier(task))
+            share = max(0, min(need, free - held_for_higher_tiers))
             free -= share
             self._reserve_cpu(task, share)
             if share == need:
@@ -359,9 +361,9 @@ class PreemptionFreezer(NodePart):
     def _totals(self, fx: Effects, local: LocalAllocation) -> FreezeTotals:
         """Return a frozen task's totals, including its current freeze."""
         assert local.frozen_for is not None
-        before = local.freeze_totals or FreezeTotals()
+        earlier_totals = local.freeze_totals or FreezeTotals()
         duration_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
-        return FreezeTotals(before.times + 1, before.sum_s + duration_s)
+        return FreezeTotals(earlier_totals.times + 1, earlier_totals.sum_s + duration_s)
 
     def _forget(self, fx: Effects, task: _FrozenTask) -> None:
         del self._frozen[task.local.allocation.id]

@@ -55,7 +55,7 @@ class HeadroomEstimator:
 
     def add(self, key: Hashable, request: Resources, peak_bytes: int = 0) -> None:
         """Count a new task. `peak_bytes` is the memory that an earlier attempt used before its eviction."""
-        self._insert(key, _Task(request, peak_bytes), inf)
+        self._insert(key, _Task(request, peak_bytes), settles_s=inf)
 
     def on_started(self, now: float, key: Hashable) -> None:
         if key in self._settles_s:
@@ -82,15 +82,15 @@ class HeadroomEstimator:
         for key in [key for key, settles_s in self._settles_s.items() if settles_s <= now]:
             task = self._tasks[key]
             self.remove(key)
-            self._insert(key, task, None)
+            self._insert(key, task, settles_s=None)
         self._measured_s = now
         self._used = used
         # The new tasks use between nothing and their requests. Within these bounds, the last estimate remains valid.
-        most = used - self._settled
-        least = most - self._new
+        excess_max = used - self._settled
+        excess_min = excess_max - self._new
         self._excess = Resources(
-            max(0, least.cpu_milli, min(self._excess.cpu_milli, most.cpu_milli)),
-            max(0, least.memory_bytes, min(self._excess.memory_bytes, most.memory_bytes)),
+            max(0, excess_min.cpu_milli, min(self._excess.cpu_milli, excess_max.cpu_milli)),
+            max(0, excess_min.memory_bytes, min(self._excess.memory_bytes, excess_max.memory_bytes)),
         )
 
     def headroom(self, allocatable: Resources, *, overcommits_cpu: bool) -> Resources:

@@ -47,6 +47,7 @@ class NodeHolds:
 
     def cpu_above(self, now: float, tier: int) -> int:
         """Return the millicores that are reserved here for waiting jobs whose preemption tier is above `tier`."""
+        # A rank begins with the negated tier.
         return sum(
             entry.hold.amount.cpu_milli
             for entry in self._holds.values()
@@ -75,7 +76,10 @@ class NodeHolds:
     def _store(self, entry: _Hold) -> None:
         self._holds.pop(entry.hold.job, None)
         self._tombstones.pop(entry.hold.job, None)
-        (self._holds if entry.hold.amount != NOTHING else self._tombstones)[entry.hold.job] = entry
+        if entry.hold.amount == NOTHING:
+            self._tombstones[entry.hold.job] = entry
+        else:
+            self._holds[entry.hold.job] = entry
 
     def on_new_epoch(self, now: float, epoch: int, within_s: float) -> None:
         """Make earlier queue leaders' capacity holds expire after `within_s`, unless the new leader renews them."""
@@ -117,18 +121,19 @@ class NodeHolds:
         - Holds for the same job, or for jobs that do not outrank it.
         - Holds of the requesting home node, so that a lost withdrawal cannot starve that node.
         - Holds whose shadow time is after the task's estimated end (backfill).
-        - Holds that the queue leader issued before this placement, whose (epoch, go) is `leader_position`. The leader
-          has accounted for them, and the message that releases them may be delayed.
+        - Holds that the queue leader issued before this placement, whose (epoch, directive ID) is `leader_position`.
+          The leader has accounted for them, and the message that releases them may be delayed.
         """
         self._expire(now)
         end_s = now + estimate_s
+        epoch, directive_id = leader_position
         for entry in self._holds.values():
             hold = entry.hold
             if hold.job == job or hold.owner == requester or end_s <= entry.shadow_s + SLACK_S:
                 continue
             if rank and rank <= hold.rank:
                 continue
-            if leader_position[0] == hold.epoch and leader_position[1] > hold.sequence:
+            if epoch == hold.epoch and directive_id > hold.sequence:
                 continue
             free = free_beside(hold.amount, free)
             if not fits(need, free):

@@ -119,7 +119,8 @@ class InstanceAnnouncer(Component):
         if departure is None:
             return now
         is_waiting = not departure.uninformed.isdisjoint((self._me, *self._peers()))
-        return min(now + 1.0 if is_waiting else departure.rerouted_s, departure.deadline_s)
+        until_s = now + 1.0 if is_waiting else departure.rerouted_s  # The caller checks again at that time.
+        return min(until_s, departure.deadline_s)
 
     def of_service(self, key: str) -> list[AllocationId]:
         return list(self._by_service.get(key, ()))
@@ -142,8 +143,8 @@ class InstanceAnnouncer(Component):
 
     def on_ack(self, fx: Effects, node: str, ack: NodeInstancesAck) -> None:
         for departure in self._departures.values():
-            is_informed = (ack.service, ack.boot_epoch) == (departure.service, self._boot_epoch)
-            if is_informed and ack.sequence > departure.after_sequence and node in departure.uninformed:
+            is_for_service = (ack.service, ack.boot_epoch) == (departure.service, self._boot_epoch)
+            if is_for_service and ack.sequence > departure.after_sequence and node in departure.uninformed:
                 departure.uninformed.remove(node)
                 departure.rerouted_s = fx.now + REROUTE_S
         announced = self._announced.get(ack.service)
@@ -157,7 +158,7 @@ class InstanceAnnouncer(Component):
     def flush(self, fx: Effects) -> None:
         if not self._unconfirmed and not self._reset_sent:
             self._reset_sent = True
-            self._announce(NodeInstances(ALL, self._boot_epoch, 0))
+            self._announce(NodeInstances(ALL, self._boot_epoch, sequence=0))
         if self._dirty:
             unconfirmed = {
                 _key(self._allocations[id_].allocation) for id_ in self._unconfirmed if id_ in self._allocations
@@ -173,13 +174,14 @@ class InstanceAnnouncer(Component):
         if not allocations:
             self._by_service.pop(key, None)
         announced = self._announced.get(key)
-        if instances != (announced.instances if announced is not None else ()):
+        announced_instances = announced.instances if announced is not None else ()
+        if instances != announced_instances:
             self._sequence += 1
             self._announce(NodeInstances(key, self._boot_epoch, self._sequence, instances, self._exits.get(key, ())))
 
     def _announce(self, announcement: NodeInstances) -> None:
         self._announced[announcement.service] = announcement
-        local_node = [self._me] if announcement.service else []
+        local_node = [self._me] if announcement.service != ALL else []
         for node in (*local_node, *self._peers()):
             self._messages.send(node, announcement.service)
 
@@ -228,7 +230,9 @@ def _instance(local: LocalAllocation) -> Instance | None:
     allocation = local.allocation
     member = local.allocation.spec.service
     state = _state(local)
-    if member is None or local.result is not None or (state is InstanceState.LEAVING and not local.running):
+    if member is None or local.result is not None:
+        return None
+    if state is InstanceState.LEAVING and not local.running:
         return None
     behind_nat = bool(local.endpoint.host)  # Other nodes could then reach a private port only through a public one.
     ports = tuple(

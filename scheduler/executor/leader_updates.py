@@ -48,11 +48,11 @@ class LeaderUpdates(Component):
 
         `epoch` and `directive_id` identify the directive. The latest resource report includes the admitted tasks.
         """
-        answered = DirectiveProcessed(epoch, directive_id, count)
+        update = DirectiveProcessed(epoch, directive_id, count)
         if self._view.leader == self._me:
-            fx.send(self._me, answered)
+            fx.send(self._me, update)
         else:
-            self._send(answered)
+            self._send(update)
 
     def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
         """Notify the queue leader that a gang member has exited, so that it can wait for the rest of the gang."""

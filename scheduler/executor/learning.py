@@ -68,7 +68,8 @@ class _Step:
 
     def add(self, uses: Mapping[Hashable, Use], *, overloaded_samples: bool) -> None:
         self.samples += 1
-        self.overloaded_samples += overloaded_samples
+        if overloaded_samples:
+            self.overloaded_samples += 1
         self._counts.update(uses.keys())
         for key, use in uses.items():
             before = self._sums.get(key, Use(0.0, 0))
@@ -122,10 +123,12 @@ class UsageLearning(Component):
     def needs(self, allocations: Mapping[AllocationId, LocalAllocation]) -> Iterator[TaskNeed]:
         """Yield the observed peak usage of each running task."""
         for id_, local in allocations.items():
-            seen = self.overcommit.memory.tasks.get(str(id_))
-            if local.running and local.live and seen is not None:
+            history = self.overcommit.memory.tasks.get(str(id_))
+            if local.running and local.live and history is not None:
                 cpu_milli = round(self.overcommit.peak_cores.get(str(id_), 0.0) * 1000)
-                yield TaskNeed(local.allocation, Resources(cpu_milli, round(seen.peak)), seen.steps * DEFAULT_STEP_S)
+                yield TaskNeed(
+                    local.allocation, Resources(cpu_milli, round(history.peak)), history.steps * DEFAULT_STEP_S
+                )
 
     def on_gossip(self, value: bytes) -> None:
         """Merge another node's usage digest into the model. Raises BadMessage if it is malformed."""
@@ -149,6 +152,8 @@ class UsageLearning(Component):
         self._capacity.changed = True
         fx.put(LEARNED, ROW, encode_history(self.overcommit))
         # Digests from a few nodes are enough, and the nodes should not all gossip at the same time.
-        period = STEPS_PER_HOUR * -(-self._view.alive_count // DIGESTS_PER_HOUR)
-        if (step.step_number + self._number) % period == 0 and (digest := encode_digest(self.overcommit)) is not None:
-            fx.act(Publish(GOSSIP_KEY, digest, load=True))
+        period_hours = -(-self._view.alive_count // DIGESTS_PER_HOUR)  # rounded up
+        if (step.step_number + self._number) % (STEPS_PER_HOUR * period_hours) == 0:
+            digest = encode_digest(self.overcommit)
+            if digest is not None:
+                fx.act(Publish(GOSSIP_KEY, digest, load=True))

@@ -9,7 +9,9 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.settings.shared import Component, Shared
 
 RENEWALS = 4
+"""The number of renewal requests within the duration of one lease."""
 FIRST_LEASE_S = 10.0
+"""The minimum time that an allocation waits for its first lease."""
 
 
 class LeaseHolder(Component):
@@ -76,5 +78,7 @@ class LeaseHolder(Component):
         return self._config.lease_s / RENEWALS
 
     def _request(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
-        for start in range(0, len(ids) if self._view.alive(home) else 0, BATCH_MAX):
+        if not self._view.alive(home):
+            return
+        for start in range(0, len(ids), BATCH_MAX):
             fx.send(home, LeaseRequest(tuple(ids[start : start + BATCH_MAX]), self._boot_epoch, fx.now))

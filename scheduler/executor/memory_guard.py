@@ -162,7 +162,7 @@ class MemoryGuard(NodePart):
             self._caps.setdefault(id_, (UNKNOWN if spec.shares_containers else 0, False))
             if is_site_job(spec):
                 self._sites.add(id_)
-            consumers = len(self._caps) - max(0, len(self._sites) - 1)
+            consumers = len(self._caps) - max(0, len(self._sites) - 1)  # All sites count as one.
             share = 0 if self._is_low else self._free // (consumers + 1)
             self._cap(fx, id_, max(spec.request.memory_bytes, self._sizes.get(id_, 0)), share)
 
@@ -243,6 +243,7 @@ class MemoryGuard(NodePart):
             grown[consumers[id_]] += max(0, size - self._sizes.get(id_, size))
         self._sizes |= burstable
         distributable = 0 if self._is_low else self._free * len(grown) // (len(grown) + 1)
+        # Adding 1 keeps the total weight above zero.
         weights = {consumer: distributable + 1 + len(grown) ** 2 * size for consumer, size in grown.items()}
         total_weight = sum(weights.values())
         return {id_: distributable * weights[consumer] // total_weight for id_, consumer in consumers.items()}
@@ -255,12 +256,13 @@ class MemoryGuard(NodePart):
         size_bytes = base_bytes + share_bytes
         if size_bytes >= _limit_bytes(self._allocations[id_].allocation.spec):
             size_bytes = 0
-        old, was_firm = self._caps.get(id_, (0, False))
-        tolerance = old // CAP_TOLERANCE if self._is_low else share_bytes // HEADROOM_TOLERANCE
-        is_similar = bool(old) == bool(size_bytes) and abs(old - size_bytes) <= tolerance
-        if old == UNKNOWN or not is_similar or (size_bytes and self._is_low != was_firm):
+        old_bytes, was_hard = self._caps.get(id_, (0, False))
+        tolerance = old_bytes // CAP_TOLERANCE if self._is_low else share_bytes // HEADROOM_TOLERANCE
+        is_similar = bool(old_bytes) == bool(size_bytes) and abs(old_bytes - size_bytes) <= tolerance
+        changes_hardness = size_bytes != 0 and self._is_low != was_hard
+        if old_bytes == UNKNOWN or not is_similar or changes_hardness:
             self._caps[id_] = size_bytes, self._is_low
-            fx.act(CapMemory(id_, size_bytes, self._is_low))
+            fx.act(CapMemory(id_, size_bytes, hard=self._is_low))
 
     def _report_kills(self, fx: Effects, event: MemoryMeasured) -> None:
         """Emit an event for killed processes, because their task may survive them and still appear healthy."""

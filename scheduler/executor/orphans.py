@@ -51,11 +51,13 @@ class Orphans(Component):
         lost = []
         regained = []
         for id_, local in self._allocations.items():
-            if local.allocation.home != home or self.is_claimed(local.allocation) != (id_ in self._ids):
+            if local.allocation.home != home:
                 continue
-            if id_ in self._ids:
+            is_orphan = not self.is_claimed(local.allocation)
+            was_orphan = id_ in self._ids
+            if was_orphan and not is_orphan:
                 regained.append(id_)
-            else:
+            elif is_orphan and not was_orphan:
                 lost.append(id_)
         for id_ in lost:
             self._ids[id_] = home
@@ -73,12 +75,12 @@ class Orphans(Component):
 
         Service instances do not count, because their controller manages them.
         """
-        gone = self._view.removed - self._view.handing_over - {self._me}
+        removed_homes = self._view.removed - self._view.handing_over - {self._me}
         before = self._of_removed_homes
         self._of_removed_homes = {
             id_: local.allocation.home
             for id_, local in self._allocations.items()
-            if local.allocation.home in gone and local.allocation.spec.service is None
+            if local.allocation.home in removed_homes and local.allocation.spec.service is None
         }
         return self._of_removed_homes != before
 
@@ -90,15 +92,15 @@ class Orphans(Component):
         by_job: dict[int, list[AllocationId]] = {}
         for id_ in ids:
             by_job.setdefault(id_.job, []).append(id_)
-        for job, job_ids in by_job.items():
+        for job, allocation_ids in by_job.items():
             if grace_s is None:
                 kind = NoticeKind.TASK_CLAIMED
                 text = f"{home} has a record of this task again"
             else:
                 kind = NoticeKind.TASK_ORPHANED
                 text = f"{home} {ORPHANED_REASON}; the task stops in {grace_s:g} s unless the previous ledger returns"
-            tasks = union_ranges((id_.index, id_.index) for id_ in job_ids)
-            owner = self._allocations[job_ids[0]].allocation.owner
+            tasks = union_ranges((id_.index, id_.index) for id_ in allocation_ids)
+            owner = self._allocations[allocation_ids[0]].allocation.owner
             fx.notify(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
 
     def forget(self, id_: AllocationId) -> None:

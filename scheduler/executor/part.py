@@ -54,9 +54,8 @@ def eviction_candidate(
     ran_s = max(0.0, job_policy.wall.unix_s(now) - local.started_unix_s)
     restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE
     lost_core_s = ran_s * spec.request.cpu_milli / 1000
-    return EvictionCandidate(
-        allocation.id, excess_bytes, job_policy.tier(spec), lost_core_s, restartable and not spec.limits.guaranteed
-    )
+    movable = restartable and not spec.limits.guaranteed
+    return EvictionCandidate(allocation.id, excess_bytes, job_policy.tier(spec), lost_core_s, movable)
 
 
 def describe_lost_work(candidate: EvictionCandidate) -> str:

@@ -119,7 +119,8 @@ class NodePreemption(NodePart):
             return
         victims = self._choose_victims(fx.now, item)
         if victims is None:
-            fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, self._wait_s(fx.now, item)))
+            wait_s = self._wait_s(fx.now, item)
+            fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, enough=False, within_s=wait_s))
             return
         if self._freezes:
             self._freezer.freeze(fx, victims, leader, item)
@@ -128,7 +129,7 @@ class NodePreemption(NodePart):
         self.refresh()
         stopping = (self._allocations[id_] for id_ in self._stopping_ids())
         grace_s = max(map(self.exit_within_s, stopping), default=0.0)
-        fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, True, grace_s))
+        fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, enough=True, within_s=grace_s))
 
     def on_preempt_declined(self, fx: Effects, home: str, item: PreemptDeclined) -> None:
         for id_ in [allocation_id for allocation_id in self._requested_from(home) if allocation_id in item.ids]:
@@ -165,7 +166,8 @@ class NodePreemption(NodePart):
         if tiers != self._reporter.tiers:
             self._reporter.set_tiers(tiers)
         self._timers.cancel(("preemptible", None))
-        if self.is_enabled and (next_s := self._next_s(fx.now)) < inf:
+        next_s = self._next_s(fx.now) if self.is_enabled else inf
+        if next_s < inf:
             self._timers.set(("preemptible", None), next_s)
 
     # --- Internals
@@ -177,7 +179,10 @@ class NodePreemption(NodePart):
         """Cancel a task's preemption request, and notify the queue leader so that it tries other nodes."""
         request, _ = self._requested.pop(id_)
         self._requests.acknowledge(home, id_)
-        fx.send(self._view.leader, PreemptResponse(request.epoch, request.directive_id, request.job, False, 0.0))
+        fx.send(
+            self._view.leader,
+            PreemptResponse(request.epoch, request.directive_id, request.job, enough=False, within_s=0.0),
+        )
         self.refresh()
 
     def _request(self, fx: Effects, victims: list[AllocationId], item: Preempt) -> None:
@@ -251,10 +256,13 @@ class NodePreemption(NodePart):
 
         This includes the capacity of tasks that are already stopping, and the CPU of frozen tasks below `tier`.
         """
-        gone = self._stopping_ids()
+        stopping = self._stopping_ids()
         frozen = self._freezer.lending_below(tier)
-        (frozen if self._freezes else gone).extend(chosen)
-        return self._capacity.free_without(gone, frozen)
+        if self._freezes:
+            frozen.extend(chosen)
+        else:
+            stopping.extend(chosen)
+        return self._capacity.free_without(stopping, frozen)
 
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
         """Return, for each preemption tier, the capacity that would be free if all tasks up to it were preempted.
@@ -263,11 +271,12 @@ class NodePreemption(NodePart):
         combination of QOS that some job may preempt.
         """
         ready = [candidate for candidate in self._preemptible(now) if candidate.from_s <= now]
-        present = {self._qos(id_) for id_, local in self._allocations.items() if local.live}
+        live_qos = {self._qos(id_) for id_, local in self._allocations.items() if local.live}
         entries = []
-        for names in victim_sets(self._settings, present)[:TIERS_REPORTED_MAX]:
+        for names in victim_sets(self._settings, live_qos)[:TIERS_REPORTED_MAX]:
             tasks = [task for task in ready if self._has_qos(task.id, names)]
-            for tier in sorted({task.tier for task in tasks} | self._freezer.tiers())[:TIERS_REPORTED_MAX]:
+            tiers = {task.tier for task in tasks} | self._freezer.tiers()
+            for tier in sorted(tiers)[:TIERS_REPORTED_MAX]:
                 free = self._free(tier + 1, [task.id for task in tasks if task.tier <= tier])
                 entries.append(PreemptibleCapacity(tier, free, names))
         return tuple(sorted(entries, key=lambda entry: entry.tier))

@@ -27,7 +27,9 @@ class PreemptionNotices(NodePart):
     def begin(self, fx: Effects, local: LocalAllocation) -> bool:
         """Signal a task that has just been preempted, and return whether it may continue for now."""
         allocation = local.allocation
-        if not (allocation.spec.is_batch_script and local.live) or local.frozen_for or local.condition.frozen:
+        if not allocation.spec.is_batch_script or not local.live:
+            return False
+        if local.frozen_for or local.condition.frozen:
             return False
         duration_s = notice_s(self._settings, allocation.spec)
         life = allocation.spec.life

@@ -95,22 +95,23 @@ class ReportGossip(Component):
         return False
 
     def _publish(self, fx: Effects, report: Report) -> None:
-        paced = busy_interval_s(self._config, self._view.alive_count) > 0
+        is_rate_limited = busy_interval_s(self._config, self._view.alive_count) > 0
         if (
-            paced
+            is_rate_limited
             and self._last_full is not None
             and self._loads < LOADS_MAX
             and _non_load_fields(report) == _non_load_fields(self._last_full)
         ):
             self._loads += 1
-            fx.act(Publish(LOAD_KEY, encode_gossip(load_of(self._with_clock(fx), self._last_full.sequence)), load=True))
+            load = load_of(self._with_clock(fx), self._last_full.sequence)
+            fx.act(Publish(LOAD_KEY, encode_gossip(load), load=True))
         else:
-            load = self._last_full is not None and _urgent_fields(report) == _urgent_fields(self._last_full)
+            is_routine = self._last_full is not None and _urgent_fields(report) == _urgent_fields(self._last_full)
             self._last_full = report
             self._loads = 0
             self._publish_labels(fx, report)
             published = msgspec.structs.replace(self._with_clock(fx), labels=self._label_split.inline)
-            fx.act(Publish(REPORT_KEY, encode_bounded(published), load))
+            fx.act(Publish(REPORT_KEY, encode_bounded(published), load=is_routine))
         self._published = report
         self._published_s = fx.now
         # Urgent reports ignore the limit, and must not delay later ones without bound.
@@ -124,8 +125,8 @@ class ReportGossip(Component):
         if report.labels != previous.labels:
             self._label_split = split_labels(report)
         if self._label_split.overflow != previous.overflow:
-            further = OverflowLabels(report.boot_epoch, self._label_split.overflow)
-            fx.act(Publish(LABELS_KEY, encode_gossip(further)))
+            overflow = OverflowLabels(report.boot_epoch, self._label_split.overflow)
+            fx.act(Publish(LABELS_KEY, encode_gossip(overflow)))
 
 
 def _usable_headroom(report: Report) -> Resources:

@@ -60,8 +60,8 @@ def encode_bounded(report: Report) -> bytes:
     """Encode a report, dropping optional fields if it is too large to gossip."""
     value = encode_gossip(report)
     # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
-    for without in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": "", "failing": None}, {"spare": None}):
+    for cleared_fields in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": "", "failing": None}, {"spare": None}):
         if len(value) > REPORT_BYTES_MAX:
-            report = msgspec.structs.replace(report, **without)
+            report = msgspec.structs.replace(report, **cleared_fields)
             value = encode_gossip(report)
     return value

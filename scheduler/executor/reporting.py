@@ -101,7 +101,7 @@ class NodeReporter(Component):
     @property
     def version(self) -> int:
         """A number that changes whenever the report changes."""
-        return self._sequence + self._outdated
+        return self._sequence + 1 if self._outdated else self._sequence
 
     @property
     def _outdated(self) -> bool:
@@ -168,12 +168,13 @@ class NodeReporter(Component):
         """
         releases = self._capacity.releases()
         if owed := self._hooks.cpu_owed():
-            releases = _after_cpu_owed(releases, owed, self._capacity.free_without((), ()).cpu_milli)
-        size = -(-len(releases) // RELEASES_MAX) or 1
+            free = self._capacity.free_without(keys=(), frozen=())
+            releases = _after_cpu_owed(releases, owed, free.cpu_milli)
+        group_size = max(1, math.ceil(len(releases) / RELEASES_MAX))
         expected = []
-        for start in range(0, len(releases), size):
-            group = releases[start : start + size]
-            if size == 1:
+        for start in range(0, len(releases), group_size):
+            group = releases[start : start + group_size]
+            if group_size == 1:
                 amount = group[0].amount
             else:
                 amount = sum((release.amount for release in group), Resources())
@@ -213,15 +214,15 @@ class NodeReporter(Component):
         built = self._build()
         if old is None or old.labels != measured.labels:
             try:
-                split_labels(built)
+                split_labels(built)  # only to check their size
             except InvalidSpec:
                 self.measured = old
                 raise
         self._capacity.allocatable = built.allocatable
         self._capacity.load.measure(now, _used_of_allocatable(measured))
         self._changed = True
-        same = old is not None and (old.allocatable, old.labels) == (measured.allocatable, measured.labels)
-        if not same or had_fault != bool(built.trouble):
+        is_unchanged = old is not None and (old.allocatable, old.labels) == (measured.allocatable, measured.labels)
+        if not is_unchanged or had_fault != bool(built.trouble):
             self.push()
 
     def record_shortage(self, fx: Effects, resource: str) -> None:
@@ -321,7 +322,8 @@ def _used_of_allocatable(measured: ResourcesMeasured) -> Resources:
 
 def _without_zeros(amount: Resources) -> Resources:
     """Return `amount` without the custom resources whose quantity is zero."""
-    return Resources(amount.cpu_milli, amount.memory_bytes, tuple(resource for resource in amount.extra if resource[1]))
+    extra = tuple((name, quantity) for name, quantity in amount.extra if quantity)
+    return Resources(amount.cpu_milli, amount.memory_bytes, extra)
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli: int) -> list[Release]:
@@ -332,24 +334,24 @@ def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli
     Free CPU that is held for a waiting job reaches them last. If it never did, a hold would remove the release for
     which the leader has planned it, and the leader would withdraw and repeat that hold without end.
     """
-    remaining = []
-    numbers = itertools.count()
-    upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]
+    adjusted = []
+    tiebreakers = itertools.count()
+    upcoming = [(at_s, next(tiebreakers), amount) for at_s, amount in releases]
     heapq.heapify(upcoming)
     waiting = iter(owed)
-    first = next(waiting, None)
+    next_to_thaw = next(waiting, None)
     while upcoming:
         at_s, _, amount = heapq.heappop(upcoming)
-        while first is not None and amount.cpu_milli:
-            taken = min(first.cpu_milli, amount.cpu_milli)
+        while next_to_thaw is not None and amount.cpu_milli:
+            taken = min(next_to_thaw.cpu_milli, amount.cpu_milli)
             amount = amount - Resources(taken)
-            first = first._replace(cpu_milli=first.cpu_milli - taken)
-            if not first.cpu_milli:
-                heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), first.amount))
-                first = next(waiting, None)
-        remaining.append(Release(at_s, amount))
-        if not upcoming and first is not None and first.cpu_milli <= held_cpu_milli:
-            committed = first.amount - Resources(first.cpu_milli)
-            heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), committed))
-            first = next(waiting, None)
-    return remaining
+            next_to_thaw = next_to_thaw._replace(cpu_milli=next_to_thaw.cpu_milli - taken)
+            if not next_to_thaw.cpu_milli:
+                heapq.heappush(upcoming, (at_s + next_to_thaw.remaining_s, next(tiebreakers), next_to_thaw.amount))
+                next_to_thaw = next(waiting, None)
+        adjusted.append(Release(at_s, amount))
+        if not upcoming and next_to_thaw is not None and next_to_thaw.cpu_milli <= held_cpu_milli:
+            committed = next_to_thaw.amount - Resources(next_to_thaw.cpu_milli)
+            heapq.heappush(upcoming, (at_s + next_to_thaw.remaining_s, next(tiebreakers), committed))
+            next_to_thaw = next(waiting, None)
+    return adjusted

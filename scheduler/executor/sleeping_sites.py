@@ -88,12 +88,13 @@ class SleepingSites(NodePart):
         deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
         candidates = [id_ for id_ in self._asleep if self._allocations[id_].live]
         in_memory = self._take_at_least((id_ for id_ in candidates if not self._asleep[id_]), deficit)
+        swappable = () if urgent else self._take_at_most(in_memory, memory.swap_free_bytes)
+        if swappable:
+            self._asleep |= dict.fromkeys(swappable, True)
+            fx.act(SwapOut(swappable))
+            return
         if urgent and in_memory:
             victims = in_memory
-        elif not urgent and (fitting := self._take_at_most(in_memory, memory.swap_free_bytes)):
-            self._asleep |= dict.fromkeys(fitting, True)
-            fx.act(SwapOut(fitting))
-            return
         else:
             victims = self._take_at_least(candidates, deficit)
         for id_ in victims:
@@ -131,7 +132,7 @@ class SleepingSites(NodePart):
 
     def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         if local.live:
-            self._stop_task(fx, local, reason, 0.0)
+            self._stop_task(fx, local, reason, 0.0)  # without a grace period
 
     def _restore_reservation(self, local: LocalAllocation) -> None:
         if local.allocation.id in self._asleep:

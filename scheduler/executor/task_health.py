@@ -27,10 +27,10 @@ def uses_image_check(spec: JobSpec) -> bool:
 
     It applies to services without a check of their own, and to jobs that enable it.
     """
-    changes = spec.life.image_health
+    overrides = spec.life.image_health
     member = spec.service
-    if changes is not None:
-        return not changes.off
+    if overrides is not None:
+        return not overrides.off
     return member is not None and (spec.life.health is None or member.port_check)
 
 
@@ -44,8 +44,10 @@ def effective_check(spec: JobSpec, of_image: Health | None) -> Health | None:
         check = spec.life.health
     else:
         check = (spec.life.image_health or ImageHealth()).apply_to(of_image)
-    as_docker = of_image is not None or (spec.service is not None and not restarts_when_unhealthy(spec, of_image=False))
-    if check is None or not as_docker:
+    has_docker_timing = of_image is not None or (
+        spec.service is not None and not restarts_when_unhealthy(spec, of_image=False)
+    )
+    if check is None or not has_docker_timing:
         return check
     return replace(check, start_period_s=max(check.start_period_s, check.interval_s))
 
@@ -118,7 +120,8 @@ class TaskHealth:
 
     def _failed(self, failure: str, *, counts: bool) -> None:
         self._successes = 0
-        self._failures += counts
+        if counts:
+            self._failures += 1
         if self._failures >= self._check.failures_max:
             self._transition(HealthChange.FAILED, shorten_text(failure))
         elif self.state is HealthState.STARTING:
@@ -131,7 +134,7 @@ class TaskHealth:
             self._transition(HealthChange.RECOVERED, "")
 
     def _transition(self, change: HealthChange, reason: str) -> None:
-        after = TRANSITIONS[self.state].get(change)
-        if after is not None:
-            self.state = after
+        next_state = TRANSITIONS[self.state].get(change)
+        if next_state is not None:
+            self.state = next_state
             self.reason = reason

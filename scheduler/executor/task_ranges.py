@@ -94,25 +94,25 @@ class NodeRanges(NodePart):
         Workers report only outcomes. The slots have the first tasks without one, as of the latest report.
         """
         for id_, local_range in self._ranges.items():
-            work = local_range.task_range
-            if work is None:
+            task_range = local_range.task_range
+            if task_range is None:
                 continue
             for slot, index in enumerate(islice(local_range.unreported, local_range.slots)):
                 end_s = self._capacity.end_of(_slot_key(id_, slot))
-                yield Occupant(work.allocation(index), running=True, live=True, end_s=end_s)
+                yield Occupant(task_range.allocation(index), running=True, live=True, end_s=end_s)
             if finished:
                 for index, outcome in local_range.unacknowledged.items():
                     if isinstance(outcome, Result):
-                        yield Occupant(work.allocation(index), result=outcome)
+                        yield Occupant(task_range.allocation(index), result=outcome)
 
     def find(self, id_: AllocationId) -> Allocation | None:
         """Return the allocation of a task that belongs to a local range."""
         for local_range in self._ranges.values():
-            work = local_range.task_range
-            if work is None or (id_.job, id_.attempt) != (work.id.job, FIRST_ATTEMPT):
+            task_range = local_range.task_range
+            if task_range is None or (id_.job, id_.attempt) != (task_range.id.job, FIRST_ATTEMPT):
                 continue
             if id_.index in local_range.unreported or id_.index in local_range.unacknowledged:
-                return work.allocation(id_.index)
+                return task_range.allocation(id_.index)
         return None
 
     def on_bind(self, fx: Effects, home: str, bind: BindRange) -> None:
@@ -186,15 +186,15 @@ class NodeRanges(NodePart):
         local_range.unacknowledged.update(dict.fromkeys(progress.unknown, _Outcome.UNKNOWN))
         local_range.unsent += progress.indices()
         if is_urgent or fx.now >= local_range.sent_s + self._progress.response_times.longest_s(fx.now):
-            for index in filter(local_range.unacknowledged.__contains__, local_range.unsent):
-                self._progress.send(local_range.home, (progress.id, index))
+            for index in local_range.unsent:
+                if index in local_range.unacknowledged:
+                    self._progress.send(local_range.home, (progress.id, index))
             local_range.unsent = []
             local_range.sent_s = fx.now
         if not local_range.slots:
             self._reporter.send_to(fx, local_range.home)
-            self._timers.set(
-                ("range_expiry", progress.id), fx.now + (RESULT_RETENTION_S if local_range.unacknowledged else 0.0)
-            )
+            retention_s = RESULT_RETENTION_S if local_range.unacknowledged else 0.0
+            self._timers.set(("range_expiry", progress.id), fx.now + retention_s)
 
     def on_up(self, home: str) -> None:
         self._progress.resend_all(home)
@@ -202,7 +202,7 @@ class NodeRanges(NodePart):
     def flush(self, fx: Effects) -> None:
         if not self._reporter.accepting or self._capacity.overcommit.halted:
             for id_, local_range in self._ranges.items():
-                self._shorten(fx, id_, local_range, 0)
+                self._shorten(fx, id_, local_range, keep=0)
         self._progress.flush(fx)
 
     # --- Internals
@@ -210,7 +210,7 @@ class NodeRanges(NodePart):
     def _admit(self, fx: Effects, home: str, bind: BindRange) -> None:
         request = bind.request
         slots = 0
-        work = TaskRange(
+        task_range = TaskRange(
             id=bind.id,
             home=home,
             owner=request.owner,
@@ -222,7 +222,7 @@ class NodeRanges(NodePart):
         )
         claim = claim_of(request.owner, request.spec)._replace(is_slot=True)
         end_s = fx.now + occupancy_s(request.spec, self._config)
-        refusal = self._overlap(work)
+        refusal = self._overlap(task_range)
         while refusal is None and slots < bind.slots:
             refusal = self._admission.refusal_for(fx, home, request)
             if refusal is None:
@@ -232,22 +232,23 @@ class NodeRanges(NodePart):
                 slots += 1
         if refusal is not None and not slots:
             fx.count(Count.REFUSAL)
-            self._close(bind.id, str(refusal[0]))
+            cause, _, _ = refusal
+            self._close(bind.id, str(cause))
             return
-        self._holds.on_started(request.job, 1)
-        work = replace(work, slots=slots, failures_max=bind.failures_max)
+        self._holds.on_started(request.job, attempt=1)
+        task_range = replace(task_range, slots=slots, failures_max=bind.failures_max)
         self._ranges[bind.id] = _LocalRange(
-            home, work, slots, size(bind.positions), sent_s=fx.now, unreported=dict.fromkeys(work.indices())
+            home, task_range, slots, size(bind.positions), sent_s=fx.now, unreported=dict.fromkeys(task_range.indices())
         )
-        fx.act(StartRange(work))
+        fx.act(StartRange(task_range))
 
-    def _overlap(self, work: TaskRange) -> Refusal | None:
+    def _overlap(self, task_range: TaskRange) -> Refusal | None:
         """Return a refusal if this node already has some tasks of a new task range, or else None.
 
         This happens if the home node reverted to an older ledger.
         """
-        local_indices = {id_.index for id_ in self._allocations if id_.job == work.id.job}
-        if local_indices and not local_indices.isdisjoint(work.indices()):
+        local_indices = {id_.index for id_ in self._allocations if id_.job == task_range.id.job}
+        if local_indices and not local_indices.isdisjoint(task_range.indices()):
             return (ANSWERED_BEFORE, 0, 0)
         return None
 
@@ -288,12 +289,8 @@ class NodeRanges(NodePart):
         for id_, indices in by_range.items():
             local_range = self._ranges[id_]
             for start in range(0, len(indices), TASKS_PER_STATUS_MAX):
-                fx.send(
-                    home,
-                    RangeStatus(
-                        _progress_of(id_, local_range, indices[start : start + TASKS_PER_STATUS_MAX]), local_range.keep
-                    ),
-                )
+                progress = _progress_of(id_, local_range, indices[start : start + TASKS_PER_STATUS_MAX])
+                fx.send(home, RangeStatus(progress, local_range.keep))
 
 
 def _slot_key(id_: RangeId, number: int) -> tuple[str, RangeId, int]:
@@ -303,13 +300,16 @@ def _slot_key(id_: RangeId, number: int) -> tuple[str, RangeId, int]:
 def _progress_of(id_: RangeId, local_range: _LocalRange, indices: list[int]) -> RangeProgress:
     outcomes = [(index, local_range.unacknowledged[index]) for index in indices]
     ended = tuple((index, outcome) for index, outcome in outcomes if isinstance(outcome, Result))
-    lasting, untouched, unknown = (tuple(index for index, outcome in outcomes if outcome is kind) for kind in _Outcome)
+
+    def indices_with(kind: _Outcome) -> tuple[int, ...]:
+        return tuple(index for index, outcome in outcomes if outcome is kind)
+
     return RangeProgress(
         id=id_,
         slots=local_range.slots,
         ended=ended,
-        long_running=lasting,
-        untouched=untouched,
-        unknown=unknown,
+        long_running=indices_with(_Outcome.LASTING),
+        untouched=indices_with(_Outcome.UNTOUCHED),
+        unknown=indices_with(_Outcome.UNKNOWN),
         cause=local_range.cause,
     )

@@ -79,8 +79,8 @@ class ContainerUpdates(NodePart):
             self._move_end(local, update.changed.spec)
             local.allocation = update.changed
             local.write(fx)
-        changed = local.allocation
-        self._capacity.resize(event.id, changed.spec.request, claim_of(changed.owner, changed.spec))
+        allocation = local.allocation
+        self._capacity.resize(event.id, allocation.spec.request, claim_of(allocation.owner, allocation.spec))
         self._send(fx, update, event.reason)
 
     def is_updating(self, id_: AllocationId) -> bool:
@@ -100,9 +100,12 @@ class ContainerUpdates(NodePart):
 
     def _move_end(self, local: LocalAllocation, spec: JobSpec) -> None:
         """Adjust the task's expected end, because backfill relies on the end times that nodes report."""
+        if local.stopping:
+            return
         id_ = local.allocation.id
         before_s = expected_run_s(local.allocation.spec, self._config)
-        if not local.stopping and (after_s := expected_run_s(spec, self._config)) != before_s:
+        after_s = expected_run_s(spec, self._config)
+        if after_s != before_s:
             self._capacity.set_end(id_, self._capacity.end_of(id_) + after_s - before_s)
 
     def _running(self, id_: AllocationId) -> LocalAllocation | None:

@@ -28,8 +28,9 @@ def find_aliases(job_id: int, spec: JobSpec, ids: Sequence[int]) -> tuple[JobAli
     aliases = [JobAlias(id_, index, is_inherited=False) for id_, index in _elements(job_id, spec.array, ids)]
     origin = spec.origin
     if origin is not None and origin.job:
-        if bisect_left(ids, origin.job) < bisect_right(ids, origin.job):
-            aliases.append(JobAlias(origin.job, None, is_inherited=True))
+        has_origin_id = bisect_left(ids, origin.job) < bisect_right(ids, origin.job)
+        if has_origin_id:
+            aliases.append(JobAlias(origin.job, task=None, is_inherited=True))
         for id_, index in _elements(origin.job, origin.array, ids):
             if index in spec.indices():
                 aliases.append(JobAlias(id_, index, is_inherited=True))
@@ -41,7 +42,7 @@ def _elements(array_id: int, array: ArrayRange | None, ids: Sequence[int]) -> It
     if array is None or not array.elements_have_ids or len(array) == 1:
         return
     count = len(array)
-    highest_id = element_id(array_id, count - 2, count)
+    highest_id = element_id(array_id, count - 2, count)  # The last element has the array's own ID.
     for id_ in ids[bisect_right(ids, array_id) : bisect_right(ids, highest_id)]:
         position = element_position(array_id, id_, count)
         if position is not None:

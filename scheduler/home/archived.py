@@ -94,7 +94,7 @@ def decode_jobs(home: str, encoded: Iterable[bytes], bases: Mapping[str, bytes])
 
 
 def _finished_job(home: str, record: JobRecord, stored: _Stored) -> FinishedJob:
-    job = Job(record, 0.0)
+    job = Job(record, since_s=0.0)
     job.load_tasks({index: _decode_task(row) for index, row in stored.tasks.items()})
     job.resume()
     job.first_start_unix_s = stored.first_start_unix_s
@@ -138,7 +138,9 @@ class ArchivedKeys:
     def __init__(self, count: int) -> None:
         self._count = count
         self._batches: dict[int, list[int]] = {}
+        """The key hashes of each batch, by its number."""
         self._jobs: dict[int, tuple[int, int]] = {}
+        """The job ID and the submission hash, by key hash."""
 
     def restore(self, rows: Rows) -> None:
         for name, row in rows.get(META, {}).items():

@@ -19,9 +19,11 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     job, element = jobs.find(source.job) or (None, None)
     if job is None or job.record.owner != owner:
         raise UnknownJob("you have no job with this ID, or it is no longer in the job history")
-    if not (job.finished if element is None else job.task(element).state.final):
+    has_finished = job.finished if element is None else job.task(element).state.final
+    if not has_finished:
         raise OperationNotAllowed("it has not finished. Add a dependency on it")
-    if element is not None or (job.spec.array is None and job.spec.gang is None):
+    has_one_task = job.spec.array is None and job.spec.gang is None
+    if element is not None or has_one_task:
         return [(digest, source.directory) for index, digest in _produced(jobs, job) if element in (None, index)]
     return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(jobs, job)]
 
@@ -30,12 +32,11 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
     """Return the (index, digest) of the artifacts from which each of these tasks resumes, if the job requests that."""
     if not job.spec.files.resume:
         return ()
-    latest = {
-        index: attempt.result.artifacts
-        for index in indices
-        for attempt in job.task(index).previous
-        if attempt.result is not None and attempt.result.artifacts
-    }
+    latest = {}
+    for index in indices:
+        for attempt in job.task(index).previous:
+            if attempt.result is not None and attempt.result.artifacts:
+                latest[index] = attempt.result.artifacts
     return tuple(latest.items())
 
 

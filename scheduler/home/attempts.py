@@ -137,11 +137,12 @@ class Attempts(Component):
             if attempt > 1:
                 confirmed = [old.attempt for old in job.task(index).previous if not old.unconfirmed]
                 restarts.append((index, count_restarts(confirmed)))
-        spec = task_spec(job.spec, tasks[0][0]) if tasks else job.spec
+        spec = job.spec
         if tasks:
-            spec = with_short_array(spec, (index for index, _ in tasks))
-        if tasks and job.record.own_time_limits:
-            spec = replace(spec, time_limit_s=job.record.time_limit_of(*tasks[0]))
+            first_index, first_attempt = tasks[0]
+            spec = with_short_array(task_spec(spec, first_index), (index for index, _ in tasks))
+            if job.record.own_time_limits:
+                spec = replace(spec, time_limit_s=job.record.time_limit_of(first_index, first_attempt))
         return Admit(
             job=job.id,
             owner=job.record.owner,
@@ -205,15 +206,17 @@ class Attempts(Component):
         The timer for the next call is set if any request to the node is still outstanding.
         """
         requested = [id_ for id_ in self.on_node(node) if self._phase(id_) is Phase.REQUESTED]
-        before = self._overdue.pop(node, frozenset())
+        owed_before = self._overdue.pop(node, frozenset())
         if not requested:
             return []
         self._timers.set(("response_timeout", node), self._response_deadline_s(fx))
         owed = frozenset(
-            id_ for id_ in requested if self.owes_response(node, id_.index not in self._jobs[id_.job].resumed)
+            id_
+            for id_ in requested
+            if self.owes_response(node, never_responded=id_.index not in self._jobs[id_.job].resumed)
         )
         self._overdue[node] = owed
-        return sorted(owed & before)
+        return sorted(owed & owed_before)
 
     def owes_response(self, node: str, never_responded: bool) -> bool:
         """Return whether a node's failure to respond to an admission request counts as a timeout.
@@ -305,9 +308,8 @@ class Attempts(Component):
         for (job_id, boot_epoch, options, _), tasks in groups.items():
             job = self._jobs[job_id]
             for start in range(0, len(tasks), BATCH_MAX):
-                fx.send(
-                    node, self.make_admit_request(job, tuple(tasks[start : start + BATCH_MAX]), boot_epoch, options)
-                )
+                batch = tuple(tasks[start : start + BATCH_MAX])
+                fx.send(node, self.make_admit_request(job, batch, boot_epoch, options))
 
     def _send_stops(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         for id_ in ids:
@@ -316,7 +318,7 @@ class Attempts(Component):
                 record = job.task(id_.index)
             else:
                 record = UNATTEMPTED
-            fx.send(node, Stop(id_, record.leaving or "cancelled", record.preempted_unix_s > 0))
+            fx.send(node, Stop(id_, reason=record.leaving or "cancelled", is_preempted=record.preempted_unix_s > 0))
 
 
 def _as_sent(spec: JobSpec) -> JobSpec:

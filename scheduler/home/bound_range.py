@@ -80,7 +80,8 @@ class RangeSizer:
     def add(self, run_s: float) -> None:
         """Record the run time of a task that has finished or has become long-running."""
         self.samples += 1
-        self.short_share += ((run_s < LONG_RUNNING_S) - self.short_share) / min(self.samples, SAMPLES_MAX)
+        sample = 1.0 if run_s < LONG_RUNNING_S else 0.0
+        self.short_share += (sample - self.short_share) / min(self.samples, SAMPLES_MAX)
         self.refused = False
 
     def learn(self, bound: BoundRange) -> None:
@@ -89,6 +90,6 @@ class RangeSizer:
         The size per slot grows at once to twice the number of tasks per slot that `bound` started, and shrinks slowly.
         A range that is too long costs little, because the node returns the unstarted tasks.
         """
-        twice = 2 * bound.started // max(1, bound.initial_slots)
+        doubled_per_slot = 2 * bound.started // max(1, bound.initial_slots)
         shrunk = self.per_slot if bound.started >= bound.keep else int(self.per_slot * SHRINK_FACTOR)
-        self.per_slot = max(twice, shrunk, PER_SLOT_MIN)
+        self.per_slot = max(doubled_per_slot, shrunk, PER_SLOT_MIN)

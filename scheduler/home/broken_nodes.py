@@ -96,11 +96,11 @@ class BrokenNodes(HomeComponent):
             return False
         if self._fails_on_most_nodes(fx, job, broken):
             return False
-        hopeless = tried.union(broken)
+        excluded = tried.union(broken)
         # Failures on several nodes point to the task, so waiting for the repair of another node would not help.
-        if len(hopeless) > 1 or job.tasks[index].attempt >= INCONCLUSIVE_STARTS_MAX:
-            hopeless.update(name for name, node in job.unfit.items() if node.has_fault and node.times >= FAULT_RETRIES)
-        return self._is_feasible_without(fx, job, hopeless)
+        if len(excluded) > 1 or job.tasks[index].attempt >= INCONCLUSIVE_STARTS_MAX:
+            excluded.update(name for name, node in job.unfit.items() if node.has_fault and node.times >= FAULT_RETRIES)
+        return self._is_feasible_without(fx, job, excluded)
 
     def _fails_on_most_nodes(self, fx: Effects, job: Job, broken: dict[str, Streak]) -> bool:
         """Return whether a job has started nowhere, and has failed too widely to wait for the remaining, busy nodes.
@@ -115,7 +115,8 @@ class BrokenNodes(HomeComponent):
         constraints = self._job_policy.constraints(job.spec, fx.now)
         untried = (node.name for node in self._view.nodes() if node.name not in broken)
         eligible = (name for name in untried if self._view.is_feasible_on(name, job.spec.request, constraints))
-        return len(list(islice(eligible, len(broken)))) < len(broken)
+        eligible_count = len(list(islice(eligible, len(broken))))  # Counting further would not change the result.
+        return eligible_count < len(broken)
 
     def allowed_on(self, fx: Effects, job: Job, node: str, count: int) -> int:
         """Return how many of `count` tasks a node may receive. The leader's constraints for the job can be outdated."""
@@ -144,7 +145,7 @@ class BrokenNodes(HomeComponent):
         if job.spec.kind is not JobKind.BATCH:
             return False
         cohort = self._cohort_of(job)
-        former = job.failing_nodes, list(job.avoided_nodes)
+        former_nodes = job.failing_nodes, list(job.avoided_nodes)
         job.failing_nodes = tuple(islice(cohort.streaks.long, EXCLUDED_MAX))
         cohort.track(job)
         if cohort.array is not None:
@@ -161,7 +162,7 @@ class BrokenNodes(HomeComponent):
                 if is_due and cohort.streaks.expected_by_chance(streak, cohort.successes) < REPORT_BELOW:
                     self._report(fx, job, node, streak)
         self._drop_if_obsolete(cohort)
-        has_changed = not job.finished and former != (job.failing_nodes, list(job.avoided_nodes))
+        has_changed = not job.finished and former_nodes != (job.failing_nodes, list(job.avoided_nodes))
         if has_changed:
             job.resend_to_leader()
         return has_changed

@@ -16,7 +16,8 @@ CohortKey = tuple[str, str, int]
 
 
 def cohort_key(job: Job) -> CohortKey:
-    return job.record.owner, job.spec.image, job.id if job.spec.array is not None else 0
+    array_id = job.id if job.spec.array is not None else 0
+    return job.record.owner, job.spec.image, array_id
 
 
 @dataclass(slots=True)

@@ -34,4 +34,5 @@ def _has_enough_nodes(spec: JobSpec, policy: JobPolicy, view: ClusterView, start
     constraints = policy.constraints(spec, start_s)
     if spec.gang is None:
         return view.is_feasible(spec.request, constraints)
-    return len(view.label_values("node", spec.request * spec.gang.tasks_per_node, constraints)) >= spec.gang.nodes
+    feasible_nodes = view.label_values("node", spec.request * spec.gang.tasks_per_node, constraints)
+    return len(feasible_nodes) >= spec.gang.nodes

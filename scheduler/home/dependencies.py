@@ -61,7 +61,8 @@ def has_exited(job: Job) -> bool:
 
 
 def progress_of(job: Job) -> JobProgress:
-    return JobProgress(True, job.begun_s, has_exited(job), has_exited(job) and job.state is State.SUCCEEDED)
+    ended = has_exited(job)
+    return JobProgress(known=True, begun_s=job.begun_s, ended=ended, succeeded=ended and job.state is State.SUCCEEDED)
 
 
 def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
@@ -74,7 +75,8 @@ def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
     else:
         state = job.task(index).state
     begun_s = None if state is State.PENDING else now
-    return JobProgress(True, begun_s, state.final and index not in (job.stopping or ()), state is State.SUCCEEDED)
+    ended = state.final and index not in (job.stopping or ())
+    return JobProgress(known=True, begun_s=begun_s, ended=ended, succeeded=state is State.SUCCEEDED)
 
 
 def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -> DependencyState:
@@ -94,9 +96,10 @@ def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -
         case After.OK | After.NOT_OK:
             if not progress.known:
                 return DependencyState.NEVER
-            if not progress.ended or (progress.is_rerunning and dependency.kind is After.OK):
+            needs_success = dependency.kind is After.OK
+            if not progress.ended or (progress.is_rerunning and needs_success):
                 return DependencyState.WAITS
-            if progress.succeeded is (dependency.kind is After.OK):
+            if progress.succeeded is needs_success:
                 return DependencyState.MET
             return DependencyState.NEVER
 
@@ -106,12 +109,12 @@ def combine(states: Iterable[DependencyState], alternatives: bool) -> Dependency
     distinct = set(states)
     if not distinct:
         return DependencyState.MET
-    decisive, other = (
-        (DependencyState.MET, DependencyState.NEVER) if alternatives else (DependencyState.NEVER, DependencyState.MET)
-    )
+    decisive = DependencyState.MET if alternatives else DependencyState.NEVER
     if decisive in distinct:
         return decisive
-    return other if distinct == {other} else DependencyState.WAITS
+    if DependencyState.WAITS in distinct:
+        return DependencyState.WAITS
+    return DependencyState.NEVER if alternatives else DependencyState.MET
 
 
 def format_dependency(dependency: Dependency) -> str:
@@ -136,8 +139,8 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
         return f"{format_dependency(dependency)}: that job is being rerun"
     if progress.ended:
         return f"{format_dependency(dependency)}: that job {'succeeded' if progress.succeeded else 'did not succeed'}"
-    status = "is running" if progress.begun_s is not None else "has pending tasks"
     if absence:
         status = "was running" if progress.begun_s is not None else "had pending tasks"
         return f"{format_dependency(dependency)}: {absence}; at its last report, that job {status}"
+    status = "is running" if progress.begun_s is not None else "has pending tasks"
     return f"{format_dependency(dependency)}: that job {status}"

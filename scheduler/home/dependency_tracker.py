@@ -47,6 +47,7 @@ class DependencyTracker:
         self._waiting: dict[int, None] = {}
         self._outdated = dict.fromkeys(range(len(self._after)))
         self._delayed: list[tuple[float, int]] = []
+        """A heap of (due time, position) for the dependencies that wait only for their delay."""
         self._positions: dict[Target, list[int]] = {}
         self._saved_count = len(self._settled)
         self._save_s = inf
@@ -64,7 +65,10 @@ class DependencyTracker:
     @property
     def next_update_s(self) -> float:
         """The time at which `update` must be called even without a new status."""
-        return min(self._save_s, self._delayed[0][0] if self._delayed else inf)
+        if not self._delayed:
+            return self._save_s
+        due_s, _ = self._delayed[0]
+        return min(self._save_s, due_s)
 
     def on_status(self, target: Target) -> None:
         self._outdated.update(dict.fromkeys(self._positions[target]))
@@ -87,7 +91,8 @@ class DependencyTracker:
     def update(self, fx: Effects) -> None:
         """Bring `outcome` up to date. Satisfied dependencies are stored, because the other jobs may be deleted."""
         while self._delayed and self._delayed[0][0] <= fx.now:
-            self._outdated[heapq.heappop(self._delayed)[1]] = None
+            _, position = heapq.heappop(self._delayed)
+            self._outdated[position] = None
         satisfied = [position for position in self._outdated if self._evaluate(position, fx.now)]
         self._outdated.clear()
         if satisfied:
@@ -105,17 +110,18 @@ class DependencyTracker:
 
     def explain(self, unavailable_reason: Callable[[Dependency], str]) -> str:
         """Return the reason why the dependencies are not satisfied."""
-        is_hopeless = self.outcome is DependencyState.NEVER
-        positions = self._job.failed_dependencies if is_hopeless else self._waiting
+        is_unsatisfiable = self.outcome is DependencyState.NEVER
+        positions = self._job.failed_dependencies if is_unsatisfiable else self._waiting
         texts = []
         for dependency in self._first(positions):
             progress = self._watches.progress(dependency.target, self._owner)
             texts.append(explain_dependency(dependency, progress, unavailable_reason(dependency)))
         if len(positions) > NAMED_MAX:
             texts.append(f"{len(positions) - NAMED_MAX:,} more")
-        if is_hopeless:
+        if is_unsatisfiable:
             return f"{NEVER_SATISFIED} {' and '.join(texts)}"
-        return f"waiting for {(' or ' if self._job.spec.queueing.after_any else ' and ').join(texts)}"
+        separator = " or " if self._job.spec.queueing.after_any else " and "
+        return f"waiting for {separator.join(texts)}"
 
     def advice(self) -> str:
         """Return the text to append to the reason if a rerun could satisfy a failed dependency, or else ""."""

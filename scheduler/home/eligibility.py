@@ -72,8 +72,9 @@ class Eligibility(Component):
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
         """Raise InvalidSpec if a dependency refers to an ID of this home that is not a job of `owner`."""
         for dependency in after:
-            named = self._jobs.find(*dependency.target)
-            if self._view.home_of(dependency.job) == self._me and (named is None or named[0].record.owner != owner):
+            job, _ = self._jobs.find(*dependency.target) or (None, None)
+            is_own_job = job is not None and job.record.owner == owner
+            if self._view.home_of(dependency.job) == self._me and not is_own_job:
                 target = dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}"
                 raise InvalidSpec(
                     "queueing.after.job",
@@ -84,19 +85,19 @@ class Eligibility(Component):
     def check_change(self, job: Job, spec: JobSpec) -> None:
         """Validate the dependencies that an update adds to a job. They must not form a cycle among this home's jobs."""
         former = set(job.spec.queueing.after)
-        new = [dependency for dependency in spec.queueing.after if dependency not in former]
-        self.check(job.record.owner, new)
-        to_visit = [dependency.job for dependency in new]
+        added = [dependency for dependency in spec.queueing.after if dependency not in former]
+        self.check(job.record.owner, added)
+        to_visit = [dependency.job for dependency in added]
         seen = set[int]()
         while to_visit:
-            other, _ = self._jobs.resolve(to_visit.pop()) or (None, None)
-            if other is job:
+            prerequisite, _ = self._jobs.resolve(to_visit.pop()) or (None, None)
+            if prerequisite is job:
                 raise InvalidSpec(
                     "queueing.after", job.id, "A job cannot depend on itself, or on a job that depends on it."
                 )
-            if other is not None and not other.finished and other.id not in seen:
-                seen.add(other.id)
-                to_visit += (dependency.job for dependency in other.spec.queueing.after)
+            if prerequisite is not None and not prerequisite.finished and prerequisite.id not in seen:
+                seen.add(prerequisite.id)
+                to_visit += (dependency.job for dependency in prerequisite.spec.queueing.after)
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
         """Replace and store a job's spec, track its new dependencies, and re-evaluate whether it may start."""
@@ -185,7 +186,8 @@ class Eligibility(Component):
             evaluate(dependency, self.job_watches.peek(dependency.target, owner, now), now)
             for dependency in queueing.after
         ]
-        if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
+        outcome = combine(states, queueing.after_any)
+        if outcome is not DependencyState.MET:
             prefix = NEVER_SATISFIED if outcome is DependencyState.NEVER else "depends on"
             unmet = (dependency for dependency, state in zip(queueing.after, states, strict=True) if state is outcome)
             names = abbreviate_list(list(map(format_dependency, unmet)), NAMED_MAX)
@@ -273,8 +275,9 @@ class Eligibility(Component):
             self._recheck_times.append(self._clock.to_monotonic(queueing.begin_unix_s))
             text = f"scheduled to start at {format_time(queueing.begin_unix_s)}"
             yield PendingReason("begin", f"{text} (run `fofoca job update {job.id} --begin now` to start it sooner)")
-        if job.spec.on_lost is OnLost.SINGLE and (from_s := self.safe_start_s(job)) > fx.now:
-            self._recheck_times.append(from_s)
+        safe_start_s = self.safe_start_s(job) if job.spec.on_lost is OnLost.SINGLE else -inf
+        if safe_start_s > fx.now:
+            self._recheck_times.append(safe_start_s)
             yield PendingReason(
                 "begin", "its home node's ledger was restored, and an unrecorded attempt may still be running"
             )

@@ -42,10 +42,10 @@ class Environments:
             return tuple(variables)
         entries = self._by_owner.get(owner, {})
         if entries:
-            own_bytes, entry = _closest(entries, variables)
+            unshared_bytes, entry = _closest(entries, variables)
             variables = entry.latest if entry.latest == variables else entry.latest.base.share(variables)
-            entry.differences_bytes += own_bytes
-            if entry.differences_bytes + own_bytes < size_bytes:
+            entry.differences_bytes += unshared_bytes
+            if entry.differences_bytes + unshared_bytes < size_bytes:
                 return variables
             entry.differences_bytes = 0
         base = Base.create(owner, variables)
@@ -87,12 +87,12 @@ class Environments:
 
 
 def _closest(entries: dict[str, _Entry], variables: Variables) -> tuple[int, _Entry]:
-    """Return the recently used base that lacks the least of an environment, after the size of the lacking variables."""
+    """Find the recently used base that lacks the fewest bytes of an environment. Return those bytes and its entry."""
     wanted = set(variables)
     candidates = []
     for entry in islice(reversed(entries.values()), COMPARED_BASES_MAX):
-        own_bytes = text_size(wanted.difference(entry.latest.base.variables))
-        candidates.append((own_bytes, entry))
-        if own_bytes < SHARED_BYTES_MIN // 2:
+        unshared_bytes = text_size(wanted.difference(entry.latest.base.variables))
+        candidates.append((unshared_bytes, entry))
+        if unshared_bytes < SHARED_BYTES_MIN // 2:
             break
     return min(candidates, key=lambda candidate: candidate[0])

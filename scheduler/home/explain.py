@@ -134,21 +134,21 @@ def explain(
     """
     view = diagnoses.view
     unfit = describe_unfit(job, now) if job.waiting else []
-    internal = () if job.pending_reasons or unfit else self_imposed_reasons(job)
-    diagnosis = EMPTY_DIAGNOSIS if job.finished or internal else _diagnose(job, diagnoses, reserved)
+    own_reasons = () if job.pending_reasons or unfit else self_imposed_reasons(job)
+    diagnosis = EMPTY_DIAGNOSIS if job.finished or own_reasons else _diagnose(job, diagnoses, reserved)
     unfinished = list(islice(job.live, TASKS_SHOWN))
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
     quota_reasons = _quota_reasons(job, settings) if pending else []
     causes: list[str] = []
     if pending:
-        causes = [reason.text for reason in job.pending_reasons or internal]
+        causes = [reason.text for reason in job.pending_reasons or own_reasons]
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
             components = _describe_components(job, view, reserved, when_idle=False)
-            of_nodes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
-            causes = _home_fault(view) or [*quota_reasons, *unfit, *of_nodes, *queue_text]
+            node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
+            causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
         summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
     else:
         summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
@@ -167,7 +167,7 @@ def explain(
         fitting=diagnosis.fitting,
         short=diagnosis.exhausted(),
         constraints=_excluded(job, diagnosis),
-        blocks=(job.pending_reasons or internal) if pending else (),
+        blocks=(job.pending_reasons or own_reasons) if pending else (),
         quota=job.queue_status.quota if pending else "",
         leader=view.leader,
         position=position,
@@ -305,33 +305,35 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
                 return _describe_oversized(job, dimension, shortfalls[0].need, largest, "node")
         return ""
     if diagnosis.able:
-        now = " now" if disabled else ""
-        return f"the job needs {_describe_needed_nodes(job)}, and only {diagnosis.able} can run it{now}"
-    node = "available node" if disabled else "node"
+        suffix = " now" if disabled else ""
+        return f"the job needs {_describe_needed_nodes(job)}, and only {diagnosis.able} can run it{suffix}"
+    noun = "available node" if disabled else "node"
     if not candidates:
         # Constraints on the location of other tasks can become true without a change to the nodes.
         affinity = affinity_constraints(job.spec)
-        lasting = {describe_missing(constraint) for constraint in requirements(job.spec) if constraint not in affinity}
-        if diagnosis.excluded.keys() <= lasting:
-            return f"no {node} meets the job's requirements"
+        permanent_causes = {
+            describe_missing(constraint) for constraint in requirements(job.spec) if constraint not in affinity
+        }
+        if diagnosis.excluded.keys() <= permanent_causes:
+            return f"no {noun} meets the job's requirements"
         return ""
     if diagnosis.large_enough:  # Only the topology rule excludes these nodes.
         return f"the job needs {_describe_needed_nodes(job)}, and no such set of nodes can run it"
-    short = diagnosis.exhausted()[0]
-    if short.never < candidates:
-        return f"no {node} has enough of all the requested resources"
+    exhausted = diagnosis.exhausted()[0]
+    if exhausted.never < candidates:
+        return f"no {noun} has enough of all the requested resources"
     if excluded:
-        node = "eligible node"
-    return _describe_oversized(job, short.dimension, short.need, diagnosis.largest[short.dimension], node)
+        noun = "eligible node"
+    return _describe_oversized(job, exhausted.dimension, exhausted.need, diagnosis.largest[exhausted.dimension], noun)
 
 
-def _describe_oversized(job: Job, dimension: str, need: int, largest: int, node: str) -> str:
-    """Compare a request with the largest node. `node` is the noun for the nodes that were compared."""
+def _describe_oversized(job: Job, dimension: str, need: int, largest: int, noun: str) -> str:
+    """Compare a request with the largest node. `noun` describes the nodes that were compared."""
     requested = format_amount(dimension, need)
     available = format_amount(dimension, largest).split()[0]
     unit = {"cpu": "", "memory": " of memory"}.get(dimension, f" {dimension}")
     per_node = " per node" if job.spec.gang is not None else ""
-    return f"the job requests {requested}{unit}{per_node}, and the largest {node} has {available}"
+    return f"the job requests {requested}{unit}{per_node}, and the largest {noun} has {available}"
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
@@ -340,7 +342,7 @@ def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
     The exclusion of nodes that recently failed to run the job is omitted, because those are listed by name.
     """
     unfit = {describe_missing(constraint) for constraint in exclude_unfit_nodes(job)}
-    return tuple(sorted(pair for pair in diagnosis.excluded.items() if pair[0] not in unfit))
+    return tuple(sorted((text, count) for text, count in diagnosis.excluded.items() if text not in unfit))
 
 
 def _placed(job: Job, index: int) -> PlacedTask:
@@ -396,10 +398,12 @@ def _describe_frozen(job: Job) -> str:
 
 def _describe_first_failure(job: Job) -> str:
     """Describe the first task that failed or was lost, and the number of such tasks if there are several."""
-    bad = ((index, record) for index, record in job.unpacked.items() if record.state in (State.FAILED, State.LOST))
-    index, record = next(bad, (0, None))
-    others = sum(1 for _ in bad)
-    total = f"{others + 1} tasks failed, including " if others else ""
+    failed_tasks = (
+        (index, record) for index, record in job.unpacked.items() if record.state in (State.FAILED, State.LOST)
+    )
+    index, record = next(failed_tasks, (0, None))
+    further_count = sum(1 for _ in failed_tasks)
+    total = f"{further_count + 1} tasks failed, including " if further_count else ""
     if record is None:
         return ""
     return f"; {total}task {index} on {record.node}: {record.reason}"
@@ -422,8 +426,8 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
             causes.append(f"{needed}, but only {diagnosis.fitting} can fit its tasks now")
     if job.queue_status.preempting_nodes:
         causes.append(describe_preemption(job.queue_status.preempting_nodes))
-    if internal := self_imposed_reasons(job):
-        causes += [reason.text for reason in internal]
+    if own_reasons := self_imposed_reasons(job):
+        causes += [reason.text for reason in own_reasons]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
         free = f"capacity is free on {_format_node_count(diagnosis.fitting)} now"
         if job.queue_status.position > 0 and not job.queue_status.quota:
@@ -487,8 +491,8 @@ def describe_condition(condition: Condition) -> str:
         since = format_time(condition.frozen_for.since_unix_s)
         causes = {NODE_PRESSURE: "frozen because its node is overloaded", SUSPENDED: "suspended by an operator"}
         cause = causes.get(condition.frozen_for.job, f"frozen {for_job(condition.frozen_for.job)} by preemption")
-        now = f"{cause} since {since}"
-        return "; previously ".join(filter(None, (now, describe_freezes(condition.freeze_totals))))
+        current_freeze = f"{cause} since {since}"
+        return "; previously ".join(filter(None, (current_freeze, describe_freezes(condition.freeze_totals))))
     return condition.activity or describe_freezes(condition.freeze_totals)
 
 

@@ -54,7 +54,8 @@ class FailureStreaks:
     """The failures by which streaks exceed `long_from`. They would let two broken nodes excuse each other."""
 
     def failed(self, node: str, slots: int) -> Streak:
-        streak = self.by_node.setdefault(node, Streak(min(max(slots, LENGTH_MIN), LENGTH_SUFFICIENT)))
+        long_from = min(max(slots, LENGTH_MIN), LENGTH_SUFFICIENT)
+        streak = self.by_node.setdefault(node, Streak(long_from))
         streak.length += 1
         self.failures += 1
         if streak.length > streak.long_from:
@@ -87,4 +88,6 @@ class FailureStreaks:
         """Return the number of consecutive failures after which a slot of a range starts no more tasks."""
         if self.failures < RATE_SAMPLES_MIN:
             return 1
-        return ceil(log(INTERRUPTED_SHARE) / log(self.failures / (self.failures + successes + 1)))
+        failure_rate = self.failures / (self.failures + successes + 1)
+        # This is the smallest n for which failure_rate ** n is at most INTERRUPTED_SHARE.
+        return ceil(log(INTERRUPTED_SHARE) / log(failure_rate))

@@ -104,5 +104,5 @@ class FastPath(HomeComponent):
         self, job: Job, required: tuple[Constraint, ...], placements: Mapping[str, int], images: tuple[bytes, ...]
     ) -> str:
         """Explain the choice of node for a single task, and name the next best nodes."""
-        others = self._view.runners_up(job.spec.request, required, job.id, images, placements)
-        return chosen_by_policy(self._config.policy, others, required, has_stages=self._view.has_stages)
+        runners_up = self._view.runners_up(job.spec.request, required, job.id, images, placements)
+        return chosen_by_policy(self._config.policy, runners_up, required, has_stages=self._view.has_stages)

@@ -77,15 +77,15 @@ class Gangs(HomeComponent):
     def place_now(self, fx: Effects, job: Job) -> None:
         """Place a gang without involving the queue leader, if the local cluster view has enough nodes with capacity."""
         gang = _gang(job)
-        nodes = self._choose(job, gang.nodes, ())
+        nodes = self._choose(job, gang.nodes, exclude=())
         if len(nodes) == gang.nodes:
             options = self._attempts.direct_options(nodes, job.spec.request * gang.tasks_per_node)
-            self._begin(fx, job, nodes, "by its home node", "", options)
+            self._begin(fx, job, nodes, placed_by="by its home node", leader="", options=options)
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
         nodes = list(directive.nodes)
         if not self._is_suitable(job, nodes):  # The leader's view of these nodes can be outdated.
-            nodes = self._choose(job, _gang(job).nodes, ())
+            nodes = self._choose(job, _gang(job).nodes, exclude=())
         if len(set(nodes)) != _gang(job).nodes:
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
@@ -155,8 +155,8 @@ class Gangs(HomeComponent):
         # The job may have been held since. A heterogeneous gang needs a new assignment of all its nodes.
         if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons and not gang.components:
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
-        kept = [node for position, node in enumerate(state.nodes) if position not in positions]
-        if len(substitutes) < len(positions) or not self._is_suitable(job, kept + substitutes):
+        remaining_nodes = [node for position, node in enumerate(state.nodes) if position not in positions]
+        if len(substitutes) < len(positions) or not self._is_suitable(job, remaining_nodes + substitutes):
             self._abort_placement(fx, job, reason)
             return
         state.replacements += 1
@@ -164,13 +164,13 @@ class Gangs(HomeComponent):
             self._replace(fx, job, state, position, node, reason)
 
     def _replace(self, fx: Effects, job: Job, state: _GangPlacement, position: int, node: str, reason: str) -> None:
-        size = _gang(job).tasks_per_node
-        for index in range(position * size, (position + 1) * size):
+        tasks_per_node = _gang(job).tasks_per_node
+        for index in range(position * tasks_per_node, (position + 1) * tasks_per_node):
             self._stop(job, index)
             self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason)
             job.retry_now(index)
         state.nodes[position] = node
-        for _ in range(size):
+        for _ in range(tasks_per_node):
             id_ = self._task_actions.request_attempt(
                 fx, job, node, f"placed on {node} by its home node; {reason}", state.options
             )
@@ -237,7 +237,7 @@ class Gangs(HomeComponent):
         if index not in job.live:
             return  # Already stopped when another member on its node was lost.
         if may_retry and not job.has_finished_task:
-            self._requeue_all(fx, job, reason, 0.0, {index: result}, may_have_run=index in job.resumed)
+            self._requeue_all(fx, job, reason, pause_s=0.0, results={index: result}, may_have_run=index in job.resumed)
         else:
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
             self._cancel_others(fx, job, f"rank {index} was lost: {reason}")
@@ -277,8 +277,13 @@ class Gangs(HomeComponent):
         # After a restart of the home, a member that has not reported yet is only known to be requested.
         has_run = may_have_run or any(result is not None and result.started_unix_s for result in results.values())
         has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in job.live)
-        others = (member for member in job.live if member not in results and self._view.alive(job.tasks[member].node))
-        if has_run and (exiting := {AllocationId(job.id, member, job.tasks[member].attempt) for member in others}):
+        exiting = set()
+        if has_run:
+            for member in job.live:
+                record = job.tasks[member]
+                if member not in results and self._view.alive(record.node):
+                    exiting.add(AllocationId(job.id, member, record.attempt))
+        if exiting:
             self._exiting[job.id] = exiting, fx.now + pause_s
             pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too
         for index in list(job.live):
@@ -347,7 +352,10 @@ def _in_natural_order(gang: Gang, nodes: Sequence[str]) -> list[str]:
     """Sort the nodes of each component, so that the ranks follow the order of the node names."""
     remaining = iter(nodes)
     counts = [component.nodes for component in gang.components] or [gang.nodes]
-    return [node for count in counts for node in sorted(islice(remaining, count), key=_natural_sort_key)]
+    ordered = []
+    for count in counts:
+        ordered += sorted(islice(remaining, count), key=_natural_sort_key)
+    return ordered
 
 
 def _natural_sort_key(node: str) -> list[str | int]:

@@ -34,6 +34,7 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.image_locality import image_prefixes
 
 Key = tuple[int, int]
+"""A job's ID and a task's index."""
 
 
 class Handovers(HomeComponent):
@@ -83,9 +84,8 @@ class Handovers(HomeComponent):
             return
         record = job.task(index)
         condition = job.conditions.get(index, NO_CONDITION)
-        healthy = condition.health is HealthState.HEALTHY or (
-            job.spec.life.health is None and not condition.uses_image_check
-        )
+        has_check = job.spec.life.health is not None or condition.uses_image_check
+        healthy = condition.health is HealthState.HEALTHY or not has_check
         if record.state.final or (phase_of(record) is Phase.RUNNING and healthy):
             self.finish((job.id, index))
 
@@ -97,8 +97,9 @@ class Handovers(HomeComponent):
 
     def finish_all(self, job: Job) -> None:
         """Stop all attempts of a job that were left running until their replacements are ready."""
-        for key in [key for key in self._old if key[0] == job.id]:
-            self.finish(key)
+        for job_id, index in list(self._old):
+            if job_id == job.id:
+                self.finish((job_id, index))
 
     def attempt_ended(self, node: str, id_: AllocationId) -> None:
         if self.may_keep_running(node, id_):
@@ -109,9 +110,10 @@ class Handovers(HomeComponent):
 
         Clear the task's endpoint if its replacement is not running yet.
         """
-        job = self._jobs.get(key[0])
-        if job is not None and phase_of(job.task(key[1])) is not Phase.RUNNING:
-            job.endpoints.pop(key[1], None)
+        job_id, index = key
+        job = self._jobs.get(job_id)
+        if job is not None and phase_of(job.task(index)) is not Phase.RUNNING:
+            job.endpoints.pop(index, None)
             fx.job_changed(job.id)
         self.finish(key)
 
@@ -119,11 +121,13 @@ class Handovers(HomeComponent):
     def _can_overlap(job: Job, index: int) -> bool:
         record = job.tasks[index]
         spec = job.spec
-        allowed = spec.kind is JobKind.SERVICE and spec.on_lost is not OnLost.SINGLE and spec.gang is None
-        allowed = (
-            allowed and not spec.queueing.licences and not (spec.service is not None and spec.files.has_writable_volume)
-        )
-        return allowed and not job.pending_reasons and not record.leaving and phase_of(record) is Phase.RUNNING
+        if spec.kind is not JobKind.SERVICE or spec.on_lost is OnLost.SINGLE:
+            return False
+        if spec.gang is not None or spec.queueing.licences:
+            return False
+        if spec.service is not None and spec.files.has_writable_volume:
+            return False
+        return not job.pending_reasons and not record.leaving and phase_of(record) is Phase.RUNNING
 
     def find_other_nodes(self, fx: Effects, job: Job, node: str) -> list[str]:
         """Return other nodes that have capacity for the job or its whole gang now, or none if there are too few."""

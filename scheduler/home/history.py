@@ -80,11 +80,12 @@ def ended_tasks(
     `owner` is an optional filter.
     """
     tasks: list[EndedTask] = []
-    for job_id in sorted(job_id for job_id, job in jobs.items() if job.tasks and job_id >= after[0]):
+    after_job, after_index = after
+    for job_id in sorted(job_id for job_id, job in jobs.items() if job.tasks and job_id >= after_job):
         job = jobs[job_id]
         if owner not in (None, job.record.owner):
             continue
-        for index in _indices(job, after[1] if job_id == after[0] else -1):
+        for index in _indices(job, after=after_index if job_id == after_job else -1):
             if len(tasks) == count:
                 return tuple(tasks), (tasks[-1].job, tasks[-1].index)
             tasks.append(_make_row(job, index))

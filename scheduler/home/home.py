@@ -275,7 +275,7 @@ class Home(Component):
         """
         reason = "part of the job's record was lost from the ledger"
         if job.waiting and job.live and not job.has_finished_task:
-            self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, ()))
+            self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, never_started=()))
         if job.waiting and job.has_finished_task:  # A task that was just lost counts too.
             self._cancel(fx, job, reason)
 
@@ -461,7 +461,7 @@ class Home(Component):
         if spec.queueing.account != job.spec.queueing.account:
             self.usage.leave_account(fx, job)
         self.queue_client.remove(job.id)
-        job.queue_status.wanted = -1
+        job.resend_to_leader()
         self._on_reviewed(fx, self.eligibility.replace_spec(fx, job, spec))
         self._jobs.on_spec_replaced(job)
 
@@ -566,7 +566,8 @@ class Home(Component):
         Return "" if it is available.
         """
         status = UNAVAILABLE_REASONS.get(self._view.membership(node))
-        if job.spec.on_lost is OnLost.SINGLE and (expiry_s := self._lease_expiry_s(job, node)) is not None:
+        expiry_s = self._lease_expiry_s(job, node) if job.spec.on_lost is OnLost.SINGLE else None
+        if expiry_s is not None:
             wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
             if job.record.held:
                 release = f"run `fofoca job release {job.id}` to let it restart"

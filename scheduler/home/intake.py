@@ -69,7 +69,10 @@ class IdempotencyKeys:
 
     def job_id(self, owner: str, key: str) -> int | None:
         earlier = self._lookup(owner, key)
-        return None if earlier is None else earlier[0]
+        if earlier is None:
+            return None
+        job_id, _ = earlier
+        return job_id
 
     def _lookup(self, owner: str, key: str) -> tuple[int, int] | None:
         if not key:
@@ -127,7 +130,8 @@ class Intake(Component):
         records = read_jobs(rows)
         # The pages of a job list rely on the table's order.
         for record in sorted(records, key=lambda record: (record.submitted_unix_s, record.id)):
-            job = Job(record, fx.now - max(0.0, unix_s - record.submitted_unix_s))
+            waited_s = max(0.0, unix_s - record.submitted_unix_s)
+            job = Job(record, since_s=fx.now - waited_s)
             self._register(job, len(rows[JOBS][str(record.id)]))
         self._environments.delete_unused(fx, rows)
 
@@ -162,7 +166,7 @@ class Intake(Component):
         if not event.is_replacement:
             self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
             self._quotas.check_submissions(event.owner, (spec,))
-        self.backlog.check(event.owner, 1, self._size)
+        self.backlog.check(event.owner, incoming=1, size=self._size)
         return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
@@ -184,7 +188,7 @@ class Intake(Component):
         size = 0
         if incoming:
             self._job_policy.check_count(owner, self.backlog.count(owner), incoming)
-            self.backlog.check(owner, incoming, 0)
+            self.backlog.check(owner, incoming, size=0)
         specs_or_ids: list[JobSpec | int] = []
         for position, (event, id_) in enumerate(zip(events, earlier_ids, strict=True)):
             try:
@@ -236,7 +240,8 @@ class Intake(Component):
         )
         job = Job(record, fx.now)
         may_place_directly = self._fast_path.is_open(fx.now)
-        self._register(job, put_job(fx, record))
+        row_bytes = put_job(fx, record)
+        self._register(job, row_bytes)
         notify_submitted(fx, job)
         self._eligibility.enter(fx, job)
         self._changed[job.id] = None

@@ -9,8 +9,6 @@ A ledger from the first release has no timeline, and treats every ID with its no
 
 from __future__ import annotations
 
-from itertools import chain
-
 import msgspec
 
 from scheduler.core.effects import Effects
@@ -37,13 +35,13 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
     A job ID consists of a sequence number and a node number. If `number` is 0, the ledger's latest node number is used.
     """
     timelines = stored_timelines(rows)
-    newest = last_number(rows)
-    number = number or newest
+    latest_number = last_number(rows)
+    number = number or latest_number
     newest_id = max((job for job in map(int, rows.get(JOBS, ())) if home_number(job) == number), default=0)
-    stored = get_meta_number(rows, "sequence") if number == newest else 0
-    return max(
-        split_job_id(newest_id)[0], stored, *(timeline.last for timeline in timelines if timeline.number == number)
-    )
+    stored = get_meta_number(rows, "sequence") if number == latest_number else 0
+    newest_sequence, _ = split_job_id(newest_id)
+    timeline_ends = [timeline.last for timeline in timelines if timeline.number == number]
+    return max(newest_sequence, stored, *timeline_ends)
 
 
 def stored_timelines(rows: Rows) -> Timelines:
@@ -54,8 +52,14 @@ def stored_timelines(rows: Rows) -> Timelines:
 
 def last_number(rows: Rows) -> int:
     """Return the node number with which a ledger last issued IDs, or 0 if it never issued any."""
-    newest = (timeline.number for timeline in stored_timelines(rows)[:1])
-    return next(filter(None, chain(newest, map(home_number, map(int, rows.get(JOBS, ()))))), 0)
+    timelines = stored_timelines(rows)
+    if timelines and timelines[0].number:
+        return timelines[0].number
+    for job_id in rows.get(JOBS, ()):
+        number = home_number(int(job_id))
+        if number:
+            return number
+    return 0
 
 
 class JobIds:
@@ -120,7 +124,8 @@ class JobIds:
         if not self.timelines or self.has_issued(job_id) or self.timelines[0].first == 1:
             return None
         first = self.timelines[0].first
-        if split_job_id(job_id)[0] < first:
+        sequence, _ = split_job_id(job_id)
+        if sequence < first:
             return unix_s - unix_s_of(first, self._number)
         return None
 

@@ -52,7 +52,8 @@ class JobTable(dict[int, Job]):
             insort(self._arrays[home_number(job.id)], job.id)
         if self._default_timed is not None and _may_have_default_time(job):
             self._default_timed[job.id] = job
-        self[job.id] = self.by_owner.setdefault(job.record.owner, {})[job.id] = job
+        self[job.id] = job
+        self.by_owner.setdefault(job.record.owner, {})[job.id] = job
 
     def remove(self, job_id: int) -> Job:
         job = self.pop(job_id)
@@ -124,10 +125,10 @@ class JobTable(dict[int, Job]):
         if job is not None:
             return job, None
         ids = self._arrays.get(home_number(id_), [])
-        before = bisect_right(ids, id_)
-        if not before:
+        earlier_count = bisect_right(ids, id_)
+        if not earlier_count:
             return None
-        array = self[ids[before - 1]]
+        array = self[ids[earlier_count - 1]]
         position = element_position(array.id, id_, len(array.indices))
         return None if position is None else (array, array.indices[position])
 

@@ -63,6 +63,7 @@ class JobWatches(Component):
         """The facts that all dependents have evaluated. A status that repeats them causes no work for each."""
         self._progress: dict[WatchKey, JobProgress] = {}
         self._open: dict[WatchKey, int] = {}
+        """The watches that are polled, each with the last task index of the pages received so far."""
         self._failed: dict[WatchKey, None] = {}
         """The watched jobs that did not succeed. They are polled too, because their owners can rerun them."""
         self._deferred: dict[tuple[str, WatchJob], None] = {}
@@ -99,11 +100,13 @@ class JobWatches(Component):
         if task_by_task:
             self._task_dependents.setdefault(key, {})[dependent] = None
         self._open[key] = NOTHING_YET
-        if self._view.home_of(target[0]) == self._me and not self._jobs.must_recall(target[0]):
+        job_id, _ = target
+        if self._view.home_of(job_id) == self._me and not self._jobs.must_recall(job_id):
             resolved = self._resolve_for_owner(*key)
-            self._progress[key] = (
-                JobProgress(False) if resolved is None else progress_with_reruns(self._jobs, *resolved, fx.now)
-            )
+            if resolved is None:
+                self._progress[key] = JobProgress(known=False)
+            else:
+                self._progress[key] = progress_with_reruns(self._jobs, *resolved, fx.now)
         elif key in self._failed:  # A rerun may have started since the last poll.
             self._progress.pop(key, None)
         if self._announced.get(key) != self._facts(key):
@@ -142,7 +145,8 @@ class JobWatches(Component):
         self._progress.setdefault(key, JobProgress()).merge(newer)
         if newer.is_final and not newer.is_rerunning and self._open.get(key) == status.past:
             if status.more:
-                self._open[key] = status.ranges[-1][1]
+                _, last_index = status.ranges[-1]
+                self._open[key] = last_index
                 self._poll(fx, [key])
             else:
                 del self._open[key]
@@ -163,7 +167,7 @@ class JobWatches(Component):
     def on_watches_timer(self, fx: Effects) -> None:
         """Poll a batch of the watched jobs whose status can still change, least recently polled first."""
         for key in list(islice(self._failed, self._config.window)):
-            self._failed[key] = self._failed.pop(key)
+            self._failed[key] = self._failed.pop(key)  # Moves the key to the end.
             if self._live_home(key) is not None:
                 self._open.setdefault(key, NOTHING_YET)
         due = list(islice(self._open, self._config.window))
@@ -200,11 +204,14 @@ class JobWatches(Component):
                 fx.send(home, self._request(key))
 
     def _live_home(self, key: WatchKey) -> str | None:
-        home = self._view.home_of(key[0])
+        job_id, _, _ = key
+        home = self._view.home_of(job_id)
         return home if home is not None and self._view.alive(home) else None
 
     def _request(self, key: WatchKey) -> WatchJob:
-        return WatchJob(key[0], key[2], bool(self._task_dependents.get(key)), self._open[key], key[1])
+        job_id, task, owner = key
+        task_by_task = bool(self._task_dependents.get(key))
+        return WatchJob(job_id, owner, task_by_task, past=self._open[key], task=task)
 
     # --- The watched side
 
@@ -218,8 +225,8 @@ class JobWatches(Component):
         if resolved is None and self._may_run(watch.job, fx.now):
             return
         status = self.status(watch, fx.now)
-        if resolved is not None and not (status.succeeded and has_exited(resolved[0])):
-            job, index = resolved
+        job, index = resolved or (None, None)
+        if job is not None and not (status.succeeded and has_exited(job)):
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes.setdefault(index, {})[home, (watch.job, watch.task)] = watch.task_by_task
             if index is not None and job.changed_tasks is None:
@@ -244,12 +251,13 @@ class JobWatches(Component):
         """
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None:
-            return WatchedJobStatus(watch.job, False, past=watch.past, owner=watch.owner, task=watch.task)
-        progress = progress_with_reruns(self._jobs, *resolved, now)
+            return WatchedJobStatus(watch.job, known=False, past=watch.past, owner=watch.owner, task=watch.task)
+        job, element = resolved
+        progress = progress_with_reruns(self._jobs, job, element, now)
         ago_s = -1.0 if progress.begun_s is None else max(0.0, now - progress.begun_s)
         ranges: Ranges = ()
         if watch.task_by_task:
-            indices = sorted(index for index in completed_tasks(self._jobs, resolved[0]) if index > watch.past)
+            indices = sorted(index for index in completed_tasks(self._jobs, job) if index > watch.past)
             ranges = tuple(index_ranges(indices))
         page = ranges[:BATCH_MAX]
         more = len(ranges) > BATCH_MAX
@@ -326,9 +334,9 @@ class JobWatches(Component):
                 fx.send(home, self.status(WatchJob(id_, job.record.owner, task_by_task, NOTHING_YET, task), fx.now))
 
     def _resolve_for_owner(self, id_: int, task: int | None, owner: str) -> tuple[Job, int | None] | None:
-        resolved = self._jobs.find(id_, task)
-        if resolved is not None and resolved[0].record.owner == owner:
-            return resolved
+        job, index = self._jobs.find(id_, task) or (None, None)
+        if job is not None and job.record.owner == owner:
+            return job, index
         return None
 
     @staticmethod

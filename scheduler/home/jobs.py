@@ -248,7 +248,8 @@ class Job:
     def succeeded(self) -> Iterator[int]:
         """Yield the indices of the succeeded tasks, in any order."""
         yield from (index for index, record in self.unpacked.items() if record.state is State.SUCCEEDED)
-        yield from self.tasks.packed() if isinstance(self.tasks, PackedRecords) else ()
+        if isinstance(self.tasks, PackedRecords):
+            yield from self.tasks.packed()
 
     def put(self, index: int, record: TaskRecord) -> None:
         old = self.tasks.get(index)
@@ -279,19 +280,19 @@ class Job:
     def load_tasks(self, records: dict[int, TaskRecord]) -> None:
         """Add the task records from the ledger. Most are those of succeeded array tasks, which are added at once."""
         if isinstance(self.tasks, PackedRecords):
-            plain = {
+            first_try_successes = {
                 index: (record, record.result)
                 for index, record in records.items()
                 if record.state is State.SUCCEEDED and record.result is not None and not record.previous
             }
-            self.tasks.load(plain)
-            self._counts[Phase.SUCCEEDED] += len(plain)
-            results = [result for _, result in plain.values()]
+            self.tasks.load(first_try_successes)
+            self._counts[Phase.SUCCEEDED] += len(first_try_successes)
+            results = [result for _, result in first_try_successes.values()]
             self._note_start(min((result.started_unix_s for result in results if result.started_unix_s), default=0.0))
             self.last_end_unix_s = max((result.ended_unix_s for result in results), default=0.0)
             for result in results[-SAMPLES_MAX:]:
                 self.range_sizer.add(result.run_s)
-            records = {index: record for index, record in records.items() if index not in plain}
+            records = {index: record for index, record in records.items() if index not in first_try_successes}
         for index, record in records.items():
             self.put(index, record)
         self.merge_failures(records)
@@ -407,7 +408,7 @@ class Job:
         pending = self._untried.open_count + len(self._retries)
         spec = record.spec
         if spec.gang is not None:
-            return int(pending == spec.gang.size)
+            return 1 if pending == spec.gang.size else 0
         throttle = spec.array.throttle if spec.array else 0
         return min(pending, max(0, throttle - self.slots)) if throttle else pending
 
@@ -562,8 +563,8 @@ class Job:
         if not self.tasks and not self._cancelled_untried:  # Lists read this for every job of a backlog.
             return State.CANCELLED if self.record.cancelled else State.PENDING
         if not self.finished:
-            all_started = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
-            return State.RUNNING if all_started else State.PENDING
+            any_started = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
+            return State.RUNNING if any_started else State.PENDING
         # All tasks of a cancelled array can turn out to have finished in their ranges.
         if self.record.cancelled and (self.untouched or self.spec.array is not None):
             return State.CANCELLED
@@ -634,10 +635,8 @@ class Job:
                 self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s, failed_dependencies=failed
             )
             return
-        cancelled = union_ranges(
-            self.record.cancelled_tasks,
-            intersect_ranges(union_ranges(self._untried.all_positions, self._bound), chosen),
-        )
+        unattempted = union_ranges(self._untried.all_positions, self._bound)
+        cancelled = union_ranges(self.record.cancelled_tasks, intersect_ranges(unattempted, chosen))
         self.record = msgspec.structs.replace(
             self.record, cancelled_tasks=cancelled, why_cancelled=reason, cancelled_unix_s=unix_s
         )
@@ -646,7 +645,7 @@ class Job:
 
 
 def any_unfinished(rows: Rows) -> bool:
-    jobs = {record.id: Job(record, 0.0) for record in read_table(rows, JOBS, JobRecord).values()}
+    jobs = {record.id: Job(record, since_s=0.0) for record in read_table(rows, JOBS, JobRecord).values()}
     for job_id, records in read_tasks_by_job(rows):
         if job_id in jobs:
             jobs[job_id].load_tasks(records)

@@ -103,17 +103,18 @@ def advance(
     if phase is None:
         raise IllegalTransition(f"The step '{step}' is not allowed for a task that is {phase_of(record)}.")
     finished = phase not in LIVE
+    counts_as_try = finished and step in _TRIES and not record.leaving
     is_recorded = phase is Phase.WAITING and (may_have_run or _has_run(record, result, follows_first_rank))
     return msgspec.structs.replace(
         record,
         state=_STATE_OF_PHASE[phase],
-        attempt=record.attempt + (step is Transition.REQUEST),
+        attempt=record.attempt + 1 if step is Transition.REQUEST else record.attempt,
         node=_node_after(record, step, phase, node),
         boot_epoch=boot_epoch if step is Transition.REQUEST else record.boot_epoch,
         admitted=phase in (Phase.ADMITTED, Phase.RUNNING),
         reason=reason,
         result=result if phase in FINAL else None,
-        tries=record.tries + (finished and step in _TRIES and not record.leaving),
+        tries=record.tries + 1 if counts_as_try else record.tries,
         leaving="" if finished else record.leaving,
         again=record.again and not finished,
         previous=_extend_history(record, reason, result) if is_recorded else record.previous,
@@ -154,10 +155,9 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
             return msgspec.structs.replace(record, result=result)
     for position, previous in enumerate(record.previous):
         if previous.result is None and (previous.attempt, previous.node) == (attempt, node):
-            ended = msgspec.structs.replace(previous, result=result)
-            return msgspec.structs.replace(
-                record, previous=(*record.previous[:position], ended, *record.previous[position + 1 :])
-            )
+            history = list(record.previous)
+            history[position] = msgspec.structs.replace(previous, result=result)
+            return msgspec.structs.replace(record, previous=tuple(history))
     return record
 
 

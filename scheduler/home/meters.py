@@ -55,7 +55,7 @@ class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return replace(self, counted_s=held_s, cpu_milli_s=cpu_milli_s, memory_bytes_s=memory_bytes_s)
 
 
-_UNSTARTED = Meter(0.0)
+_UNSTARTED = Meter(started_unix_s=0.0)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Meter).decode
 
@@ -128,12 +128,12 @@ class Meters(Component):
 
     def on_settings(self, fx: Effects) -> list[Job]:
         """Close the intervals whose billing weights have changed, at their old rate, and return their jobs."""
-        new = {partition: billing_weights(self._settings, partition) for partition in self._weights}
-        changed = {partition for partition, weights in new.items() if weights != self._weights[partition]}
+        new_weights = {partition: billing_weights(self._settings, partition) for partition in self._weights}
+        changed = {partition for partition, weights in new_weights.items() if weights != self._weights[partition]}
         live = self._live.items() if changed else ()
         ids = [id_ for id_, meter in live if _payer(self._jobs[id_.job], meter).partition in changed]
         jobs = [self._close(fx, id_) for id_ in ids]
-        self._weights = new
+        self._weights = new_weights
         return jobs
 
     def held_s(self, now: float, job: Job, id_: AllocationId) -> float:
@@ -169,7 +169,7 @@ class Meters(Component):
     def _close(self, fx: Effects, id_: AllocationId, request: Resources | None = None) -> Job:
         job = self._jobs[id_.job]
         meter = self._live[id_]
-        meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
+        meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), result=None, attempts=0)
         self._set_stored(job, id_, replace(meter, request=request or meter.request))
         fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
         return job
@@ -188,10 +188,11 @@ class Meters(Component):
         meter = self._live.get(id_) or self._awaited.get(job.id, {}).get(id_, _UNSTARTED)
         if meter.request is None or not result.held_s:
             return result
-        last = meter.request.cpu_milli, meter.request.memory_bytes
+        last_request = meter.request.cpu_milli, meter.request.memory_bytes
         meter = meter.until(result.held_s, meter.request)
-        mean = (max(0, round(total / result.held_s)) for total in (meter.cpu_milli_s, meter.memory_bytes_s))
-        return replace(result, mean_request=(next(mean), next(mean)), last_request=last)
+        mean_cpu_milli = max(0, round(meter.cpu_milli_s / result.held_s))
+        mean_memory_bytes = max(0, round(meter.memory_bytes_s / result.held_s))
+        return replace(result, mean_request=(mean_cpu_milli, mean_memory_bytes), last_request=last_request)
 
     def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
         """Return the result of a live attempt that its home gives up, or None if it is not known to have started."""
@@ -200,13 +201,19 @@ class Meters(Component):
         if meter is None:
             return None
         condition = job.conditions.get(id_.index, NO_CONDITION)
-        stood = None
+        freeze_totals = None
         if condition.frozen_for or condition.freeze_totals:
-            times = (condition.freeze_totals or FreezeTotals()).times + bool(condition.frozen_for)
-            stood = FreezeTotals(times, max(0.0, self._wall.unix_s(now) - meter.started_unix_s - held_s))
-        ended_unix_s = meter.started_unix_s + held_s + (stood.sum_s if stood else 0.0)
+            times = (condition.freeze_totals or FreezeTotals()).times
+            if condition.frozen_for:
+                times += 1
+            freeze_totals = FreezeTotals(times, max(0.0, self._wall.unix_s(now) - meter.started_unix_s - held_s))
+        ended_unix_s = meter.started_unix_s + held_s + (freeze_totals.sum_s if freeze_totals else 0.0)
         result = Result(
-            error=reason, started_unix_s=meter.started_unix_s, ended_unix_s=ended_unix_s, stood=stood, estimated=True
+            error=reason,
+            started_unix_s=meter.started_unix_s,
+            ended_unix_s=ended_unix_s,
+            stood=freeze_totals,
+            estimated=True,
         )
         return self.with_terms(job, id_, result)
 
@@ -246,10 +253,11 @@ class Meters(Component):
 
     def ended_late(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""
-        meter = self._awaited.get(job.id, {}).pop(id_, Meter(0.0, result.held_s))
+        fully_counted = Meter(started_unix_s=0.0, counted_s=result.held_s)
+        meter = self._awaited.get(job.id, {}).pop(id_, fully_counted)
         held_s = result.held_s if result.run_s else meter.counted_s
-        attempts = meter.is_withdrawn and result.run_s > 0
-        self._count(fx, job, id_, meter, held_s, result, attempts=int(attempts), node=node)
+        attempts = 1 if meter.is_withdrawn and result.run_s > 0 else 0
+        self._count(fx, job, id_, meter, held_s, result, attempts=attempts, node=node)
         self._forget(fx, id_)
 
     def _forget(self, fx: Effects, id_: AllocationId) -> None:
@@ -276,7 +284,8 @@ class Meters(Component):
         counted_s = sum(meter.counted_s for meter in meters.values()) / len(meters)
         if all(meter.request is None for meter in meters.values()):
             return None, counted_s
-        return sum((self._request(job, *entry) for entry in meters.items()), NOTHING), counted_s
+        requests = (self._request(job, index, meter) for index, meter in meters.items())
+        return sum(requests, NOTHING), counted_s
 
     def _open_intervals(self) -> Iterator[tuple[Job, Payer, UsageTotals]]:
         for id_, meter in self._live.items():
@@ -284,18 +293,8 @@ class Meters(Component):
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
             payer = _payer(job, meter)
             amount = self._amount(job, id_.index, meter)
-            yield (
-                job,
-                payer,
-                interval_usage(
-                    weights=self._weights_of(payer),
-                    spec=job.spec,
-                    amount=amount,
-                    run_s=length_s,
-                    result=None,
-                    attempts=0,
-                ),
-            )
+            used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result=None, attempts=0)
+            yield job, payer, used
 
     def _count(
         self,

@@ -96,7 +96,7 @@ class NodeResponses(HomeComponent):
         is_reserved = response.code == WarningCode.RESERVED or released_reasons.is_reservation(response.cause)
         if job is not None and is_reserved:
             self._restarts.node_reserved(fx, job, node, response.cause)
-        members = []
+        refused_members = []
         earlier_refusals = job.refusals if job is not None else 0
         for index, attempt in response.tasks:
             id_ = AllocationId(response.job, index, attempt)
@@ -104,7 +104,7 @@ class NodeResponses(HomeComponent):
             if job is None or not job.is_current(id_, node) or phase_of(job.tasks[index]) is not Phase.REQUESTED:
                 continue
             if job.spec.gang is not None:
-                members.append(index)
+                refused_members.append(index)
                 continue
             if response.cause in MAY_HAVE_RUN and self._restarts.may_have_run(fx, job, index, reason):
                 continue
@@ -119,8 +119,8 @@ class NodeResponses(HomeComponent):
                 job.refusals = earlier_refusals + 1  # All tasks of one response were placed with the same view.
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
-        if job is not None and members:
-            self._gangs.refused(fx, job, members, reason, may_have_run=response.cause in MAY_HAVE_RUN)
+        if job is not None and refused_members:
+            self._gangs.refused(fx, job, refused_members, reason, may_have_run=response.cause in MAY_HAVE_RUN)
 
     def on_started(
         self, fx: Effects, node: str, id_: AllocationId, endpoint: Endpoint = NO_ENDPOINT, unix_s: float = 0.0
@@ -182,11 +182,14 @@ class NodeResponses(HomeComponent):
         for id_ in gone.ids:
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
-            if job is not None and job.is_current(id_, node) and self._task_actions.batch_grace.protects(job, node):
+            if job is None:
                 continue
-            if job is not None and job.is_current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
+            is_current = job.is_current(id_, node)
+            if is_current and self._task_actions.batch_grace.protects(job, node):
+                continue
+            if is_current and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
-            elif job is not None:
+            else:
                 self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)
 
@@ -195,8 +198,8 @@ class NodeResponses(HomeComponent):
         endpoints = status.endpoints or (NO_ENDPOINT,) * len(status.ids)
         conditions = status.conditions or (NO_CONDITION,) * len(status.ids)
         start_times = status.started_unix_s or (0.0,) * len(status.ids)
-        held = zip(status.ids, status.running, endpoints, conditions, start_times, strict=False)
-        for id_, running, endpoint, condition, unix_s in held:
+        allocations = zip(status.ids, status.running, endpoints, conditions, start_times, strict=False)
+        for id_, running, endpoint, condition, unix_s in allocations:
             self._ranges.on_allocation_reported(fx, node, id_)
             self.on_condition_changed(fx, node, id_, condition)
             job = self._jobs.get(id_.job)

@@ -94,13 +94,14 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
         elif new.health is HealthState.HEALTHY:
             _notify_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
     if new.frozen and not old.frozen:
-        cause = (
-            f"preempted {for_job(new.frozen_for.job)}, which has a higher tier" if new.frozen_for is not None else ""
-        )
-        if new.frozen_for is not None and new.frozen_for.job == NODE_PRESSURE:
+        if new.frozen_for is None:
+            cause = ""
+        elif new.frozen_for.job == NODE_PRESSURE:
             cause = "its node ran out of overcommitted resources; it resumes when enough are free"
-        elif new.frozen_for is not None and new.frozen_for.job == SUSPENDED:
+        elif new.frozen_for.job == SUSPENDED:
             cause = "suspended by an operator"
+        else:
+            cause = f"preempted {for_job(new.frozen_for.job)}, which has a higher tier"
         _notify_task(fx, job, index, NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
     elif old.frozen and not new.frozen:
         _notify_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")

@@ -28,10 +28,12 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
     if origin is None or (not origin.job and _is_complete(origin, job.spec)):
         origin = Origin(source.id, source.spec.array)
     if not continues:
-        return replace(spec, origin=None if _is_complete(origin, spec) else Origin(0, origin.array))
-    earlier = [job, *jobs.continuations_of(origin.job)]
-    active = active_tasks(earlier[1:])
+        return replace(spec, origin=None if _is_complete(origin, spec) else Origin(job=0, array=origin.array))
+    continuations = list(jobs.continuations_of(origin.job))
+    earlier = [job, *continuations]
+    active = active_tasks(continuations)
     runs: list[tuple[int, int]] = []
+    previous_count = None
     for index in spec.indices():
         if index in active:  # Both runs would write the same files.
             raise OperationNotAllowed(
@@ -39,8 +41,9 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
                 "Wait for that job, or cancel it."
             )
         count = max((_runs(run, index) for run in earlier if index in run.indices), default=0)
-        if not runs or runs[-1][1] != count:
+        if count != previous_count:
             runs.append((index, count))
+            previous_count = count
     return replace(spec, origin=Origin(origin.job, origin.array, tuple(runs)))
 
 
@@ -52,7 +55,7 @@ def keeping_output(spec: JobSpec, *, can_rename: bool) -> JobSpec:
     if spec.script is None or spec.script.append:
         return spec
     if can_rename:
-        origin = spec.origin or Origin(0, spec.array)
+        origin = spec.origin or Origin(job=0, array=spec.array)
         return replace(spec, origin=replace(origin, keeps_output=True))
     if not spec.original_job:
         return spec

@@ -40,6 +40,7 @@ from scheduler.settings.quotas import quota_demands
 from scheduler.settings.shared import Component, Shared
 
 LAST_VERSION = 1 << 62
+"""The version with which an unknown job is withdrawn. It is higher than that of any earlier report."""
 
 Request = tuple[Resources, tuple[Constraint, ...]]
 
@@ -91,12 +92,14 @@ class QueueClient(Component):
         A job with a quota is never counted as feasible. It may wait despite free capacity, and only the queue leader
         can determine whether it blocks other jobs.
         """
-        request = self._queued[job.id] = (
-            None if self._quotas.demands(job) else (job.spec.request, requirements(job.spec))
-        )
-        if request is not None:
-            self._requests[request] += 1
-            self._feasible += self._view.is_feasible(*request)
+        if self._quotas.demands(job):
+            self._queued[job.id] = None
+            return
+        request = (job.spec.request, requirements(job.spec))
+        self._queued[job.id] = request
+        self._requests[request] += 1
+        if self._view.is_feasible(*request):
+            self._feasible += 1
 
     def resend(self, job: Job) -> None:
         """Report a queued job again, because its request may have changed although its task count has not."""
@@ -289,7 +292,8 @@ class QueueClient(Component):
             if not self._requests[request]:
                 del self._requests[request]
             # If the cluster's capacity has changed in the meantime, all jobs are recounted anyway.
-            self._feasible -= self._view.is_feasible(*request)
+            if self._view.is_feasible(*request):
+                self._feasible -= 1
 
     @staticmethod
     def decline(fx: Effects, leader: str, directive: PlaceTasks | PlaceGang, count: int) -> None:
@@ -307,8 +311,9 @@ class QueueClient(Component):
             spec = job.planning_spec
             demands = self._quotas.demands(job)
             self._record_deferrals(job, fx.now)
-            others = tuple(self._option(fx, job, other) for other in other_specs(self._job_policy, job).values())
-            for draws in (demands, *(other.draws for other in others)):
+            alternative_specs = other_specs(self._job_policy, job).values()
+            options = tuple(self._option(fx, job, alternative) for alternative in alternative_specs)
+            for draws in (demands, *(option.draws for option in options)):
                 self._quotas.send_now(fx, leader, draws)
             item = PendingJob(
                 job=job_id,
@@ -335,7 +340,7 @@ class QueueClient(Component):
                 worker_pool=spec.queueing.worker_pool,
                 victims=self._job_policy.victims(spec),
                 partition=spec.queueing.partition if spec.queueing.partitions else "",
-                other_partitions=others,
+                other_partitions=options,
                 not_before_unix_s=self._not_before_unix_s(job, spec),
                 in_reservation=bool(spec.queueing.reservation),
             )

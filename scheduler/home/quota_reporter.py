@@ -83,10 +83,13 @@ class QuotaReporter(Component):
             return
         unfinished = 0 if job.finished else job.waiting + len(job.live)
         spec = job.planning_spec
-        (resized, counted_s) = self._meters.standing(job)
+        resized_total, counted_s = self._meters.standing(job)
         if counted_s and spec.time_limit_s and has_budgets(self._settings):  # The counted time is already spent.
             spec = replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
-        total = self._total(job, job.spec) or (resized and resized + spec.request * (job.slots - len(job.live)))
+        total = self._total(job, job.spec)
+        if total is None and resized_total is not None:
+            range_slots = job.slots - len(job.live)
+            total = resized_total + spec.request * range_slots
         used = quota_usage(self._settings, job.record.owner, spec, job.slots, unfinished, total)
         old = self._demands.get(job.id, ())
         if used != old:
@@ -124,10 +127,13 @@ class QuotaReporter(Component):
             self.update_service(key, service)
 
     def _replica_usage(self, service: Service | None) -> Draws:
-        if service is None or not limits_submissions(self._settings) or not (spec := service.spec_of(service.version)):
+        if service is None or not limits_submissions(self._settings):
+            return ()
+        spec = service.spec_of(service.version)
+        if spec is None:
             return ()
         spec = self._job_policy.with_default_account(service.owner, spec)
-        return quota_usage(self._settings, service.owner, spec, 0, service.replicas)
+        return quota_usage(self._settings, service.owner, spec, running=0, unfinished=service.replicas)
 
     def service_growth(self, old: Service | None, owner: str, spec: JobSpec, replicas: int) -> Draws:
         """Return what a new definition of a service adds to the limits on unfinished jobs."""
@@ -165,11 +171,11 @@ class QuotaReporter(Component):
             return ()
         owner = job.record.owner
         unfinished = job.waiting + len(job.live)
-        before, after = (
-            quota_usage(self._settings, owner, self._job_policy.with_default_account(owner, job_spec), 0, unfinished)
-            for job_spec in (job.spec, spec)
-        )
-        return tuple(draw for draw in _growth(before, after) if draw[1] != NOTHING)
+        old_spec = self._job_policy.with_default_account(owner, job.spec)
+        before = quota_usage(self._settings, owner, old_spec, running=0, unfinished=unfinished)
+        new_spec = self._job_policy.with_default_account(owner, spec)
+        after = quota_usage(self._settings, owner, new_spec, running=0, unfinished=unfinished)
+        return tuple((name, amount) for name, amount in _growth(before, after) if amount != NOTHING)
 
     def check_growth(self, job: Job, spec: JobSpec) -> None:
         """Raise LimitExceeded if an update would let a job's running tasks exceed a limit."""
@@ -209,8 +215,8 @@ class QuotaReporter(Component):
         spent = dict(self.spent_budgets(self._counters.items()))
         old, self._spent = self._spent, spent
         self._replace(
-            [draw for draw in old.items() if spent.get(draw[0]) != draw[1]],
-            [draw for draw in spent.items() if old.get(draw[0]) != draw[1]],
+            [(name, amount) for name, amount in old.items() if spent.get(name) != amount],
+            [(name, amount) for name, amount in spent.items() if old.get(name) != amount],
         )
 
     def spent_budgets(self, totals: Iterable[tuple[UsageKey, UsageTotals]]) -> Draws:
@@ -235,7 +241,9 @@ class QuotaReporter(Component):
         for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
             value = quota_setting(settings, name)
             is_inherited = bool(heir) and name.startswith("account/")
-            if value is None or not value.minutes_max or (is_lost and is_of_account(name) and not is_inherited):
+            if value is None or not value.minutes_max:
+                continue
+            if is_lost and is_of_account(name) and not is_inherited:
                 continue
             counted_since_s = value.usage_reset_unix_s if name.startswith("qos/") else reset_s
             if key.start_unix_s >= counted_since_s:
@@ -292,10 +300,12 @@ class QuotaReporter(Component):
 def _growth(before: Draws, after: Draws) -> Draws:
     """Return the amounts that increase."""
     old = dict(before)
-    changes = ((name, new - old.get(name, NOTHING)) for name, new in after)
-    return tuple(
-        (name, as_resources({dimension: max(0, n) for dimension, n in change.items()})) for name, change in changes
-    )
+    growth = []
+    for name, new in after:
+        change = new - old.get(name, NOTHING)
+        increases = {dimension: max(0, amount) for dimension, amount in change.items()}
+        growth.append((name, as_resources(increases)))
+    return tuple(growth)
 
 
 def sum_draws(all_draws: Iterable[Draws]) -> Draws:

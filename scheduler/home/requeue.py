@@ -75,7 +75,7 @@ class Requeues(HomeComponent):
         record = job.tasks[index]
         follows_script = job.spec.has_leader and index > 0 and 0 in job.live
         if follows_script:
-            self.requeue(fx, job, 0, reason, again=again)
+            self.requeue(fx, job, index=0, reason=reason, again=again)
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
             put_task(fx, job.id, index, job.tasks[index])
@@ -115,7 +115,7 @@ class Requeues(HomeComponent):
         """Preempt the requested attempts, each together with the rest of its gang, and decline those that cannot be
         preempted.
         """
-        declined: dict[bool, list[AllocationId]] = {}
+        declined: dict[bool, list[AllocationId]] = {}  # by whether the refusal is permanent
         for id_ in item.ids:
             job = self._jobs.get(id_.job)
             if job is None or not job.is_current(id_, node):

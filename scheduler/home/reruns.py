@@ -21,7 +21,12 @@ def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
     runs = [job, *jobs.reruns_of(job)]
     if job.spec.gang is not None:
         runs = [next((run for run in runs if run.state is State.SUCCEEDED), job)]
-    return {index: run for run in reversed(runs) for index in run.succeeded() if run is job or index in job.indices}
+    run_by_index = {}
+    for run in reversed(runs):  # An earlier success overwrites a later one.
+        for index in run.succeeded():
+            if run is job or index in job.indices:
+                run_by_index[index] = run
+    return run_by_index
 
 
 def active_tasks(runs: Iterable[Job]) -> dict[int, Job]:
@@ -104,20 +109,26 @@ def cancelled_dependents(jobs: JobTable, job: Job) -> Iterator[Job]:
     """Yield the local jobs that were cancelled because `job` failed, directly or indirectly, oldest first."""
     repeated = {job.record.first_run}
     owned = jobs.by_owner[job.record.owner].values()
-    for other in sorted(filter(_was_blocked, owned), key=lambda other: other.record.first_run):
-        if other.record.first_run in repeated or jobs.reruns_of(other) or other.spec.workflow or other.spec.attached:
+    for dependent in sorted(filter(_was_blocked, owned), key=lambda blocked: blocked.record.first_run):
+        if (
+            dependent.record.first_run in repeated
+            or jobs.reruns_of(dependent)
+            or dependent.spec.workflow
+            or dependent.spec.attached
+        ):
             continue
-        satisfied = other.record.satisfied_dependencies(other.indices)
+        satisfied = dependent.record.satisfied_dependencies(dependent.indices)
         needed = [
             jobs.find(*dependency.target)
-            for position, dependency in enumerate(other.spec.queueing.after)
+            for position, dependency in enumerate(dependent.spec.queueing.after)
             if dependency.kind is After.OK
             and position not in satisfied
             and home_number(dependency.job) == home_number(job.id)
         ]
-        if all(needed) and any(target and target[0].record.first_run in repeated for target in needed):
-            repeated.add(other.record.first_run)
-            yield other
+        needed_runs = (target.record.first_run for target, _ in filter(None, needed))
+        if all(needed) and not repeated.isdisjoint(needed_runs):
+            repeated.add(dependent.record.first_run)
+            yield dependent
 
 
 def continuation(jobs: JobTable, job: Job) -> Job | None:

@@ -37,22 +37,22 @@ class ReservedNodes(HomeComponent):
         if self._active != active.keys():
             self._active = frozenset(active)
             self._review_jobs(fx)
-        nodes = dict.fromkeys(node for value in active.values() for node in value.nodes)
+        nodes = dict.fromkeys(node for reservation in active.values() for node in reservation.nodes)
         stranded = [node for node in nodes if not self._evict_services(fx, node)]
         if next_change_s < inf:
-            self._timers.set(TIMER, min(max(next_change_s, fx.now), fx.now + (RETRY_S if stranded else RECHECK_S)))
+            recheck_s = fx.now + (RETRY_S if stranded else RECHECK_S)
+            self._timers.set(TIMER, min(max(next_change_s, fx.now), recheck_s))
         else:
             self._timers.cancel(TIMER)
 
     def _evict_services(self, fx: Effects, node: str) -> bool:
         """Move this home's services off a reserved node, and return whether all of them could move."""
-        stranded = 0
+        all_moved = True
         for id_ in self._attempts.on_node(node):
             job = self._jobs[id_.job]
             if job.spec.kind is not JobKind.SERVICE or not job.is_current(id_, node) or job.tasks[id_.index].leaving:
                 continue
             reason = self._job_policy.refusal(job.spec, node, fx.now)
-            stranded += reason is not None and not self._requeues.move_service(
-                fx, job, id_.index, f"{node} is {reason}"
-            )
-        return not stranded
+            if reason is not None and not self._requeues.move_service(fx, job, id_.index, f"{node} is {reason}"):
+                all_moved = False
+        return all_moved

@@ -71,6 +71,7 @@ _ROWS: dict[AttemptOutcome, tuple[NextStep, NextStep, NextStep, NextStep]] = {
     AttemptOutcome.SUCCEEDED: (NextStep.SUCCEED, NextStep.WITH_GANG, NextStep.RESTART, NextStep.SUCCEED),
     AttemptOutcome.FAILED: (NextStep.RETRY_COMMAND, NextStep.WITH_GANG, NextStep.RESTART, NextStep.FAIL),
 }
+"""The columns are the members of `WorkloadKind`, in order."""
 RESTART_RULES = {
     (outcome, work): row[column] for outcome, row in _ROWS.items() for column, work in enumerate(WorkloadKind)
 }
@@ -182,7 +183,7 @@ class RestartPolicy(HomeComponent):
         self._unfit_nodes.exclude(fx, job, job.tasks[index].node, reason)
         if result is not None and result.not_started:
             job.unfit[job.tasks[index].node].failed_start = result
-        again = job.spec.gang is None or may_restart(job, (index,))
+        again = job.spec.gang is None or may_restart(job, never_started=(index,))
         self._reschedule(fx, job, index, reason, result, again=again)
 
     def _requeue_at_limit(self, fx: Effects, job: Job, index: int, result: Result) -> None:
@@ -221,7 +222,7 @@ class RestartPolicy(HomeComponent):
             self._gangs.lost(fx, job, index, reason, self._may_retry(job, index), result)
         elif self._may_retry(job, index):
             self._task_actions.advance(fx, job, index, Transition.RETRY, reason=reason, result=result)
-            self._task_actions.retry_later(fx, job, index, 0.0)
+            self._task_actions.retry_later(fx, job, index, pause_s=0.0)
         else:
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
 

@@ -70,14 +70,14 @@ class JobRetention(Component):
         if excess_jobs > 0:
             excess_jobs += min(BATCH_JOBS, limit // 2)
         excess_tasks = self._tasks - ENDED_TASKS_MAX
-        spares_needed = len(self._needed) <= limit // 2
+        may_retain_needed = len(self._needed) <= limit // 2
         batch: dict[int, Job] = {}
         tasks = 0
         size_bytes = 0
         is_due = False
         for job, count in self._ended.values():
             age_s = unix_s - job.last_active_unix_s
-            is_excess = len(batch) < excess_jobs and not (spares_needed and job.id in self._needed)
+            is_excess = len(batch) < excess_jobs and not (may_retain_needed and job.id in self._needed)
             is_excess = is_excess or tasks < excess_tasks or self._bytes > ENDED_BYTES_MAX
             if not is_excess and (age_s < min(RECENT_S, keep_s) or job.id in self._needed):
                 continue
@@ -95,7 +95,8 @@ class JobRetention(Component):
 
     def drop(self, fx: Effects, job: Job) -> None:
         """Delete a job's row now, and schedule the deletion of its task rows."""
-        self._tasks -= self._ended.pop(job.id)[1]
+        _, task_count = self._ended.pop(job.id)
+        self._tasks -= task_count
         self._bytes -= job.size_bytes
         self._needed.discard(job.id)
         fx.delete(JOBS, str(job.id))

@@ -26,7 +26,9 @@ from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
 SingletonKey = tuple[str, str]
+"""A job's owner and name."""
 SubmissionOrder = tuple[float, int]
+"""A job's submission time and ID."""
 
 
 class Singletons(Component):
@@ -40,6 +42,7 @@ class Singletons(Component):
         self._names: dict[SingletonKey, dict[int, None]] = {}
         self._queues: dict[SingletonKey, SortedList[SubmissionOrder]] = {}
         self._responses: dict[int, dict[str, int]] = {}
+        """For each querying job, the blocking job that each home has reported, or 0 if it has none."""
         self._cleared: dict[int, None] = {}
         self._awaits_unseen_until_s = inf
 
@@ -55,25 +58,25 @@ class Singletons(Component):
             queue.add(_submission_order(job))
             if queue[0] == _submission_order(job):
                 if len(queue) > 1:
-                    self._responses.pop(queue[1][1], None)
+                    self._responses.pop(_job_id(queue[1]), None)
                 self._query_homes(fx, name)
             self._timers.set_if_unset(("singletons", None), fx.now + self._config.follow_interval_s)
 
     def leave(self, fx: Effects, job: Job) -> None:
         """Remove a finished job, and re-evaluate the next job with the same name."""
         name = _name(job)
-        names = self._names.get(_name(job), {})
-        names.pop(job.id, None)
+        job_ids = self._names.get(_name(job), {})
+        job_ids.pop(job.id, None)
         queue = self._queues.get(name)
         if queue is not None:
             position = queue.bisect_left(_submission_order(job))
             self._dequeue(name, job)
             # The next job in the queue has this job as its pending reason.
             for order in {*queue[position : position + 1], *queue[:1]}:
-                self._timers.set(("eligibility", order[1]), fx.now)
+                self._timers.set(("eligibility", _job_id(order)), fx.now)
             self._query_homes(fx, name)
         self._cleared.pop(job.id, None)
-        if not names:
+        if not job_ids:
             self._names.pop(name, None)
 
     def pending_reasons(self, job: Job) -> Iterator[PendingReason]:
@@ -89,7 +92,7 @@ class Singletons(Component):
         position = self._queues[name].index(order)
         homes = self._other_homes()
         responses = self._responses.get(job.id, {})
-        blockers = [queue[position - 1][1] if position else self._find_blocker(name, order, job.id)]
+        blockers = [_job_id(queue[position - 1]) if position else self._find_blocker(name, order, job.id)]
         blockers += [responses.get(home, 0) for home in homes]
         blocker = next((job_id for job_id in blockers if job_id), 0)
         silent = [home for home in homes if home not in responses]
@@ -106,7 +109,7 @@ class Singletons(Component):
 
     def preview_reasons(self, owner: str, name: str) -> Iterator[PendingReason]:
         """Yield the reason why a new singleton job would wait for a job of this home."""
-        if blocker := self._find_blocker((owner, name), (inf, 0), 0):
+        if blocker := self._find_blocker((owner, name), order=(inf, 0), job_id=0):
             yield PendingReason("dependency", f"depends on job {blocker}, which has the same name (singleton)")
 
     def on_singleton_query(self, fx: Effects, home: str, query: SingletonQuery) -> list[Job]:
@@ -120,8 +123,9 @@ class Singletons(Component):
         queue = self._queues.get(name)
         if not queue or queue[0] <= order:
             return []
-        self._responses.setdefault(queue[0][1], {})[home] = query.job
-        return [self._jobs[queue[0][1]]]
+        head_id = _job_id(queue[0])
+        self._responses.setdefault(head_id, {})[home] = query.job
+        return [self._jobs[head_id]]
 
     def on_singleton_response(self, fx: Effects, home: str, response: SingletonResponse) -> Job | None:
         responses = self._responses.get(response.job)
@@ -148,11 +152,12 @@ class Singletons(Component):
         """
         names = list(islice(self._queues, self._config.window))
         for name in names:
-            self._queues[name] = self._queues.pop(name)
+            self._queues[name] = self._queues.pop(name)  # Moves it to the end, so that the batches rotate.
             self._query_homes(fx, name)
         if self._queues:
             self._timers.set(("singletons", None), fx.now + self._config.follow_interval_s)
-        return [self._jobs[self._queues[name][0][1]] for name in names]
+        heads = (self._queues[name][0] for name in names)
+        return [self._jobs[_job_id(head)] for head in heads]
 
     def _dequeue(self, name: SingletonKey, job: Job) -> None:
         self._responses.pop(job.id, None)
@@ -165,11 +170,13 @@ class Singletons(Component):
         """Return a local unfinished job that blocks the job with this name and sort key, or 0 if there is none."""
         queue = self._queues.get(name)
         if queue and queue[0] < order:
-            return int(queue[0][1])
-        for other in self._names.get(name, ()):
-            job = self._jobs[other]
-            if other != job_id and (_submission_order(job) < order or _has_started(job) or other in self._cleared):
-                return other
+            return _job_id(queue[0])
+        for candidate_id in self._names.get(name, ()):
+            job = self._jobs[candidate_id]
+            if candidate_id == job_id:
+                continue
+            if _submission_order(job) < order or _has_started(job) or candidate_id in self._cleared:
+                return candidate_id
         return 0
 
     def _query_homes(self, fx: Effects, name: SingletonKey) -> None:
@@ -178,12 +185,12 @@ class Singletons(Component):
         Homes that have already reported no such job are skipped. Nothing is sent while a local job blocks it.
         """
         queue = self._queues.get(name)
-        if not queue or self._find_blocker(name, queue[0], queue[0][1]):
+        if not queue or self._find_blocker(name, queue[0], _job_id(queue[0])):
             return
-        job = self._jobs[queue[0][1]]
+        job = self._jobs[_job_id(queue[0])]
         responses = self._responses.setdefault(job.id, {})
         for home in self._other_homes():
-            if responses.get(home, job.id):
+            if home not in responses or responses[home]:
                 fx.send(home, SingletonQuery(job.id, *name, job.record.submitted_unix_s))
 
     def _other_homes(self) -> list[str]:
@@ -203,6 +210,11 @@ def _name(job: Job) -> SingletonKey:
 
 def _submission_order(job: Job) -> SubmissionOrder:
     return job.record.submitted_unix_s, job.id
+
+
+def _job_id(order: SubmissionOrder) -> int:
+    _, job_id = order
+    return job_id
 
 
 def _has_started(job: Job) -> bool:

@@ -92,7 +92,7 @@ class TaskActions(Component):
     def runs_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record that a task from a range is running on a node."""
         if job.is_cancelled(index):
-            self._cancel_in_range(fx, job, index, node, None)
+            self._cancel_in_range(fx, job, index, node, result=None)
             return
         self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
         self.advance(fx, job, index, Transition.START, reason=reason)
@@ -130,7 +130,8 @@ class TaskActions(Component):
         jobs and clients may have acted.
         """
         id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
-        result = result and self._meters.with_terms(job, id_, result)
+        if result is not None:
+            result = self._meters.with_terms(job, id_, result)
         job_state = job.state
         job.uncancel(index)
         put_job(fx, job.record)
@@ -146,7 +147,7 @@ class TaskActions(Component):
         if job_state.final and job.state is not job_state:
             job.put(index, cancelled)
         put_task(fx, job.id, index, job.tasks[index])
-        self._meters.ended(fx, job, id_, node, 0.0, result)
+        self._meters.ended(fx, job, id_, node, estimate_s=0.0, result=result)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
@@ -179,13 +180,13 @@ class TaskActions(Component):
         """
         membership = self._view.membership(node)
         if membership in (Membership.FAILED, Membership.LEFT, Membership.UNHEARD):
-            left = membership is Membership.LEFT
-            grace_s = self._config.left_grace_s if left else self._config.lost_grace_s
+            has_left = membership is Membership.LEFT
+            grace_s = self._config.left_grace_s if has_left else self._config.lost_grace_s
             self._timers.set_if_unset(("node_grace", node), fx.now + grace_s)
             if self.batch_grace.due_s(node) is None:
                 self.batch_grace.start(fx, node, grace_s)
         elif self.batch_grace.is_unreachable(node) and self.batch_grace.due_s(node) is None:
-            self.batch_grace.start(fx, node, 0.0)  # A failover agent has taken the node's name.
+            self.batch_grace.start(fx, node, minimum_s=0.0)  # A failover agent has taken the node's name.
 
     def advance(
         self,
@@ -209,7 +210,7 @@ class TaskActions(Component):
         result = result and self._meters.with_terms(job, id_, result)
         is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
-        follows = job.spec.gang is not None and index > 0
+        follows_first_rank = job.spec.gang is not None and index > 0
         new = advance(
             old,
             step,
@@ -217,7 +218,7 @@ class TaskActions(Component):
             boot_epoch=boot_epoch,
             reason=reason,
             result=result,
-            follows_first_rank=follows,
+            follows_first_rank=follows_first_rank,
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
         )
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
@@ -228,10 +229,11 @@ class TaskActions(Component):
         # Most refusals need not be durable, with two exceptions. A gang member or a lost attempt may have run, and its
         # result may still arrive. For a task that must not run twice, the refusal proves that it did not run.
         is_recorded = new.previous is not old.previous
-        durable_refusal = is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
-        if step not in (Transition.ADMIT, Transition.START, Transition.REFUSE) or (
-            step is Transition.REFUSE and durable_refusal
-        ):
+        if step is Transition.REFUSE:
+            is_durable = is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
+        else:
+            is_durable = step not in (Transition.ADMIT, Transition.START)
+        if is_durable:
             put_task(fx, job.id, index, new)
         notify_step(fx, job, index, old=old, new=new, step=step, result=result)
         if step is Transition.START:
@@ -307,7 +309,8 @@ class TaskActions(Component):
         """Return the backoff after a refusal. Repeated refusals indicate a wrong cluster view, so the backoff grows."""
         excess = job.refusals - REFUSALS_BEFORE_BACKOFF
         if excess > 0:
-            return min(self._config.retry_s * 2.0 ** min(excess, 30) / 10, self._config.retry_max_s)
+            factor = 2.0 ** min(excess, 30)  # The bound prevents an overflow.
+            return min(self._config.retry_s * factor / 10, self._config.retry_max_s)
         return 0.0
 
 

@@ -75,7 +75,7 @@ class HomeRanges(HomeComponent):
         self._restarts = restarts
         self._bound: dict[RangeId, BoundRange] = {}
         self._extended: dict[RangeId, BoundRange] = {}
-        self._queue_status = LeaderStatus(0, 0)
+        self._queue_status = LeaderStatus(epoch=0, waiting=0)
         self._numbers = count(1)
         self._requests = self._retransmitter("range_requests", self._send_requests, QUICK_RETRY_S, follows_load=True)
         self._bind_times = ResponseTimes()
@@ -153,8 +153,8 @@ class HomeRanges(HomeComponent):
         if node is None or _awaits_image(job, node):
             return False
         supported = node.labels.get(RANGES) == RANGES_FOR_ALL
-        short = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
-        return supported and short and not job.has_retries and can_use_ranges(job.spec)
+        is_worthwhile = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
+        return supported and is_worthwhile and not job.has_retries and can_use_ranges(job.spec)
 
     def _may_extend(self, job: Job, now: float) -> bool:
         """Return whether a job's next range may hold its slots for longer than `occupancy_s` assumes.
@@ -202,7 +202,7 @@ class HomeRanges(HomeComponent):
             self._requests.acknowledge(node, bound.id)
         if progress.cause:
             job.range_sizer.no_range_nodes |= {node}
-        results = [entry for entry in progress.ended if _mark_started(bound, entry[0])]
+        results = [(index, result) for index, result in progress.ended if _mark_started(bound, index)]
         for index, result in self._task_actions.ran_in_range(fx, job, results, node, bound.reason):
             self._restarts.attempt_ended(fx, job, index, result)
         for index in progress.long_running:
@@ -239,10 +239,11 @@ class HomeRanges(HomeComponent):
         job = self._jobs.get(id_.job)
         if job is None or id_.attempt != FIRST_ATTEMPT:
             return
-        bound = next((bound for bound in job.ranges.values() if bound.node == node and id_.index in bound.left), None)
-        if bound is not None:
-            self._promote_task(fx, job, bound, id_.index)
-            self._settle(fx, job, bound)
+        for bound in job.ranges.values():
+            if bound.node == node and id_.index in bound.left:
+                self._promote_task(fx, job, bound, id_.index)
+                self._settle(fx, job, bound)
+                return
 
     def _promote_task(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
         if _mark_started(bound, index):
@@ -297,7 +298,7 @@ class HomeRanges(HomeComponent):
         """Stop a job's task ranges from starting more tasks if the job has changed or may no longer start."""
         for bound in job.ranges.values():
             if bound.record is not job.record or job.pending_reasons:
-                self._shorten(bound, 0)
+                self._shorten(bound, keep=0)
 
     def on_leader_status(self, status: LeaderStatus) -> None:
         """Stop the extended ranges that could delay a waiting job."""
@@ -305,7 +306,7 @@ class HomeRanges(HomeComponent):
             return
         self._queue_status = status
         for id_ in [range_id for range_id in self._extended if status.has_rival_for(range_id.job)]:
-            self._shorten(self._extended.pop(id_), 0)
+            self._shorten(self._extended.pop(id_), keep=0)
 
     def forget(self, fx: Effects, job: Job) -> None:
         for bound in list(job.ranges.values()):
@@ -327,7 +328,7 @@ class HomeRanges(HomeComponent):
         """
         bound = self._bound[id_]
         delay_s = max(self._bind_times.longest_s(fx.now), LONGEST_FACTOR * (fx.now - bound.check_due_s))
-        if not self._attempts.owes_response(bound.node, bound.request is not None):
+        if not self._attempts.owes_response(bound.node, never_responded=bound.request is not None):
             bound.last_contact_s = fx.now
         elif fx.now > bound.last_contact_s + self._attempts.response_timeout_s + delay_s:
             self._jobs[id_.job].range_sizer.no_range_nodes |= {bound.node}
@@ -365,9 +366,9 @@ class HomeRanges(HomeComponent):
         self._timers.cancel(("range_check", bound.id))
 
     def _send_requests(self, fx: Effects, node: str, ids: list[RangeId]) -> None:
-        for bound in map(self._bound.__getitem__, ids):
-            is_new = bound.request is not None and bound.keep == size(bound.request.positions)
-            if bound.request and is_new:
+        for id_ in ids:
+            bound = self._bound[id_]
+            if bound.request is not None and bound.keep == size(bound.request.positions):
                 fx.send(node, bound.request)
             else:
                 fx.send(node, CheckRange(bound.id, bound.boot_epoch, bound.keep))

@@ -26,6 +26,7 @@ LOOSE_PER_MISSING = 4
 Each block is therefore compressed at most four times, in any order of completion, and even if a few of its tasks fail.
 """
 
+# A record and its result are encoded as tuples, which omit the field names.
 _RESULT = [field.name for field in fields(TaskRecord)].index("result")
 _RESULT_TYPES: Any = tuple[tuple(field.type for field in fields(Result))]  # type: ignore[misc]
 _TYPES = tuple(_RESULT_TYPES if field.name == "result" else field.type for field in fields(TaskRecord))
@@ -57,7 +58,8 @@ class PackedRecords(Mapping[int, TaskRecord]):
             self.others[index] = record
             return
         self._pack(self._indices.index(index), _encoded(record, record.result))
-        self._count += not was_packed
+        if not was_packed:
+            self._count += 1
         self.others.pop(index, None)
 
     def load(self, succeeded: Mapping[int, tuple[TaskRecord, Result]]) -> None:
@@ -79,7 +81,8 @@ class PackedRecords(Mapping[int, TaskRecord]):
         self._is_packed[position] = True
         loose = self._loose.setdefault(number, {})
         loose[offset] = values
-        if len(loose) >= LOOSE_PER_MISSING * self._is_packed.count(0, first, end):
+        missing = self._is_packed.count(0, first, end)
+        if len(loose) >= LOOSE_PER_MISSING * missing:
             former = _decompress(self._blocks[number]) if number in self._blocks else {}
             self._blocks[number] = zlib.compress(_encode({**former, **self._loose.pop(number)}), 1)
 
@@ -87,7 +90,8 @@ class PackedRecords(Mapping[int, TaskRecord]):
         if index in self.others or not self._has_packed(index):
             return self.others[index]
         number, offset = divmod(self._indices.index(index), BLOCK_TASKS)
-        values = list(_decode(self._loose.get(number, {}).get(offset) or _decompress(self._blocks[number])[offset]))
+        encoded = self._loose.get(number, {}).get(offset) or _decompress(self._blocks[number])[offset]
+        values = list(_decode(encoded))
         values[_RESULT] = Result(*values[_RESULT])
         return TaskRecord(*values)
 
@@ -105,7 +109,9 @@ class PackedRecords(Mapping[int, TaskRecord]):
         return compress(self._indices, self._is_packed)
 
     def _has_packed(self, index: int) -> bool:
-        position = self._indices.index(index) if index in self._indices else len(self._is_packed)
+        if index not in self._indices:
+            return False
+        position = self._indices.index(index)
         return position < len(self._is_packed) and bool(self._is_packed[position])
 
 

@@ -41,8 +41,8 @@ class TopologySpread:
             self._by_value[value] += count
 
     def _value(self, node: str) -> str:
-        known = self._view.get(node)
-        return known.labels.get(self._label, "") if known is not None else ""
+        status = self._view.get(node)
+        return status.labels.get(self._label, "") if status is not None else ""
 
     def constraints(self) -> tuple[Constraint, ...]:
         """Return the constraints for the next task's node, in addition to the spec's requirements."""
@@ -60,5 +60,8 @@ class TopologySpread:
             count = min(count, placement.per_node - self._by_node[node])
         if placement.spread:
             current = self._by_value.get(self._value(node))
-            count = min(count, min(self._by_value.values()) + 1 - current) if current is not None else 0
+            if current is None:
+                return 0
+            tasks_max = min(self._by_value.values()) + 1
+            count = min(count, tasks_max - current)
         return max(0, count)

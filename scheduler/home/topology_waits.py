@@ -37,6 +37,9 @@ class TopologyWaits(Component):
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
-        if job is not None and not job.finished and not job.live and (gang := job.spec.gang) and gang.within_wait_s:
+        if job is None or job.finished or job.live:
+            return
+        gang = job.spec.gang
+        if gang is not None and gang.within_wait_s:
             relaxed = replace(gang, within="", domains_max=1, within_wait_s=0.0, prefer_within=gang.within)
             self._commit(fx, job, replace(job.spec, gang=relaxed))

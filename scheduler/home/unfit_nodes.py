@@ -92,7 +92,7 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         if unfit.excluded:
             by_reason.setdefault(unfit.why, []).append(name)
     descriptions = []
-    more = sum(map(len, by_reason.values()))
+    omitted = sum(map(len, by_reason.values()))
     for name, streak in islice(job.avoided_nodes.items(), DESCRIBED_MAX):
         descriptions.append(f"{name} is avoided after {streak.length} failures in a row: {streak.reason}")
     for reason, names in islice(by_reason.items(), DESCRIBED_MAX):
@@ -100,7 +100,7 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         retry = f" (retrying in {until_s - now:.0f} s)" if now < until_s else ""
         nodes = abbreviate_list(sorted(names), DESCRIBED_MAX)
         descriptions.append(f"{nodes} could not run the task: {reason.removesuffix('.')}{retry}")
-        more -= len(names)
-    if not more:
+        omitted -= len(names)
+    if not omitted:
         return descriptions
-    return [*descriptions, f"{more} more {pluralize('node', more)} could not run it either"]
+    return [*descriptions, f"{omitted} more {pluralize('node', omitted)} could not run it either"]

@@ -261,7 +261,8 @@ class JobUpdates(Component):
                 limit_s = current_s
             by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
         for (node, limit_s), tasks in by_node.items():
-            spec = without_home_only_fields(task_spec(update.spec, tasks[0][0]))
+            first_index, _ = tasks[0]
+            spec = without_home_only_fields(task_spec(update.spec, first_index))
             spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
             fx.send(node, UpdateTasks(job_id, update.revision, spec, tuple(tasks)))
         if by_node:
@@ -280,7 +281,11 @@ class JobUpdates(Component):
         if not update.refusals and job is not None:
             self._commit_update(fx, job, update)
         self._outcomes[job_id] = UpdateStatus(
-            update.revision, True, len(update.applied), tuple(update.refusals), update.refused_by
+            update.revision,
+            done=True,
+            tasks=len(update.applied),
+            refusals=tuple(update.refusals),
+            refused_by=update.refused_by,
         )
         self._outcomes.move_to_end(job_id)
         while len(self._outcomes) > OUTCOMES_MAX:
@@ -323,21 +328,21 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
     limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
     job_limit_s = update.spec.time_limit_s if update.whole_job else job.spec.time_limit_s
     if update.whole_job:
-        later: dict[int, float | None] = {}
+        pending_limits: dict[int, float | None] = {}
     else:
-        later = job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
+        pending_limits = job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
     for (index, attempt), limit_s in list(limits.items()):
-        if not attempt and index not in later and job.task(index).attempt:  # The record of its last attempt stays true.
+        # The record of a task's last attempt stays true.
+        if not attempt and index not in pending_limits and job.task(index).attempt:
             limits.setdefault((index, job.task(index).attempt), limit_s)
     of_attempts = [
         (index, attempt, limit_s)
         for (index, attempt), limit_s in limits.items()
-        if attempt and limit_s != later.get(index, job_limit_s)
+        if attempt and limit_s != pending_limits.get(index, job_limit_s)
     ]
-    return (
-        *of_attempts[-TASKS_MAX:],
-        *((index, 0, task_limit_s) for index, task_limit_s in later.items() if task_limit_s != job_limit_s),
-    )
+    # Attempt 0 stands for all later attempts of a task.
+    of_pending = [(index, 0, limit_s) for index, limit_s in pending_limits.items() if limit_s != job_limit_s]
+    return (*of_attempts[-TASKS_MAX:], *of_pending)
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:

@@ -71,11 +71,17 @@ class UsageKey(NamedTuple):
 
     def decay(self, unix_s: float, half_life_s: float) -> float:
         """Return the weight of the row's usage at a given time."""
-        return float(0.5 ** (max(0.0, unix_s - (self.day + 0.5) * DAY_S) / half_life_s))
+        midday_unix_s = (self.day + 0.5) * DAY_S
+        age_s = max(0.0, unix_s - midday_unix_s)
+        return float(0.5 ** (age_s / half_life_s))
 
     def encode(self) -> str:
-        more = (self.qos, self.since_unix_s, *(",".join((_DEFINED, *self.parents)),) * self.was_defined)
-        return f"{self.day}/{self.account}/{self.user}" + "".join(f"\t{field}" for field in more if any(more))
+        text = f"{self.day}/{self.account}/{self.user}"
+        if self.qos or self.since_unix_s or self.was_defined:
+            text += f"\t{self.qos}\t{self.since_unix_s}"
+        if self.was_defined:
+            text += "\t" + ",".join((_DEFINED, *self.parents))
+        return text
 
     @classmethod
     def decode(cls, text: str) -> UsageKey:
@@ -247,8 +253,9 @@ def daily_rows(totals: Iterable[tuple[UsageKey, UsageTotals]]) -> list[UsageRow]
     parents: dict[str, tuple[str, ...]] = {}
     for key, used in totals:
         parents[key.account] = key.parents or parents.get(key.account, ())
-        sums[key[:3]] = sums[key[:3]] + used if key[:3] in sums else used
-    return [UsageRow(*key, used, parents[key[1]]) for key, used in sorted(sums.items())]
+        group = (key.day, key.account, key.user)
+        sums[group] = sums[group] + used if group in sums else used
+    return [UsageRow(day, account, user, used, parents[account]) for (day, account, user), used in sorted(sums.items())]
 
 
 def charges_s(
@@ -261,9 +268,9 @@ def charges_s(
         account = key.heir(settings) if is_lost else key.account
         if is_lost and not account:
             continue
-        owner = charged_account(settings, key.user, account), key.user
-        counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
-        if counts:
+        paying_account = charged_account(settings, key.user, account)
+        owner = paying_account, key.user
+        if key.start_unix_s >= usage_reset_unix_s(settings, key.user, paying_account):
             charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s)
         else:
             charge_s = 0.0
@@ -278,10 +285,11 @@ def interval_usage(
     run_ms = round(run_s * 1000)
     cpu_milli, memory_bytes = occupied(spec, amount, result.whole_node if result is not None else None)
     cores_milli = rate_milli(weights, Resources(cpu_milli, memory_bytes, amount.extra))
-    extra = (resource for resource in amount.extra if resource[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
+    extra = ((name, count) for name, count in amount.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES))
+    has_succeeded = result is not None and result.success and not result.stopped
     return UsageTotals(
         attempts=attempts,
-        succeeded=attempts * (result is not None and result.success and not result.stopped),
+        succeeded=attempts if has_succeeded else 0,
         run_ms=run_ms,
         core_ms=run_ms * cpu_milli // 1000,
         memory_mib_s=run_ms * (memory_bytes >> 20) // 1000,

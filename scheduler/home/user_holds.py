@@ -42,11 +42,11 @@ def fields_after_release(job: Job, chosen: Ranges, *, operator: bool) -> dict[st
     by_operator = record.held == OPERATOR or intersect_ranges(record.operator_holds, part)
     if by_operator and not operator:
         raise OperationNotAllowed(f"Job {job.id} is held by an operator, so only an operator can release it.")
-    rest = subtract_ranges(everything, part) if record.held else ()
+    still_held = subtract_ranges(everything, part) if record.held else ()
     owner_holds = subtract_ranges(record.owner_holds, part)
     operator_holds = subtract_ranges(record.operator_holds, part)
-    rest_of_owner = rest if record.held != OPERATOR else ()
-    rest_of_operator = rest if record.held == OPERATOR else ()
+    rest_of_owner = still_held if record.held != OPERATOR else ()
+    rest_of_operator = still_held if record.held == OPERATOR else ()
     return {
         "held": "",
         "owner_holds": check_range_count(union_ranges(owner_holds, rest_of_owner)),

@@ -31,13 +31,13 @@ class VolumeMoves(Component):
         self._timers.handle(volume_moves=self._on_timer)
 
     def on_moved(self, fx: Effects, event: VolumesMoved) -> None:
-        known = self._job_policy.volumes
+        volume_nodes = self._job_policy.volumes
         moved_from = self._moved_from
         is_move = any(moved_from.get(key, "") != node for key, node in event.moved_from.items())
         moved_from.update(event.moved_from)
-        if is_move or any(known.get(key) != node for key, node in event.nodes.items()):
-            self._release({key for key, node in event.nodes.items() if not node and known.get(key)})
-            known.update(event.nodes)
+        if is_move or any(volume_nodes.get(key) != node for key, node in event.nodes.items()):
+            self._release({key for key, node in event.nodes.items() if not node and volume_nodes.get(key)})
+            volume_nodes.update(event.nodes)
             self._timers.set_if_unset(("volume_moves", None), fx.now + (0.0 if is_move else FOLLOW_AFTER_S))
 
     def _release(self, deleted: set[str]) -> None:

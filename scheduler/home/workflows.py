@@ -36,7 +36,7 @@ class Step(NamedTuple):
 def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
     """Return a spec that starts after the given (ID, spec) jobs have succeeded, with their artifacts as inputs."""
     after = (*spec.queueing.after, *(Dependency(After.OK, id_) for id_, _ in needed))
-    inputs = (*spec.files.inputs, *(Input(id_) for id_, other in needed if other.files.artifacts))
+    inputs = (*spec.files.inputs, *(Input(id_) for id_, needed_spec in needed if needed_spec.files.artifacts))
     return replace(spec, queueing=replace(spec.queueing, after=after), files=replace(spec.files, inputs=inputs))
 
 
@@ -55,7 +55,7 @@ def plan_rerun(
         raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
     if tasks:
         spec = with_origin(jobs, job, _selected_tasks(jobs, job, tasks), continues=same_ids)
-        steps = [Step(spec, (), _rerun_of(job))]
+        steps = [Step(spec, rerun_of=_rerun_of(job))]
     else:
         continues = same_ids and (failed_only or not job.spec.workflow)
         steps = _plan_steps(jobs, job, failed_only, new_workflow, continues)
@@ -63,7 +63,7 @@ def plan_rerun(
         for dependent in cancelled_dependents(jobs, job):
             spec = _repetition(jobs, dependent, dependent.spec, stale=set(), failed_only=True)
             spec = with_origin(jobs, dependent, spec, continues=same_ids)
-            steps.append(Step(spec, (), _rerun_of(dependent)))
+            steps.append(Step(spec, rerun_of=_rerun_of(dependent)))
     return steps
 
 
@@ -102,7 +102,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
             continue
         if not step.finished:
             raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")
-        stale = {id_ for other in repeated for id_ in ids_by_name[other]}
+        stale = {id_ for dependency in repeated for id_ in ids_by_name[dependency]}
         spec = templates[name].spec
         if failed_only and not repeated:
             spec = _without_covered_tasks(jobs, spec, step)
@@ -164,7 +164,9 @@ def _selected_tasks(jobs: JobTable, job: Job, tasks: Ranges) -> JobSpec:
 def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:
     assert spec.array is not None
     listed = tuple(index_ranges(indices))
-    return replace(spec, array=replace(spec.array, first=listed[0][0], last=listed[-1][1], step=1, listed=listed))
+    first, _ = listed[0]
+    _, last = listed[-1]
+    return replace(spec, array=replace(spec.array, first=first, last=last, step=1, listed=listed))
 
 
 def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:

@@ -43,7 +43,8 @@ def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Reso
         gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU}
     else:
         gpus = {}
-    return Resources(cpu_milli, memory_bytes, tuple(sorted((dict(request.extra) | gpus).items())))
+    extra = dict(request.extra) | gpus
+    return Resources(cpu_milli, memory_bytes, tuple(sorted(extra.items())))
 
 
 def occupied(spec: JobSpec, amount: Resources, node: tuple[int, int] | None) -> tuple[int, int]:
@@ -68,9 +69,10 @@ def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
 def task_request(spec: JobSpec, index: int) -> Resources:
     """Return the request of the task with this index."""
     if spec.gang is not None:
-        for nodes, request in component_requests(spec):
-            index = index - nodes
-            if index < 0:
+        end_index = 0
+        for node_count, request in component_requests(spec):
+            end_index += node_count
+            if index < end_index:
                 return request
     return spec.request
 
@@ -84,7 +86,7 @@ def task_spec(spec: JobSpec, index: int) -> JobSpec:
     memory_bytes = spec.limit.memory_bytes
     limit = replace(
         spec.limit,
-        cpu_milli=cpu_milli and max(cpu_milli, request.cpu_milli),
-        memory_bytes=memory_bytes and max(memory_bytes, request.memory_bytes),
+        cpu_milli=max(cpu_milli, request.cpu_milli) if cpu_milli else 0,
+        memory_bytes=max(memory_bytes, request.memory_bytes) if memory_bytes else 0,
     )
     return replace(spec, request=request, limit=limit)

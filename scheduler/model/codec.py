@@ -19,10 +19,12 @@ MESSAGE_BYTES_MAX = 1_048_576
 ITEM_BYTES_MAX = 8 << 20
 """The maximum size of a message with a single item, which can contain the largest job spec."""
 ITEMS_MAX = 4096
+_HEADER_BYTES_MAX = 8
+"""An upper bound on the size of a MessagePack array's header."""
 
 _encoder = msgspec.msgpack.Encoder()
 _ITEMS_WITH_SPECS = frozenset(filter(contains_specs, Item.__subclasses__()))
-_any_item = reduce(or_, Item.__subclasses__())
+_any_item = reduce(or_, Item.__subclasses__())  # the union of all item types
 _decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any_item, ...], msgspec.Meta(max_length=ITEMS_MAX)])  # type: ignore[valid-type]
 
 
@@ -37,13 +39,13 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
             yield message
             return
     batch: list[msgspec.Raw] = []
-    size = 8
+    size = _HEADER_BYTES_MAX
     for item in items:
         raw = _encoder.encode(item)
         if batch and (size + len(raw) > size_max or len(batch) == ITEMS_MAX):
             yield _encoder.encode(batch)
             batch = []
-            size = 8
+            size = _HEADER_BYTES_MAX
         batch.append(msgspec.Raw(raw))
         size += len(raw)
     if batch:
@@ -71,6 +73,9 @@ def _decode_as_sent(message: bytes, size_max: int) -> tuple[Item, ...]:
 def drop_admit_requests(message: bytes, jobs: Set[int]) -> bytes | None:
     """Remove from a message the requests to start tasks of `jobs`. Return None if no items remain."""
     sent = _decode_as_sent(message, len(message))
-    requests = ((item, item.request if isinstance(item, BindRange) else item) for item in sent)
-    items = [item for item, request in requests if not (isinstance(request, Admit) and request.job in jobs)]
-    return next(encode(items, 2 * len(message)), None)
+    items = []
+    for item in sent:
+        request = item.request if isinstance(item, BindRange) else item
+        if not (isinstance(request, Admit) and request.job in jobs):
+            items.append(item)
+    return next(encode(items, size_max=2 * len(message)), None)  # The items must stay in one message.

@@ -51,18 +51,18 @@ class Base(msgspec.Struct, frozen=True, gc=False):
         positions = {variable: position for position, variable in enumerate(self.variables)}
         pieces = []
         start = end = 0
-        own: list[Variable] = []
+        unshared: list[Variable] = []
         for variable in variables:
             position = positions.get(variable)
             if position is None:
-                own.append(variable)
+                unshared.append(variable)
                 continue
-            if own or position != end:
-                pieces.append((start, end, tuple(own)))
+            if unshared or position != end:
+                pieces.append((start, end, tuple(unshared)))
                 start = position
-                own = []
+                unshared = []
             end = position + 1
-        return self.expand((*pieces, (start, end, tuple(own))))
+        return self.expand((*pieces, (start, end, tuple(unshared))))
 
     def expand(self, pieces: Pieces) -> SharedEnvironment:
         parts = (self.variables[start:end] + own for start, end, own in pieces)

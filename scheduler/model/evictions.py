@@ -50,6 +50,7 @@ def evictions(record: TaskRecord) -> list[Eviction]:
 
 
 def _survived_kill(result: Result) -> bool:
+    # A shell exits with 128 plus the number of the signal that killed its command.
     was_killed = result.signal == SIGKILL or result.exit_code == 128 + SIGKILL
     return result.oom_killed and not result.unfit and not was_killed
 

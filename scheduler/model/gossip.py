@@ -133,4 +133,5 @@ def with_load(report: Report | None, load: Load) -> Report | None:
     if report is None or report.boot_epoch != load.boot_epoch or not load.since <= report.sequence < load.sequence:
         return None
     changed = {name: getattr(load, name) for name in LOAD_FIELDS}
-    return msgspec.structs.replace(report, **changed, ends=report.ends if report.committed == load.committed else ())
+    releases = report.ends if report.committed == load.committed else ()
+    return msgspec.structs.replace(report, **changed, ends=releases)

@@ -184,7 +184,10 @@ class Origin(msgspec.Struct, frozen=True, gc=False):
 
     def earlier_runs(self, index: int) -> int:
         position = bisect_right(self.runs, index, key=itemgetter(0))
-        return self.runs[position - 1][1] if position else 0
+        if not position:
+            return 0
+        _, count = self.runs[position - 1]
+        return count
 
 
 class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
@@ -289,8 +292,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         The elements of a batch script's array do so automatically if they use the host's file system and network,
         because a task then leaves no state in the container.
         """
-        elements = self.is_batch_script and self.array is not None and not self.files.has_work_directory
-        return self.reuse or (elements and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
+        is_script_array = self.is_batch_script and self.array is not None and not self.files.has_work_directory
+        return self.reuse or (is_script_array and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
 
     def indices(self) -> Sequence[int]:
         """Return the job's task indices. A plain job has only task 0, and a gang has one task per rank."""
@@ -316,7 +319,10 @@ class FormerTerms(msgspec.Struct, frozen=True, gc=False):
 
 def terms_at(former: Sequence[FormerTerms], started_unix_s: float) -> FormerTerms | None:
     """Return the terms under which an attempt started, or None if they are the current ones or it never started."""
-    return next((terms for terms in former if 0 < started_unix_s < terms.until_unix_s), None)
+    for terms in former:
+        if 0 < started_unix_s < terms.until_unix_s:
+            return terms
+    return None
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
@@ -383,7 +389,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
         """Return the positions of the dependencies that are permanently satisfied for all of these tasks."""
         satisfied = set(self.settled)
         corresponding = self.spec.queueing.corresponding
-        if corresponding is not None and positions_in(indices, self.released) != ((0, len(indices) - 1),):
+        all_positions = ((0, len(indices) - 1),)
+        if corresponding is not None and positions_in(indices, self.released) != all_positions:
             satisfied.discard(self.spec.queueing.after.index(corresponding))
         return satisfied
 
@@ -409,7 +416,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
         if not self.own_time_limits:
             return self.spec.time_limit_s
         limits = {number: limit_s for task, number, limit_s in self.own_time_limits if task == index}
-        return limits.get(attempt, limits.get(0, self.spec.time_limit_s))
+        task_limit_s = limits.get(0, self.spec.time_limit_s)  # Attempt 0 stands for all later attempts.
+        return limits.get(attempt, task_limit_s)
 
     @property
     def holds(self) -> Ranges:

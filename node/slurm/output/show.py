@@ -107,9 +107,9 @@ def text(entry: Entry, one_line: bool) -> str:
 class _Columns(dict[str, str], Generic[Item]):
     """Template values by name, falling back to a table's columns."""
 
-    def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **own: object) -> None:
-        super().__init__({name: printable(str(value)) for name, value in own.items() if value is not None})
-        self._explicit = own
+    def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **explicit: object) -> None:
+        super().__init__({name: printable(str(value)) for name, value in explicit.items() if value is not None})
+        self._explicit = explicit
         self._columns = columns
         self._item = item
 
@@ -133,16 +133,16 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     job = line.job
     spec = line.asked
     extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
-    last = max(1, line.cpus // line.node_count) - 1
+    last_cpu_id = max(1, line.cpus // line.node_count) - 1
     node_details = {
         "gres_of_job": extra.replace("gres/", "") or NONE,
         "here": line.node_list,
-        "cpu_ids": f"0-{last}" if last else "0",
+        "cpu_ids": f"0-{last_cpu_id}" if last_cpu_id else "0",
         "megabytes": line.memory_bytes >> 20,
         "gres_here": extra.replace("gres/", ""),
     }
     if not details or not line.nodes:
-        node_details = dict.fromkeys(node_details)
+        node_details = dict.fromkeys(node_details)  # Values of None omit these lines.
     array = f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else ""
     values = _Columns(
         job_columns.BY_NAME,
@@ -188,11 +188,11 @@ def _limit(limit_s: float | None) -> str:
 def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     """Return the entry for a node, including its partitions."""
     node_partitions = [
-        partition for partition in known if any(other["name"] == node["name"] for other in partition.nodes)
+        partition for partition in known if any(member["name"] == node["name"] for member in partition.nodes)
     ]
-    used = -(-node["committed"]["cpu_milli"] // 1000)
+    used_cores = -(-node["committed"]["cpu_milli"] // 1000)  # rounded up
     state = shown_state(node).upper()
-    taken = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used else ""
+    allocated_tres = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used_cores else ""
     if node.get("closed_for"):
         attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]"
     else:
@@ -201,11 +201,11 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
         nodes.BY_NAME,
         NodeGroup(Partition("", (node,)), (node,)),
         arch=os.uname().machine,
-        used=used,
+        used=used_cores,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
         partitions=",".join(partition.name for partition in node_partitions),
         all=totals([node]).replace(",node=1", ""),  # Slurm omits the count for a single node
-        taken=taken.replace(",node=1", ""),
+        taken=allocated_tres.replace(",node=1", ""),
         why=reason(node) + attribution if reason(node) else None,
     )
     return _fill_template(NODE, values)

@@ -55,8 +55,8 @@ class _Reader:
             self._user(name, words)
         elif kind == "account" and name != ROOT:
             parent = self._parent if self._has("account", self._parent) else ""
-            closed = {} if self._has(kind, name) else {"members_only": True}
-            self._entry(kind, name).update(self._limits(kind, words), parent=parent, **closed)
+            membership = {} if self._has(kind, name) else {"members_only": True}
+            self._entry(kind, name).update(self._limits(kind, words), parent=parent, **membership)
         else:
             limits = self._limits("account", words)
             has_default_qos = limits.get("qos", ["normal"]) == ["normal"]
@@ -71,7 +71,8 @@ class _Reader:
     def _limits(self, kind: str, words: Mapping[str, str]) -> Fields:
         """Convert a line's words. A QOS list with + or - changes the list that it inherits."""
         fields = self._converted(kind, words)
-        listed = next((text for word, text in words.items() if word.lower() in ("qos", "qoslevel")), "").lower()
+        qos_lists = (text for word, text in words.items() if word.lower() in ("qos", "qoslevel"))
+        listed = next(qos_lists, "").lower()
         if any(qos.startswith(("+", "-")) for qos in listed.split(",")):
             removed = {qos[1:] for qos in listed.split(",") if qos.startswith("-")}
             fields["qos"] = sorted({*self._inherited_qos(), *fields["qos"]} - removed)
@@ -95,16 +96,17 @@ class _Reader:
         return ["normal"]
 
     def _user(self, user: str, words: dict[str, str]) -> None:
-        own = {word.lower(): words.pop(word) for word in list(words) if word.lower() in _OF_USER}
+        user_words = {word.lower(): words.pop(word) for word in list(words) if word.lower() in _OF_USER}
         if (user, self._parent) == (ROOT, ROOT):
             return
-        if own.get("adminlevel", "none").lower() != "none":
+        if user_words.get("adminlevel", "none").lower() != "none":
             self.skipped[f"AdminLevel of {user} (create a token with the operator role)"] = 1
-        self._coordinators += [(account.lower(), user) for account in own.get("coordinator", "").split(",") if account]
+        coordinated_accounts = user_words.get("coordinator", "").split(",")
+        self._coordinators += [(account.lower(), user) for account in coordinated_accounts if account]
         if not self._has("account", self._parent):
             self._entry("account", ROOT).update(members_only=True)
         name = f"{self._parent}:{user}"
-        partition = own.get("partition", "")
+        partition = user_words.get("partition", "")
         limits = self._limits("association", words)
         earlier = self.settings.get(("association", name))
         entry = self._entry("association", name)
@@ -115,7 +117,9 @@ class _Reader:
             if any(entry.get(field) != value for field, value in limits.items()):
                 self.skipped["different limits per partition (the user's first ones apply in all partitions)"] += 1
         user_fields = self._entry("user", user)
-        user_fields["account"] = own.get("defaultaccount", "").lower() or user_fields.get("account") or self._parent
+        user_fields["account"] = (
+            user_words.get("defaultaccount", "").lower() or user_fields.get("account") or self._parent
+        )
 
     def finish(self) -> None:
         for account, user in self._coordinators:
@@ -130,7 +134,9 @@ class _Reader:
 def attach_to_root(settings: Settings, tree: AccountTree) -> None:
     """If the account root exists, make it the parent of all top-level accounts, as it is in Slurm."""
     if ("account", ROOT) in settings or tree.has("account", ROOT):
-        for name in sorted({*tree.names("account"), *(name for kind, name in settings if kind == "account")} - {ROOT}):
+        accounts = set(tree.names("account"))
+        accounts.update(name for kind, name in settings if kind == "account")
+        for name in sorted(accounts - {ROOT}):
             fields = settings.get(("account", name), tree.fields("account", name))
             if not fields.get("parent"):
                 settings["account", name] = fields | {"parent": ROOT}
@@ -150,11 +156,11 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
                 f"line {number}", line, "Begin it with Cluster, Parent, Account, User or QOS, and a dash."
             )
         name, *words = _split(match[2])
-        bad = [word for word in words if "=" not in word]
+        malformed = [word for word in words if "=" not in word]
         if not _unquoted(name):
-            bad.append(line)
-        if bad:
-            raise InvalidValue(f"line {number}", bad[0], "Use 'NAME':WORD=VALUE, with a colon before each word.")
+            malformed.append(line)
+        if malformed:
+            raise InvalidValue(f"line {number}", malformed[0], "Use 'NAME':WORD=VALUE, with a colon before each word.")
         kind = match[1].lower()
         if kind == "cluster":
             clusters.add(_unquoted(name))
@@ -187,6 +193,7 @@ def _skipped_notes(reader: _Reader, first_lines: dict[str, int]) -> list[str]:
 
 
 def _split(text: str) -> list[str]:
+    """Split a line at the colons between its words. The result has at least one item."""
     marked = _SEPARATOR.sub(lambda match: "\0" if match[1] else match[0], text)
     return [part for part in marked.split("\0") if part.strip()] or [""]
 
@@ -242,12 +249,12 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
 
 def _user_lines(tree: AccountTree, account: str, user: str, default_account: str) -> Iterator[str]:
     fields = tree.own(account, user)
-    own = f":DefaultAccount='{default_account}'"
+    user_words = f":DefaultAccount='{default_account}'"
     if accounts := tree.coordinated_by(user):
-        own += f":Coordinator='{','.join(accounts)}'"
+        user_words += f":Coordinator='{','.join(accounts)}'"
     for partition in fields.get("partitions") or [""]:
         suffix = f":Partition='{partition}'" if partition else ""
-        yield _line("User", user, "association", fields) + own + suffix
+        yield _line("User", user, "association", fields) + user_words + suffix
 
 
 def _line(label: str, name: str, kind: str, fields: Mapping[str, Any]) -> str:

@@ -31,7 +31,9 @@ def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
             site.reservation_qos.append(row["Name"])
     highest = max((qos.get("priority", 0) for qos in added), default=0)
     for qos in added:
-        if points := round(site.qos_points * qos.pop("priority", 0) / (highest or 1)):
+        slurm_priority = qos.pop("priority", 0)
+        points = round(site.qos_points * slurm_priority / (highest or 1))
+        if points:
             qos["priority"] = points
     site.settings += added
     site.not_taken = [note for note in site.not_taken if not note.startswith("priorityweightqos=")]
@@ -54,7 +56,7 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
 
     A user's first account becomes the default account. Call `add_qos` first.
     """
-    known = {(setting["kind"], setting["name"]): setting for setting in site.settings}
+    settings = {(setting["kind"], setting["name"]): setting for setting in site.settings}
     skipped: Counter[str] = Counter()
     for row in sorted(rows, key=lambda row: bool(row.get("Partition"))):
         account = row["Account"]
@@ -70,20 +72,22 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
         kind, name = ("association", f"{account}:{user}") if user else ("account", account)
         if row.get("Partition"):
             skipped["limits per partition (the user's first association in an account applies to all partitions)"] += 1
-            if (kind, name) in known:
+            if (kind, name) in settings:
                 continue
-        known.setdefault(("account", account), {"kind": "account", "name": account})
-        fields = known[kind, name] = {"kind": kind, "name": name, **convert_fields(kind, row, skipped)}
-        if fields.get("qos") == ["normal"] and not known["account", account].get("qos"):
+        settings.setdefault(("account", account), {"kind": "account", "name": account})
+        fields = settings[kind, name] = {"kind": kind, "name": name, **convert_fields(kind, row, skipped)}
+        if fields.get("qos") == ["normal"] and not settings["account", account].get("qos"):
             del fields["qos"]
         for qos in {*fields.get("qos", ()), fields.get("default_qos", "")} - {"", "normal"}:
-            if ("qos", qos) not in known:
-                known["qos", qos] = {"kind": "qos", "name": qos}
+            if ("qos", qos) not in settings:
+                settings["qos", qos] = {"kind": "qos", "name": qos}
                 site.not_taken.append(f"the limits of QOS {qos} (add --qos FILE)")
         if user:
-            known.setdefault(("user", user), {"kind": "user", "name": user, "account": account})
-    site.settings = list(known.values())
-    site.not_taken += [f"{count} association{'s'[: count != 1]}: {reason}" for reason, count in skipped.items()]
+            settings.setdefault(("user", user), {"kind": "user", "name": user, "account": account})
+    site.settings = list(settings.values())
+    for reason, count in skipped.items():
+        noun = "association" if count == 1 else "associations"
+        site.not_taken.append(f"{count} {noun}: {reason}")
 
 
 def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> Fields:
@@ -100,7 +104,8 @@ def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> 
         try:
             syntax = find_word(kind, name).syntax
         except InvalidValue:
-            skipped[column] += kind != "association" or not name.startswith("Par")
+            is_parent_of_association = kind == "association" and name.startswith("Par")
+            skipped[column] += 0 if is_parent_of_association else 1
             continue
         if syntax not in ("tres", "flags"):
             set_word(kind, fields, name, "=", text)

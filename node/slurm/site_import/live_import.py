@@ -45,6 +45,7 @@ _IMPORTED_LIVE = {
         "propagateresourcelimitsexcept",
     },
 }
+"""The imported parameters by the kind of their line. The empty kind has the global parameters."""
 _RESTRICTIONS = "reqresv|allocnodes|allow.*|deny.*"
 _OF_DAEMONS = re.compile(
     "(slurm|auth|backup|control|cred|debug|jobacctgather|jobcomp|jobcredential|proctrack|log|plugindir|communication"
@@ -90,9 +91,10 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     """Complete the settings of a site, and yield what cannot be honoured. Raises InvalidValue."""
     for pairs in site.partitions:
         name = pairs["partitionname"]
-        _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
+        global_memory = {key: site.rules[key] for key in _MEMORY if key in site.rules}
+        _restrict(settings["partition", name], global_memory | pairs)
         if "gracetime" in pairs:
-            settings["partition", name]["preempt_notice_s"] = _seconds(pairs, "gracetime", 0)
+            settings["partition", name]["preempt_notice_s"] = _seconds(pairs, "gracetime", default_s=0)
         limits = _propagated_limits(site.rules)
         if limits is not None:
             settings["partition", name]["propagate"] = limits
@@ -105,7 +107,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
                 f"partition {name}: State={state} (it is closed, so submitted jobs wait instead of being rejected)"
             )
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
-    yield from _unused("", "", site.rules)
+    yield from _unused(where="", kind="", pairs=site.rules)
     yield from site.not_taken_live
     yield from (Hazard(close_qos(name, settings["qos", name])) for name in site.reservation_qos)
     kill_wait_s = _seconds(site.rules, "killwait", KILL_WAIT_S)
@@ -151,10 +153,10 @@ def _add_node_failure_rules(site: SlurmSite, settings: Settings) -> Iterator[Haz
         yield Hazard(f"SlurmdTimeout={timeout_s} (jobs wait at most one day for an unreachable node)")
         timeout_s = LOST_GRACE_MAX_S
     settings["policy", "default"]["batch_lost_grace_s"] = timeout_s
-    if not parse_number(site.rules, "jobrequeue", 1):
+    if not parse_number(site.rules, "jobrequeue", default=1):
         for pairs in site.partitions:
             settings["partition", pairs["partitionname"]]["requeue"] = False
-    mode = parse_number(site.rules, "returntoservice", 0)
+    mode = parse_number(site.rules, "returntoservice", default=0)
     if mode != 2:
         advice = "a node that failed or rebooted takes jobs as soon as it returns. Set hooks.health_check to test it"
         default = "" if "returntoservice" in site.rules else "the default "
@@ -178,11 +180,12 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
     if any(_is_unknown_restriction(*pair) for pair in pairs.items()):
         partition["open"] = False
     amounts = {key: parse_number(pairs, key, 0) for key in ("maxnodes", "minnodes", *_MEMORY) if _is_set(pairs, key)}
-    if nodes := amounts.get("maxnodes"):
-        partition["job_resources_max"] = {"nodes": nodes}
-    nodes = amounts.get("minnodes", 0)
-    if nodes > 1:
-        partition["job_resources_min"] = {"nodes": nodes}
+    nodes_max = amounts.get("maxnodes")
+    if nodes_max:
+        partition["job_resources_max"] = {"nodes": nodes_max}
+    nodes_min = amounts.get("minnodes", 0)
+    if nodes_min > 1:
+        partition["job_resources_min"] = {"nodes": nodes_min}
     for key, field in (("maxmempercpu", "memory_per_cpu_bytes_max"), ("maxmempernode", "memory_per_node_bytes_max")):
         if key in amounts:
             partition[field] = amounts[key] * MIB
@@ -204,8 +207,9 @@ def _is_set(pairs: Mapping[str, str], key: str) -> bool:
 
 def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
     for key, value in pairs.items():
-        is_known = _is_imported(kind, key) or (not kind and _OF_DAEMONS.fullmatch(key))
-        is_known = is_known or (key, value.lower()) == ("preemptparameters", "send_user_signal")
+        configures_daemons = not kind and _OF_DAEMONS.fullmatch(key)
+        is_warning_signal = (key, value.lower()) == ("preemptparameters", "send_user_signal")
+        is_known = _is_imported(kind, key) or configures_daemons or is_warning_signal
         if not is_known and has_effect(key, value):
             if advice := _advice(_HAZARDS, key):
                 yield Hazard(f"{where}{key}={value}{advice}")
@@ -214,7 +218,10 @@ def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
 
 
 def _advice(table: Mapping[str, str], key: str) -> str:
-    return next((f" ({text})" for names, text in table.items() if re.fullmatch(names, key)), "")
+    for pattern, text in table.items():
+        if re.fullmatch(pattern, key):
+            return f" ({text})"
+    return ""
 
 
 def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]) -> Iterator[str]:
@@ -222,7 +229,10 @@ def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]
     for (kind, name), fields in list(settings.items()):
         if kind != "partition":
             continue
-        for account in (*fields.get("accounts", ()), *{ROOT}.intersection(fields.get("denied_accounts", ()))):
+        accounts = list(fields.get("accounts", ()))
+        if ROOT in fields.get("denied_accounts", ()):
+            accounts.append(ROOT)
+        for account in accounts:
             settings.setdefault(("account", account), dict(existing.get(("account", account), {})))
             settings["account", account]["members_only"] = True
         qos = fields.get("qos")

@@ -26,26 +26,32 @@ def missing_nodes(site: SlurmSite, nodes: Sequence[NodeDocument]) -> Iterator[Ha
     if empty:
         yield Hazard(f"the nodes of the partitions {', '.join(empty)} (none has joined, so their jobs cannot start)")
     without_gpus = []
-    features = set[str]()
+    missing_features = set[str]()
     for group in site.nodes:
         for name in group.names:
             node = joined.get(name)
-            features.update(set(group.features).difference(node["labels"] if node else ()))
-            if group.gpus > (node["allocatable"].get("extra", {}).get("gpu", 0) if node else 0):
+            labels = node["labels"] if node else ()
+            missing_features.update(set(group.features).difference(labels))
+            offered_gpus = node["allocatable"].get("extra", {}).get("gpu", 0) if node else 0
+            if group.gpus > offered_gpus:
                 without_gpus.append(name)
     if without_gpus:
         advice = "these nodes do not offer them yet. Agents detect GPUs, or set resources.extra in agent.toml"
         yield Hazard(f"the GPUs in the Gres of {compress_hosts(without_gpus)} ({advice})")
     yield from _missing_gpu_types(site, joined)
-    if features:
-        yield Hazard(f"the node features {', '.join(sorted(features))} (set node.labels in each node's agent.toml)")
+    if missing_features:
+        yield Hazard(
+            f"the node features {', '.join(sorted(missing_features))} (set node.labels in each node's agent.toml)"
+        )
 
 
 def _missing_gpu_types(site: SlurmSite, joined: Mapping[str, NodeDocument]) -> Iterator[Hazard]:
     """Yield the GPU types that nodes lack although they offer GPUs."""
     lacking: dict[str, list[str]] = {}
     for group in site.nodes:
-        for name in filter(joined.__contains__, group.names):
+        for name in group.names:
+            if name not in joined:
+                continue
             offered = Counter(joined[name]["allocatable"].get("extra", {}))
             for gpu_type, count in group.gpu_types:
                 offered[f"gpu/{gpu_type}"] -= count
@@ -66,22 +72,23 @@ def add_default_memory(
     In Slurm, a job in such a partition may use all the memory of its node.
     """
     per_core = _memory_per_core(site, nodes)
-    by_default: dict[str, list[str]] = {}
+    partitions_by_default: dict[str, list[str]] = {}
     for pairs in site.partitions:
         name = pairs["partitionname"]
         partition = settings["partition", name]
         if _default_memory(partition):
             continue
-        size = min((per_core[node] for node in site.members.get(name, per_core) if node in per_core), default=0)
+        members = site.members.get(name, per_core)  # Without a list of members, all nodes count.
+        size = min((per_core[node] for node in members if node in per_core), default=0)
         size = min(size, partition.get("memory_per_cpu_bytes_max", size))
-        if chosen := _default_memory(tree.fields("partition", name)):
-            partition |= chosen
+        if existing_default := _default_memory(tree.fields("partition", name)):
+            partition |= existing_default
         elif maximum := partition.get("memory_per_node_bytes_max"):
             partition["memory_per_node_bytes"] = maximum
         elif size > MEMORY_PER_CORE_BYTES:
             partition["memory_per_cpu_bytes"] = size // MIB * MIB
-        by_default.setdefault(_describe_default(partition), []).append(name)
-    for default, names in by_default.items():
+        partitions_by_default.setdefault(_describe_default(partition), []).append(name)
+    for default, names in partitions_by_default.items():
         yield Hazard(
             f"unlimited memory for jobs without --mem in {', '.join(names)} (such a job is killed above {default}. "
             "Set DefMemPerCPU to change that)"

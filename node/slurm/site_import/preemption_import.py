@@ -23,20 +23,20 @@ def import_preemption(
     kind = rules.get("preempttype", "").lower()
     if kind in ("", "preempt/none"):
         return None, []
-    default = rules.get("preemptmode", "OFF")
+    default_mode = rules.get("preemptmode", "OFF")
     tiers = {partition.get("tier", 0) for partition in partitions}
-    modes = [_mode(default)] * len(partitions)
-    used = set[str]()
+    modes = [_mode(default_mode)] * len(partitions)
+    active_modes = set[str]()
     if kind == "preempt/partition_prio":
-        modes = [_mode(pairs.get("preemptmode", default)) for pairs in lines]
-        used = set(modes) or {_mode(default)}
+        modes = [_mode(pairs.get("preemptmode", default_mode)) for pairs in lines]
+        active_modes = set(modes) or {_mode(default_mode)}
     elif kind == "preempt/qos":
-        used = {_mode(default)}
-    used -= {"off", ""}
-    if not used:
-        return None, [Hazard(f"preempttype={kind}, preemptmode={default} (preemption)")]
+        active_modes = {_mode(default_mode)}
+    active_modes -= {"off", ""}
+    if not active_modes:
+        return None, [Hazard(f"preempttype={kind}, preemptmode={default_mode} (preemption)")]
 
-    freezes = used == {"suspend"}
+    freezes = active_modes == {"suspend"}
     hazards = []
     if kind == "preempt/qos" and len(tiers) > 1:
         hazards.append(Hazard("the preemption by QOS of jobs with a higher PriorityTier (the preempting job may wait)"))

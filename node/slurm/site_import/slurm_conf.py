@@ -30,6 +30,7 @@ SKIPPED_SHOWN = 3
 SKIPPED_CHARS_MAX = 200
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
+"""Matches `gpu[:TYPE][:no_consume][:COUNT]`, and captures the type and the count."""
 _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
 """The values of SelectTypeParameters that are imported or irrelevant."""
 DEFAULT_MEMORY = {"defmempercpu": "memory_per_cpu_bytes", "defmempernode": "memory_per_node_bytes"}
@@ -109,7 +110,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     defaults: dict[str, dict[str, str]] = {"nodename": {}, "partitionname": {}}
     partitions = site.partitions
     rules = site.rules
-    sets: dict[str, dict[str, str]] = {}
+    node_sets: dict[str, dict[str, str]] = {}
     down: list[str] = []
     for line in _with_included(text, included):
         pairs = _pairs(site, line)
@@ -126,7 +127,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
             if pairs.get("state", "DOWN").upper() in UNAVAILABLE:
                 down += expand_hosts(pairs[kind], "DownNodes")
         elif kind == "nodeset":
-            sets[pairs[kind]] = pairs
+            node_sets[pairs[kind]] = pairs
         elif kind == "include":
             site.skip(Hazard(f"include={pairs[kind]} (unreadable file)"))
         else:
@@ -134,18 +135,18 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     if not site.nodes:
         raise InvalidValue("slurm.conf", "", _describe_missing_nodes(site.not_taken_live))
     defined = Counter(name for group in site.nodes for name in group.names)
-    if twice := [name for name, count in defined.items() if count > 1]:
-        raise InvalidValue("NodeName", twice[0], "Define each node only once.")
-    members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
+    if duplicates := [name for name, count in defined.items() if count > 1]:
+        raise InvalidValue("NodeName", duplicates[0], "Define each node only once.")
+    members = {name: _members(pairs, site.nodes) for name, pairs in node_sets.items()}
     partitions[:] = _merge_repeated(site)
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = _counts_memory(rules, site.nodes)
-    _note(site, "", "", rules)
+    _note(site, where="", kind="", pairs=rules)
     _note_algorithms(site, rules)
     site.settings += _rank_tiers([_partition(site, partition, members, defined) for partition in partitions])
-    allowed = dict.fromkeys(account for setting in site.settings for account in setting.get("accounts", ()))
-    site.settings += [{"kind": "account", "name": name} for name in allowed]
+    allowed_accounts = dict.fromkeys(account for setting in site.settings for account in setting.get("accounts", ()))
+    site.settings += [{"kind": "account", "name": name} for name in allowed_accounts]
     site.settings += _preemption(site, rules)
     site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
     site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(site, rules)]
@@ -218,7 +219,7 @@ def _lines(text: str) -> Iterator[str]:
     """Yield the lines without comments. A trailing backslash continues a line without adding a space."""
     joined = ""
     for line in text.splitlines():
-        content = re.split(r"(?<!\\)#", line)[0].rstrip()
+        content = re.split(r"(?<!\\)#", line)[0].rstrip()  # An escaped # does not start a comment.
         joined += content.removesuffix("\\")
         if not content.endswith("\\"):
             if joined.strip():
@@ -230,7 +231,7 @@ def _lines(text: str) -> Iterator[str]:
 
 def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator[str]:
     """Yield the lines, with each Include directive replaced by the lines of its file."""
-    remaining = [*_lines(text)][::-1]
+    remaining = list(_lines(text))[::-1]  # A stack, with the next line on top.
     files = 0
     while remaining:
         line = remaining.pop()
@@ -248,8 +249,8 @@ def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator
 def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
     """Return the parameters of a line, and report any other text in it."""
     if line.lower().startswith("include "):
-        return {"include": line[8:].strip()}
-    if re.search(r"\{[{%]|<%", line):
+        return {"include": line[len("include ") :].strip()}
+    if re.search(r"\{[{%]|<%", line):  # the opening tags of Jinja and ERB
         raise InvalidValue(
             "line", line[:80], "The file is a template. Use the file that is installed on the controller."
         )
@@ -260,8 +261,8 @@ def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
 
 def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> None:
     """Report the keys of a line that are neither imported nor irrelevant, unless their values have no effect."""
-    others = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
-    for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
+    unknown_keys = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
+    for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(unknown_keys, "not simulated")).items():
         value = pairs.get(name, "")
         if has_effect(name, value):
             prefix = f"{where}: " if where else ""
@@ -276,8 +277,8 @@ def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
         if rules.get(name, "").lower() == value:
             site.skip(f"{name}={value} ({meaning})")
     options = rules.get("selecttypeparameters", "").split(",")
-    if others := [option for option in options if not _SELECT_OPTIONS.fullmatch(option)]:
-        site.not_taken.append(f"selecttypeparameters={','.join(others)} (not simulated)")
+    if unsupported := [option for option in options if not _SELECT_OPTIONS.fullmatch(option)]:
+        site.not_taken.append(f"selecttypeparameters={','.join(unsupported)} (not simulated)")
 
 
 def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
@@ -316,8 +317,8 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     models = {(gpu_match[1] or "").lower() for gpu_match in matches}
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
-    if others := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
-        site.skip(Hazard(f"{where}: gres={','.join(others)} (generic resources other than GPUs)"))
+    if non_gpu_entries := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
+        site.skip(Hazard(f"{where}: gres={','.join(non_gpu_entries)} (generic resources other than GPUs)"))
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
@@ -366,7 +367,9 @@ def _partition(
     elif "nodes" in pairs and not nodes:
         partition["constraints"] = ["node in (no-nodes)"]
     for field_name, name in (("time_limit_max_s", "maxtime"), ("time_limit_default_s", "defaulttime")):
-        if pairs.get(name, "none").lower() != "none" and (limit_s := parse_time(pairs[name], name)):
+        text = pairs.get(name, "none")
+        limit_s = None if text.lower() == "none" else parse_time(text, name)
+        if limit_s:
             partition[field_name] = limit_s
     if partition.get("time_limit_default_s", 0) > partition.get("time_limit_max_s", inf):
         partition["time_limit_default_s"] = partition["time_limit_max_s"]
@@ -375,7 +378,9 @@ def _partition(
         partition["accounts"] = _accounts(pairs["partitionname"], accounts)
     partition["default"] = is_true(pairs, "default")
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
-    if tier := parse_number(pairs, "prioritytier", parse_number(pairs, "priority", 1)) - 1:
+    priority = parse_number(pairs, "priority", default=1)
+    tier = parse_number(pairs, "prioritytier", default=priority) - 1  # Slurm's default is 1, and Fofoca's is 0.
+    if tier:
         partition["tier"] = max(0, tier)
     if weights := pairs.get("tresbillingweights"):
         partition["billing"] = _billing(site, weights)
@@ -432,11 +437,11 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
 
 def _worth_s(rules: Mapping[str, str], name: str) -> float:
     """Return the seconds of waiting that a factor of 1 with the weight `name` is worth."""
-    age = parse_number(rules, "priorityweightage", 0)
+    age_weight = parse_number(rules, "priorityweightage", 0)
     weight = parse_number(rules, name, 0)
     max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
-    if age:
-        return min(1e9, max_age_s * weight / age)
+    if age_weight:
+        return min(1e9, max_age_s * weight / age_weight)
     return 1e9 if weight else 0.0
 
 
