@@ -41,8 +41,11 @@ COUNT_MAX = 10**9
 """Bounds above this value belong to IDs and offsets, and are not shown."""
 WIDTH = 140
 _SECTION = re.compile(r"^(### (?:GET|POST|PUT|PATCH|DELETE) \S+\n)(.*?)(?=^#{2,4} |\Z)", re.MULTILINE | re.DOTALL)
-_OLD = re.compile(rf"{BEGIN}.*?{END}\n*", re.DOTALL)
+"""Matches a route's heading, and its text up to the next heading."""
+_GENERATED_BLOCK = re.compile(rf"{BEGIN}.*?{END}\n*", re.DOTALL)
 _SPACE = "\x00"
+"""Replaces the spaces in JSON strings while lines are wrapped."""
+_JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
 def heading(request: str) -> str:
@@ -62,15 +65,23 @@ def rewritten(page: str) -> str:
             parts[f"### {heading(request)}\n"] = "\n".join([BEGIN, *lines, END]) if lines else ""
 
     def section(match: re.Match[str]) -> str:
-        first, _, rest = _OLD.sub("", match[2]).strip("\n").partition("\n\n")
-        pieces = [match[1].rstrip("\n"), first, parts.get(match[1], ""), rest]
+        title, text = match.groups()
+        handwritten_text = _GENERATED_BLOCK.sub("", text).strip("\n")
+        introduction, _, rest = handwritten_text.partition("\n\n")
+        pieces = [title.rstrip("\n"), introduction, parts.get(title, ""), rest]
         return "".join(f"{part}\n\n" for part in pieces if part)
 
     return _SECTION.sub(section, page).rstrip("\n") + "\n"
 
 
 def with_fields(page: str) -> str:
-    return _FIELDS.sub(lambda match: "\n".join([match[0].split("\n")[0], *_fields(match[1]), END]), page)
+    """Return the page with its tables of job fields updated."""
+
+    def table(match: re.Match[str]) -> str:
+        start_marker, _, _ = match[0].partition("\n")
+        return "\n".join([start_marker, *_fields(section=match[1]), END])
+
+    return _FIELDS.sub(table, page)
 
 
 def _fields(section: str) -> Iterator[str]:
@@ -84,12 +95,14 @@ def _fields(section: str) -> Iterator[str]:
     ]
     yield from ("| field | default | option | meaning |", "|---|---|---|---|")
     for field in dict.fromkeys(option.field for option in rows):
-        same = [option for option in rows if option.field == field]
-        names = ", ".join(f"`--{option.name}`" for option in same if option.name)
-        value = same[0].value
+        field_options = [option for option in rows if option.field == field]
+        names = ", ".join(f"`--{option.name}`" for option in field_options if option.name)
+        main_option = field_options[0]
+        value = main_option.value
         bounds = f"{value.low:,} to {value.high:,}." if value.high else ""
-        meaning = " ".join(f"{same[0].help} {same[0].details} {bounds}".split()).replace("|", r"\|")
-        yield f"| `{field.removeprefix(prefix)}` | {_default(same[0], sample_job)} | {names} | {meaning} |"
+        words = f"{main_option.help} {main_option.details} {bounds}".split()
+        meaning = " ".join(words).replace("|", r"\|")
+        yield f"| `{field.removeprefix(prefix)}` | {_default(main_option, sample_job)} | {names} | {meaning} |"
 
 
 def _default(option: Option, job: JobBody) -> str:
@@ -99,7 +112,8 @@ def _default(option: Option, job: JobBody) -> str:
         return option.default or "none"
     if not value and option.default:
         return option.default
-    return f"`{json.dumps(msgspec.to_builtins(value)).strip(chr(34))}`"
+    text = json.dumps(msgspec.to_builtins(value)).strip('"')
+    return f"`{text}`"
 
 
 def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
@@ -132,9 +146,8 @@ def _example(example: dict[str, Any] | None) -> Iterator[str]:
 
 def _wrapped(value: object) -> list[str]:
     """Format JSON as wrapped lines, without breaking inside a string."""
-    text = re.sub(
-        r'"(?:[^"\\]|\\.)*"', lambda word: word[0].replace(" ", _SPACE), json.dumps(value, ensure_ascii=False)
-    )
+    text = json.dumps(value, ensure_ascii=False)
+    text = _JSON_STRING.sub(lambda match: match[0].replace(" ", _SPACE), text)
     lines = textwrap.wrap(
         text, WIDTH, initial_indent="    ", subsequent_indent="     ", break_long_words=False, break_on_hyphens=False
     )

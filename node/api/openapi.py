@@ -65,18 +65,18 @@ def endpoint(version: str) -> Callable[[Request], Awaitable[Response]]:
 
 
 def describe(version: str) -> dict[str, Any]:
-    kinds = _SchemaCollector()
+    collector = _SchemaCollector()
     examples = msgspec.json.decode(EXAMPLES.read_bytes())
     paths: dict[str, dict[str, Any]] = {}
     for path, methods in ROUTES.items():
-        plain = path.replace(":path}", "}")
+        openapi_path = path.replace(":path}", "}")
         for method, route in methods.items():
-            request = f"{method} {plain}"
-            operation = _operation(request, route, kinds)
+            request = f"{method} {openapi_path}"
+            operation = _operation(request, route, collector)
             if example := examples.get(request):
                 operation["responses"][str(example["status"])]["content"][JSON]["example"] = example["answer"]
-            paths.setdefault(plain, {})[method.lower()] = operation
-    problem = {"description": "An error.", "content": _content(PROBLEM, kinds.schema(ProblemDocument))}
+            paths.setdefault(openapi_path, {})[method.lower()] = operation
+    problem = {"description": "An error.", "content": _content(PROBLEM, collector.schema(ProblemDocument))}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -89,7 +89,7 @@ def describe(version: str) -> dict[str, Any]:
         "security": [{"token": []}],
         "paths": paths,
         "components": {
-            "schemas": kinds.components(),
+            "schemas": collector.components(),
             "responses": {"Problem": problem},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
@@ -124,30 +124,30 @@ class _SchemaCollector:
         return {name: components[name] for name in sorted(components)}
 
 
-def _operation(request: str, route: Route, kinds: _SchemaCollector) -> dict[str, Any]:
+def _operation(request: str, route: Route, collector: _SchemaCollector) -> dict[str, Any]:
     _, _, path = request.partition(" ")
     text = " ".join((route.handler.__doc__ or "").split())
-    summary, *details = re.split(r"(?<=\.) ", text, maxsplit=1)
+    summary, *details = re.split(r"(?<=\.) ", text, maxsplit=1)  # after the first sentence
     document: dict[str, Any] = {
         "operationId": "_".join(re.findall(r"[a-z]+", request.lower().replace("/v1/", "/"))),
         "tags": [path.split("/")[2]],
         "summary": summary,
         **({"description": details[0]} if details else {}),
         "parameters": [*_path_parameters(path), *map(_parameter, route.parameters), *_header(request)],
-        "responses": {**_responses(route, kinds), "default": {"$ref": "#/components/responses/Problem"}},
+        "responses": {**_responses(route, collector), "default": {"$ref": "#/components/responses/Problem"}},
     }
     if body_type := route.body_type or route.types.get("body"):
         media = body_type if isinstance(body_type, str) else JSON
-        schema = {} if isinstance(body_type, str) else kinds.schema(body_type)
+        schema = {} if isinstance(body_type, str) else collector.schema(body_type)
         document["requestBody"] = {"required": not route.optional, "content": _content(media, schema)}
     return document
 
 
-def _responses(route: Route, kinds: _SchemaCollector) -> dict[str, Any]:
+def _responses(route: Route, collector: _SchemaCollector) -> dict[str, Any]:
     responses: dict[str, Any] = {}
     for declared in route.answers or (ResponseType(route.types["return"], route.status),):
         media = declared.kind if isinstance(declared.kind, str) else JSON
-        schema = {} if isinstance(declared.kind, str) else kinds.schema(declared.kind)
+        schema = {} if isinstance(declared.kind, str) else collector.schema(declared.kind)
         response = responses.setdefault(str(declared.status), {"description": "Success.", "content": {}})
         response["content"] |= _content(media, schema)
         if route.headers and "headers" not in response:
@@ -162,7 +162,9 @@ def _content(media: str, schema: dict[str, Any]) -> dict[str, Any]:
 def _path_parameters(path: str) -> Iterator[dict[str, Any]]:
     for name in re.findall(r"{(\w+)}", path):
         meaning, pattern = PATH_PARAMETERS[name]
-        schema = {"type": "string", "minLength": 1, **({"pattern": pattern} if pattern else {})}
+        schema: dict[str, Any] = {"type": "string", "minLength": 1}
+        if pattern:
+            schema["pattern"] = pattern
         yield {"name": name, "in": "path", "required": True, "description": meaning, "schema": schema}
 
 

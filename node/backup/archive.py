@@ -179,7 +179,7 @@ def _new_header_and_key(magic: bytes, recipient: Recipient) -> tuple[bytes, byte
 
 
 def _compress(backup: ClusterBackup) -> bytes:
-    return zlib.compress(msgspec.msgpack.encode(backup), 3)
+    return zlib.compress(msgspec.msgpack.encode(backup), level=3)
 
 
 def _with_length(data: bytes) -> bytes:
@@ -197,7 +197,7 @@ def require_backup(content: bytes) -> None:
     if content.startswith(b"SQLite format"):
         raise BackupError("It is the backup of a single node. Use `fofoca node restore`.")
     if not content.startswith((MAGIC, STREAM_MAGIC)):
-        if content.startswith(MAGIC[:-2]):
+        if content.startswith(MAGIC.removesuffix(b"1\n")):
             raise BackupError("It was written by a newer version of Fofoca. Install that version.")
         raise BackupError("It is not a cluster backup. Use a file written by `fofoca cluster backup`.")
 
@@ -222,7 +222,7 @@ def _sections(file: BinaryIO, passphrase: str) -> Iterator[bytes]:
 def _decrypt_in_chunks(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
     decryptor = _single_message_cipher(key).decryptor()
     decryptor.authenticate_additional_data(header)
-    tail = b""
+    tail = b""  # Withheld from each chunk, because the file ends with the authentication tag.
     while chunk := file.read(_CHUNK_BYTES):
         data = tail + chunk
         tail = data[-_TAG_BYTES:]
@@ -241,7 +241,10 @@ def _split_plaintext(chunks: Iterator[bytes]) -> Iterator[bytes]:
     buffer = bytearray()
     for chunk in itertools.chain([decompressor.unused_data], chunks):
         buffer += chunk
-        while (end := LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES])) <= len(buffer):
+        while True:
+            end = LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES])
+            if end > len(buffer):
+                break
             yield bytes(buffer[LENGTH_BYTES:end])
             del buffer[:end]
 
@@ -249,7 +252,8 @@ def _split_plaintext(chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _decrypt_messages(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
     cipher = AESGCM(key)
     for number in itertools.count():
-        encrypted = file.read(int.from_bytes(file.read(LENGTH_BYTES)))
+        length = int.from_bytes(file.read(LENGTH_BYTES))
+        encrypted = file.read(length)
         plaintext = cipher.decrypt(number.to_bytes(_NONCE_BYTES), encrypted, header)
         if not plaintext:
             return
@@ -260,7 +264,7 @@ def decrypt(file: BinaryIO, passphrase: str) -> ClusterBackup:
     """Verify a whole file and return its backup. Raises BackupError if it is damaged or the passphrase is wrong."""
     sections = _sections(file, passphrase)
     encoded = next(sections)
-    deque(sections, maxlen=0)
+    deque(sections, maxlen=0)  # Read and discard the segments, because the file is verified only at its end.
     backup = msgspec.msgpack.decode(encoded, type=ClusterBackup)
     for home, table, key, row in backup.original_rows:
         backup.ledgers[home][table][key] = row

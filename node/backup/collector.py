@@ -80,9 +80,9 @@ class BackupCollector:
         """
         config = self._config
         async with self._lock:
-            in_etcd = await self._read_etcd(homes)
-            results = await call_all(set(homes) - in_etcd.keys(), self._read_node)
-        for home, rows in in_etcd.items():
+            etcd_ledgers = await self._read_etcd(homes)
+            results = await call_all(set(homes) - etcd_ledgers.keys(), self._read_node)
+        for home, rows in etcd_ledgers.items():
             results[home] = await trio.to_thread.run_sync(_validated, rows)
         failures = {home: result for home, result in sorted(results.items()) if isinstance(result, str)}
         if failures and not partial:
@@ -94,7 +94,7 @@ class BackupCollector:
         ledgers = {home: result for home, result in results.items() if not isinstance(result, str)}
         await self._store.refresh()
         objects = tuple(without_copies_of(ledgers.values(), backed_up_records(self._store)))
-        named = [entry for _, entry in decodable(IMAGE_NAMES, self._store.cache.replica.records())]
+        named_images = [entry for _, entry in decodable(IMAGE_NAMES, self._store.cache.replica.records())]
         keys, files = await trio.to_thread.run_sync(self._read_files)
         return ClusterBackup(
             cluster=config.cluster.name,
@@ -108,7 +108,7 @@ class BackupCollector:
             files=files,
             missing=tuple(failures),
             images=tuple(images),
-            image_digests=tuple(sorted({entry.digest for entry in named if entry.digest})),
+            image_digests=tuple(sorted({entry.digest for entry in named_images if entry.digest})),
             objects=objects,
         )
 
@@ -134,10 +134,10 @@ class BackupCollector:
         finally:
             await etcd.close()
         # The definitions in a former node's ledger are outdated, and could bring back a deleted service.
-        outdated = {*REPLICATED_TABLES, SITES}
+        outdated_tables = {*REPLICATED_TABLES, SITES}
         for home, rows in ledgers.items():
             if home not in homes:
-                ledgers[home] = {table: rows[table] for table in rows.keys() - outdated}
+                ledgers[home] = {table: rows[table] for table in rows.keys() - outdated_tables}
         return ledgers
 
     async def _read_node(self, home: str) -> Content | str:
@@ -184,10 +184,10 @@ class BackupCollector:
 
 def _validated(rows: Content) -> Content | str:
     """Return the rows, or the reason why a restore would refuse them."""
-    bad = next(find_bad_rows(rows), None)
-    if bad is None:
+    bad_row = next(find_bad_rows(rows), None)
+    if bad_row is None:
         return rows
-    return f"Its row {bad.table}/{bad.key} is damaged ({bad.why}). Run `fofoca node repair` there."
+    return f"Its row {bad_row.table}/{bad_row.key} is damaged ({bad_row.why}). Run `fofoca node repair` there."
 
 
 def _rows_of(ledger_file: bytes) -> Content:

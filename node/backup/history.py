@@ -23,15 +23,15 @@ async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool)
     segments = _segments_of(backup)
     holders = await files.holders([segment.digest for segment in segments])
     unavailable = {SEGMENTS.key(segment.digest): segment.jobs for segment in segments if not holders[segment.digest]}
-    missing = sum(unavailable.values())
-    if missing and not partial:
+    missing_jobs = sum(unavailable.values())
+    if missing_jobs and not partial:
         raise Conflict(
-            f"Cannot back up {missing:,} archived jobs, because no reachable host has a copy of them. "
+            f"Cannot back up {missing_jobs:,} archived jobs, because no reachable host has a copy of them. "
             "Try again later, or add --partial to omit them."
         )
     objects = tuple(record for record in backup.objects if record.key not in unavailable)
-    total = sum(segment.jobs for segment in segments)
-    return replace(backup, objects=objects, archived_jobs=total - missing, missing_archived_jobs=missing)
+    total_jobs = sum(segment.jobs for segment in segments)
+    return replace(backup, objects=objects, archived_jobs=total_jobs - missing_jobs, missing_archived_jobs=missing_jobs)
 
 
 def choose_writer(backup: ClusterBackup, recipient: Recipient) -> Writer | MessageWriter:

@@ -53,10 +53,11 @@ _SPECIAL_TABLES = {*HOST_LOCAL_TABLES, *REPLICATED_TABLES, AGENT_TABLE, META, JO
 
 def parts_of(ledgers: Sequence[Content]) -> list[list[int]]:
     """Return the node numbers of the jobs in each part. There is always at least one part."""
-    numbers = sorted(
-        {home_number(int(job)) for rows in ledgers for job in rows.get(JOBS, ())} | _archived(ledgers).keys()
-    )
-    return [numbers[first : first + NUMBERS_PER_PART] for first in range(0, len(numbers) or 1, NUMBERS_PER_PART)]
+    ledger_numbers = {home_number(int(job)) for rows in ledgers for job in rows.get(JOBS, ())}
+    numbers = sorted(ledger_numbers | _archived(ledgers).keys())
+    if not numbers:
+        return [[]]
+    return [numbers[first : first + NUMBERS_PER_PART] for first in range(0, len(numbers), NUMBERS_PER_PART)]
 
 
 def count_records(ledgers: Sequence[Content], table: str) -> int:
@@ -92,12 +93,15 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
         merged[META][SPANS_ROW] = msgspec.msgpack.encode(archived)
         batches = (row for rows in ledgers for key, row in rows.get(META, {}).items() if key.startswith(KEYS_PREFIX))
         merged[META] |= {f"{KEYS_PREFIX}{position}": row for position, row in enumerate(batches)}
-    ids = [*map(int, merged[JOBS]), *(id_ for span in archived.values() for id_ in span)]
+    ids = [int(key) for key in merged[JOBS]]
+    for span in archived.values():
+        ids.extend(span)
     timelines = [_timeline(ledgers, ids, node_number, timeline_id) for node_number in numbers]
     merged[META]["epoch"] = b"%d" % max((get_meta_number(rows, "epoch") for rows in ledgers), default=0)
     if timelines:
         merged[META][TIMELINES] = msgspec.json.encode(timelines)
-    number = number or next(iter(numbers), 1)
+    if not number:
+        number = numbers[0] if numbers else 1
     merged[AGENT_TABLE] = {number_key(number): b"%d" % number}
     return {table: rows for table, rows in merged.items() if rows}
 
@@ -127,7 +131,11 @@ def _usage(ledgers: Sequence[Content], jobs: dict[str, bytes], *, daily: bool) -
     totals: defaultdict[str, UsageTotals] = defaultdict(UsageTotals)
     for rows in ledgers:
         for key, used in read_table(rows, USAGE, UsageTotals).items():
-            if key.removeprefix("job/") in jobs if key.startswith("job/") else daily:
+            if key.startswith("job/"):
+                is_included = key.removeprefix("job/") in jobs
+            else:
+                is_included = daily
+            if is_included:
                 totals[key] += used
     return {key: msgspec.msgpack.encode(used) for key, used in totals.items()}
 

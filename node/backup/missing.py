@@ -53,7 +53,7 @@ def needed_archives(workloads: Sequence[WorkloadNeeds]) -> set[Archive]:
 
 def find_stranded(workloads: Sequence[WorkloadNeeds], saved: Collection[Archive] = ()) -> Stranded:
     """Return the workloads that lack data. `saved` has the archives that were saved with the backup."""
-    stranded = Stranded([], [], [])
+    stranded = Stranded(uploads=[], artifacts=[], unnamed_images=[])
     for workload in workloads:
         if workload.is_instance:
             continue  # The service is listed instead of its instances.
@@ -74,12 +74,15 @@ def _inputs(workload: Workload, nodes: Sequence[Scheduler]) -> set[Archive]:
     archives: set[Archive] = set()
     for source in identifiers(workload, DataKind.INPUT):
         for node in nodes:
-            archives.update(Archive(*name.rsplit("/", 1)) for name in node.archives_of_input(source))
+            for name in node.archives_of_input(source):
+                owner, digest = name.rsplit("/", 1)
+                archives.add(Archive(owner, digest))
     return archives
 
 
 def _load_parts(ledgers: Sequence[Content], unix_s: float) -> list[Scheduler]:
-    return [_load(merge(ledgers, part + 1, 0, "backup"), unix_s) for part in range(len(parts_of(ledgers)))]
+    parts = range(1, len(parts_of(ledgers)) + 1)
+    return [_load(merge(ledgers, part, number=0, timeline_id="backup"), unix_s) for part in parts]
 
 
 def _load(rows: Content, unix_s: float) -> Scheduler:

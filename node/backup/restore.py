@@ -40,10 +40,11 @@ def prepare_ledger(backup: ClusterBackup, part: int, number: int) -> Content:
 
 def require_readable(backup: ClusterBackup) -> None:
     """Raise BackupError unless this release can decode every row."""
-    if bad := next((row for rows in backup.ledgers.values() for row in find_bad_rows(rows)), None):
-        raise BackupError(
-            f"This version of Fofoca cannot read its row {bad.table}/{bad.key}. Install the version that wrote it."
-        )
+    for rows in backup.ledgers.values():
+        for row in find_bad_rows(rows):
+            raise BackupError(
+                f"This version of Fofoca cannot read its row {row.table}/{row.key}. Install the version that wrote it."
+            )
 
 
 def require_restorable(backup: ClusterBackup, part: int, part_count: int) -> None:
@@ -82,8 +83,8 @@ def write(backup: ClusterBackup, rows: Content, ledger: Path, files: list[Path],
             write_durably(path, backup.files[path.name], 0o600)
     # Nodes may have joined after the backup. An incomplete list makes every new node skip ahead of their job IDs.
     if homes.name in backup.files:
-        known = home_registry.decode(backup.files[homes.name]).homes
+        known_homes = home_registry.decode(backup.files[homes.name]).homes
     else:
-        known = ()
-    write_durably(homes, msgspec.msgpack.encode(home_registry.HomeList(False, known)), 0o600)
+        known_homes = ()
+    write_durably(homes, msgspec.msgpack.encode(home_registry.HomeList(False, known_homes)), 0o600)
     replacement.create(ledger, rows, LedgerOrigin(why="backup", unix_s=backup.unix_s, cluster=backup.cluster))

@@ -56,7 +56,9 @@ def _installed_version(search_path: Sequence[str]) -> str:
             continue
         for name in names:
             if name.startswith("fofoca-") and name.endswith((".dist-info", ".egg-info")):
-                return name.removeprefix("fofoca-").rpartition(".")[0].partition("-")[0]
+                stem, _, _extension = name.removeprefix("fofoca-").rpartition(".")
+                installed_version, _, _python_tag = stem.partition("-")
+                return installed_version
     return ""
 
 
@@ -101,10 +103,12 @@ def _head_commit(root: str) -> str:
         with open(git_directory, encoding="utf-8") as file:
             git_directory = os.path.join(root, file.read().removeprefix("gitdir: ").rstrip("\n"))
     with open(os.path.join(git_directory, "logs", "HEAD"), "rb") as log:
-        log.seek(max(0, log.seek(0, os.SEEK_END) - _REFLOG_TAIL_BYTES))
+        size_bytes = log.seek(0, os.SEEK_END)
+        log.seek(max(0, size_bytes - _REFLOG_TAIL_BYTES))
         _, _, line = log.read().rstrip(b"\n").rpartition(b"\n")
     if line.count(b" ") > 1:
-        return line.split(b" ", 2)[1].decode("ascii")
+        _old_commit, new_commit, _rest = line.split(b" ", 2)
+        return new_commit.decode("ascii")
     return ""
 
 

@@ -19,6 +19,7 @@ from node.cli.commands.cp import BLOCK_BYTES
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+"""Matches the magic number of a zstd frame or of a skippable frame."""
 _TAR_MAGIC_OFFSET = 257
 
 
@@ -28,7 +29,10 @@ class _Input(io.RawIOBase):
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self.head = b""
-        while len(self.head) < tarfile.BLOCKSIZE and (chunk := os.read(fd, tarfile.BLOCKSIZE - len(self.head))):
+        while len(self.head) < tarfile.BLOCKSIZE:
+            chunk = os.read(fd, tarfile.BLOCKSIZE - len(self.head))
+            if not chunk:
+                break
             self.head += chunk
 
     def readable(self) -> bool:

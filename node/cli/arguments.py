@@ -36,10 +36,11 @@ def with_job_id(text: str, *, only_reads: bool) -> str:
     if match is None:
         return text
     find = partial(resolve, connect.agents(), only_reads=only_reads)
-    if match[2]:
+    name, task_suffix = match.groups(default="")
+    if task_suffix:
         with suppress(NoSuchJob):  # A name can end like a selection of tasks.
             return str(find(text))
-    return f"{find(match[1])}{match[2] or ''}"
+    return f"{find(name)}{task_suffix}"
 
 
 class JobReference(click.ParamType[T]):

@@ -31,9 +31,9 @@ def _rewrite(instruction: Instruction, paths: Sequence[str]) -> str:
     copies = [instruction.arguments]
     if not set(flags).isdisjoint(_PARENTS):
         is_from_context = not any(flag.startswith("--from=") for flag in flags)
-        if separate := _separate_copies(instruction.arguments, paths if is_from_context else ()):
+        if separate_copies := _separate_copies(instruction.arguments, paths if is_from_context else ()):
             flags = [flag for flag in flags if flag not in _PARENTS]
-            copies = separate
+            copies = separate_copies
     lines = [" ".join([instruction.keyword, *flags, arguments]) + "\n" for arguments in copies]
     return "".join(lines) + instruction.documents
 
@@ -58,6 +58,7 @@ def _separate_copies(arguments: str, paths: Sequence[str]) -> list[str]:
 
 
 def _words(arguments: str) -> list[str]:
+    """Split arguments that are either a JSON array of strings without escapes, or plain words."""
     if not re.fullmatch(r'\[\s*"[^"\\]*"(?:\s*,\s*"[^"\\]*")*\s*\]', arguments):
         return arguments.split()
     return re.findall(r'"([^"]*)"', arguments)

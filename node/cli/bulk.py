@@ -32,11 +32,13 @@ def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
     failed = False
     for target in targets:
         try:
-            failed = action(target) is False or failed
+            if action(target) is False:
+                failed = True
         except ApiProblem as problem:
             if problem.status == UNAUTHORIZED:
                 raise
-            if first_problem is None and (problem.status != CONFLICT or problem.code == "limit-exceeded"):
+            is_wrong_state = problem.status == CONFLICT and problem.code != "limit-exceeded"
+            if first_problem is None and not is_wrong_state:
                 first_problem = problem
             else:
                 print(f"fofoca: {printable(str(problem))}", file=sys.stderr)

@@ -37,12 +37,12 @@ def find(spelling: str) -> click.Command | None:
         return None
     if source := VERBS.get(noun, {}).get(verb):
         return _load(source)
-    own = _load(ENTRIES[noun].source) if ENTRIES[noun].source else click.Group(help=JOB_HELP)
-    if not isinstance(own, click.Group):
-        return None if verb else own
+    noun_command = _load(ENTRIES[noun].source) if ENTRIES[noun].source else click.Group(help=JOB_HELP)
+    if not isinstance(noun_command, click.Group):
+        return None if verb else noun_command
     if not verb:
-        return Noun(noun, own)
-    command = own.commands.get(verb)
+        return Noun(noun, noun_command)
+    command = noun_command.commands.get(verb)
     if isinstance(command, click.Group):
         return Noun(f"{noun} {verb}", command)
     if command is None and verb in VERB_ALIASES:
@@ -61,8 +61,8 @@ class Noun(click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         replaced = {source for verbs in VERBS.values() for source in verbs.values()}
-        own = (verb for verb in self.commands if f"{self._noun} {verb}" not in replaced)
-        verbs = dict.fromkeys([*VERBS.get(self._noun, ()), *own])
+        own_verbs = (verb for verb in self.commands if f"{self._noun} {verb}" not in replaced)
+        verbs = dict.fromkeys([*VERBS.get(self._noun, ()), *own_verbs])
         return [*(verb for verb in STANDARD_VERBS if verb in verbs), *sorted(verbs.keys() - set(STANDARD_VERBS))]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -72,8 +72,10 @@ class Noun(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if self._noun == "job" and args and args[0] not in ctx.help_option_names and not self.get_command(ctx, args[0]):
-            is_misspelled_verb = args[0][:1].isalpha() and not "".join(args[1:2]).startswith("-") and len(args) > 1
-            args = args if is_misspelled_verb or ctx.resilient_parsing else ["show", *args]
+            has_second_argument = len(args) > 1 and not args[1].startswith("-")
+            is_misspelled_verb = args[0][:1].isalpha() and has_second_argument
+            if not is_misspelled_verb and not ctx.resilient_parsing:
+                args = ["show", *args]
         return super().parse_args(ctx, args)
 
     def resolve_command(
@@ -120,8 +122,8 @@ def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[s
 
 def _translate_options(command: click.Command, args: list[str]) -> list[str]:
     """Replace Docker's and kubectl's options for output, unless the command has such an option or runs a command."""
-    own = {name for parameter in command.params for name in parameter.opts}
-    if "--json" not in own or "command" in own or isinstance(command, click.Group):
+    option_names = {name for parameter in command.params for name in parameter.opts}
+    if "--json" not in option_names or "command" in option_names or isinstance(command, click.Group):
         return args
     translated: list[str] = []
     for word in args:
@@ -131,11 +133,11 @@ def _translate_options(command: click.Command, args: list[str]) -> list[str]:
             option = word.removesuffix("=json")
         else:
             option = ""
-        if option in FORMAT_OPTIONS and option not in own:
+        if option in FORMAT_OPTIONS and option not in option_names:
             if word == "json":
                 translated.pop()
             translated.append("--json")
-        elif word in ALL_OPTIONS and word not in own and command.name in ("ls", "list", "ps", "jobs", "nodes"):
+        elif word in ALL_OPTIONS and word not in option_names and command.name in ("ls", "list", "ps", "jobs", "nodes"):
             if command.name == "jobs":  # Other lists never omit stopped objects.
                 translated.append("--wide")
         else:

@@ -85,6 +85,7 @@ class Route:
 
     @property
     def optional(self) -> bool:
+        """Whether the body may be omitted, because the handler has a default for it."""
         return bool(self.handler.__defaults__)
 
     async def handle(self, context: RequestContext, bound_handler: Callable[..., Awaitable[Any]]) -> Response:
@@ -92,10 +93,15 @@ class Route:
         handle_locally = partial(bound_handler, context)
         # Read the body now if the request may have to be forwarded.
         may_forward = self.at is not None and context.request.method not in READS
-        content = await context.body(self.body_scale) if "body" in self.types or may_forward else b""
-        if "body" in self.types and (content or not self.optional):
-            handle_locally = partial(handle_locally, decode(self._decode, content, self.types["body"]))
-        response = await (handle_locally() if self.at is None else self.at(context, handle_locally))
+        takes_body = "body" in self.types
+        content = await context.body(self.body_scale) if takes_body or may_forward else b""
+        if takes_body and (content or not self.optional):
+            body = decode(self._decode, content, self.types["body"])
+            handle_locally = partial(handle_locally, body)
+        if self.at is None:
+            response = await handle_locally()
+        else:
+            response = await self.at(context, handle_locally)
         if not isinstance(response, Response):
             if context.risks:
                 response = _with_warnings(response, context.risks)
@@ -110,10 +116,10 @@ class Route:
 def _with_warnings(result: object, risks: Sequence[Risk]) -> dict[str, Any]:
     """Return a response document with a warning for each risk appended to `warnings`."""
     document: dict[str, Any] = msgspec.to_builtins(result)
-    others = list(document.get("warnings", ()))
-    codes = list(document.get("warning_codes") or [""] * len(others))
+    earlier_warnings = list(document.get("warnings", ()))
+    codes = list(document.get("warning_codes") or [""] * len(earlier_warnings))
     return document | {
-        "warnings": others + [risk.warning for risk in risks],
+        "warnings": earlier_warnings + [risk.warning for risk in risks],
         "warning_codes": codes + [risk.code for risk in risks],
     }
 
@@ -212,16 +218,16 @@ class Resource:
 
     async def _handle(self, route: Route, context: RequestContext) -> Response:
         method = context.request.method
-        given = context.request.query_params
-        unknown = parameters.unknown(given, route.parameters)
-        if unknown and method not in READS:
-            raise parameters.unknown_parameter_error(unknown[0], given[unknown[0]], route.parameters)
-        parameters.check(given.multi_items(), route.parameters)
+        query = context.request.query_params
+        unknown_names = parameters.unknown(query, route.parameters)
+        if unknown_names and method not in READS:
+            raise parameters.unknown_parameter_error(unknown_names[0], query[unknown_names[0]], route.parameters)
+        parameters.check(query.multi_items(), route.parameters)
         if parameters.OF_USER in route.parameters:
             context.owner_named()
         response = await route.handle(context, self._handlers[route.handler])
-        if unknown:
-            response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown)
+        if unknown_names:
+            response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown_names)
         if method == "GET" and response.status_code == 200 and not context.forwarded:
             return await http_caching.apply_etag_and_gzip(context.request, response)
         return response
@@ -241,8 +247,8 @@ class Resource:
 
     def _context(self, request: Request, route: Route) -> RequestContext:
         query = request.scope["query_string"]
-        known = route.parameters
-        request.scope["query_string"] = parameters.with_unix_times(query, known, time.time())
+        declared_parameters = route.parameters
+        request.scope["query_string"] = parameters.with_unix_times(query, declared_parameters, time.time())
         principal = request.scope.get(FORWARDED)
         forwarded = principal is not None
         principal = principal or request.scope.get(DELEGATED)
@@ -255,4 +261,4 @@ class Resource:
             raise NotPermitted(f"Only operators can {route.operators}.")
         if route.admins and not principal.admin:
             raise NotPermitted(f"Only administrators can {route.admins}.")
-        return RequestContext(self._services, request, principal, forwarded, known)
+        return RequestContext(self._services, request, principal, forwarded, declared_parameters)

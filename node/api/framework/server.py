@@ -72,27 +72,28 @@ async def serve(
     Connections that start with a call from another node go to `calls`, and all others go to the application. Raises
     OSError if an address cannot be bound.
     """
-    tcp = await _open_tcp(config.host, config.port)
-    local = [open_local_socket(config.socket_path)]
+    tcp_listeners = await _open_tcp(config.host, config.port)
+    local_listeners = [open_local_socket(config.socket_path)]
+    socket_paths = [config.socket_path]
     if config.users_socket is not None and not is_served(config.users_socket):
-        local.append(open_local_socket(config.users_socket, for_all=True))
-    socket_inodes = {
-        path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
-    }
+        local_listeners.append(open_local_socket(config.users_socket, for_all=True))
+        socket_paths.append(config.users_socket)
+    socket_inodes = {path: path.stat().st_ino for path in socket_paths}
     if config.tasks_socket is not None:
-        local.append(_open_tasks_socket(config.tasks_socket))
+        local_listeners.append(_open_tasks_socket(config.tasks_socket))
     server = _Server(load, calls, config)
-    slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # shared by all TCP listeners
-    slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
+    slots = [trio.Semaphore(config.connections_max)] * len(tcp_listeners)  # shared by all TCP listeners
+    slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local_listeners]
     try:
-        async with server.connections.accept_from(zip([*tcp, *local], slots, strict=True)):
-            task_status.started(tcp[0].socket.getsockname()[1])
+        async with server.connections.accept_from(zip([*tcp_listeners, *local_listeners], slots, strict=True)):
+            _host, port, *_ = tcp_listeners[0].socket.getsockname()
+            task_status.started(port)
     finally:
         for path, inode in socket_inodes.items():
             with suppress(FileNotFoundError):
                 if path.stat().st_ino == inode:  # otherwise another agent has replaced the socket
                     path.unlink()
-        for listener in (*tcp, *local):
+        for listener in (*tcp_listeners, *local_listeners):
             listener.socket.close()
 
 
@@ -136,14 +137,14 @@ def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListen
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if for_all:
         path.parent.chmod(0o755)
-    fresh = path.with_name(path.name + "~")
-    fresh.unlink(missing_ok=True)
+    temporary_path = path.with_name(path.name + "~")
+    temporary_path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    listener.bind(str(fresh))
+    listener.bind(str(temporary_path))
     # Set the mode before the socket gets its final name.
-    fresh.chmod(0o666 if for_all else 0o600)
+    temporary_path.chmod(0o666 if for_all else 0o600)
     listener.listen(BACKLOG)
-    fresh.rename(path)
+    temporary_path.rename(path)
     return trio.SocketListener(trio.socket.from_stdlib_socket(listener))
 
 
@@ -179,9 +180,11 @@ class _Server:
                 await stream.receive_more()
             if stream.buffer.startswith(CALLS) and not _is_from_task(socket_stream.socket):
                 await self._calls(stream, idle)
-            elif stream.buffer and (http_stream := await self._negotiate_tls(stream)) is not None:
-                state = await self._caller(socket_stream.socket)
-                await self._http.serve(http_stream, _address(socket_stream.socket), state, idle)
+            elif stream.buffer:
+                http_stream = await self._negotiate_tls(stream)
+                if http_stream is not None:
+                    state = await self._caller(socket_stream.socket)
+                    await self._http.serve(http_stream, _address(socket_stream.socket), state, idle)
         except ImportError as error:
             log.error(
                 "cannot serve requests: the installed code has changed since the agent started, so restart the agent",
@@ -200,7 +203,8 @@ class _Server:
         if not stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)]):
             await stream.transport.send_all(tls.PLAIN_REFUSED)
             return None
-        return BufferedStream(stream.transport, await tls.accept_tls(self._tls, stream.transport, bytes(stream.buffer)))
+        tls_stream = await tls.accept_tls(self._tls, stream.transport, bytes(stream.buffer))
+        return BufferedStream(stream.transport, tls_stream)
 
 
 def _is_from_task(connection: trio.socket.SocketType) -> bool:

@@ -84,17 +84,17 @@ async def admit(
     is_plan = dry_run or (context.declares("plan") and context.flag("plan"))
     wait_reasons: list[str] = []
     if kind is not Work.SITE:
-        defined = [change.new for change in changes if change.source is Source.DEFINITION]
+        defined_specs = [change.new for change in changes if change.source is Source.DEFINITION]
         if not is_plan:
-            await require_uploads(context.services, request.owner, defined)
+            await require_uploads(context.services, request.owner, defined_specs)
         wait_reasons += await _reasons_to_wait(context, request, changes, is_list=is_list)
         # The volumes of a schedule may have changed since it was defined.
         if kind is Work.SCHEDULE:
-            starting = [change.new for change in changes if change.grows]
+            starting_specs = [change.new for change in changes if change.grows]
         else:
-            starting = defined
-        wait_reasons += await _check_subdirectories(context, request.owner, starting, dry_run=dry_run)
-        warnings += image_warnings(context.services, starting)
+            starting_specs = defined_specs
+        wait_reasons += await _check_subdirectories(context, request.owner, starting_specs, dry_run=dry_run)
+        warnings += image_warnings(context.services, starting_specs)
 
     async with _host_names(request, changes, is_plan=is_plan) as ingress_warnings:
         with _as_invalid_value():
@@ -230,11 +230,11 @@ async def _reasons_to_wait(
     context: RequestContext, request: Request, changes: Sequence[Change], *, is_list: bool
 ) -> list[str]:
     """Return the reasons why the work would stay pending. Raises WouldWait instead if the request is strict."""
-    defined = [change.new for change in changes if change.source is Source.DEFINITION]
+    defined_specs = [change.new for change in changes if change.source is Source.DEFINITION]
     if request.is_service:
-        return await dependency_warnings(context, defined)
-    if defined:
-        return await warnings_of(context, request.owner, defined if is_list else defined[0])
+        return await dependency_warnings(context, defined_specs)
+    if defined_specs:
+        return await warnings_of(context, request.owner, defined_specs if is_list else defined_specs[0])
     reasons = []
     for change in changes:
         if change.old is None or change.source is Source.STORED or change.is_running_job:
@@ -259,12 +259,12 @@ async def _check_subdirectories(
     """
     warnings: list[str] = []
     dangers: dict[str, None] = {}
-    written = {_volume_of(volume) for spec in specs for volume in spec.files.volumes if not volume.read_only}
+    written_volumes = {_volume_of(volume) for spec in specs for volume in spec.files.volumes if not volume.read_only}
     for spec in specs:
         for mount in spec.files.volumes:
-            may_appear = spec.queueing.after or spec.project or (spec.workflow and _volume_of(mount) in written)
-            narrowed = replace(spec, files=replace(spec.files, volumes=(mount,)))
-            mount_warnings = await context.services.jobs.subdirectory_warnings(owner, narrowed)
+            may_appear = spec.queueing.after or spec.project or (spec.workflow and _volume_of(mount) in written_volumes)
+            single_mount_spec = replace(spec, files=replace(spec.files, volumes=(mount,)))
+            mount_warnings = await context.services.jobs.subdirectory_warnings(owner, single_mount_spec)
             if mount.read_only and not may_appear:
                 dangers |= dict.fromkeys(f"{warning[0].upper()}{warning[1:]}." for warning in mount_warnings)
             else:

@@ -162,6 +162,6 @@ CHECKS = (
     Check(_nesting, attrgetter("security.nesting")),
     Check(_account_and_services, attrgetter(*_PAYER_FIELDS)),
     Check(_resize, attrgetter(*_SIZE_FIELDS)),
-    Check(_stop_grace, attrgetter("stop_grace_s"), "such a long stop grace period"),
-    Check(_bursting, attrgetter(*_SIZE_FIELDS, *_PAYER_FIELDS), "limits above the request"),
+    Check(_stop_grace, attrgetter("stop_grace_s"), excess="such a long stop grace period"),
+    Check(_bursting, attrgetter(*_SIZE_FIELDS, *_PAYER_FIELDS), excess="limits above the request"),
 )

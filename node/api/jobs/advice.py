@@ -75,8 +75,12 @@ def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
         jobs[row.job] = row
     groups: dict[object, list[AdviceDocument]] = {}
     for row in jobs.values():
-        groups.setdefault((row.owner, row.service) if row.service else row.job, []).append(row)
-    return sorted((row for group in groups.values() for row in _with_advice(group)), key=lambda row: row.job)
+        group_key = (row.owner, row.service) if row.service else row.job
+        groups.setdefault(group_key, []).append(row)
+    advised_rows: list[AdviceDocument] = []
+    for group in groups.values():
+        advised_rows += _with_advice(group)
+    return sorted(advised_rows, key=lambda row: row.job)
 
 
 def _task_row(need: TaskNeed) -> AdviceDocument:
@@ -107,4 +111,5 @@ def _with_advice(rows: list[AdviceDocument]) -> list[AdviceDocument]:
 
 
 def _rounded_up(amount: float, step: int) -> int:
-    return max(1, -(-int(amount) // step)) * step
+    step_count = (int(amount) + step - 1) // step
+    return max(1, step_count) * step

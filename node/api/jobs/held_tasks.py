@@ -68,6 +68,7 @@ async def at_home_with_task_details(context: RequestContext, handle_locally: Loc
 
 
 def _visible_tasks(context: RequestContext, job: int) -> list[HeldTask]:
+    """Return this node's tasks that the caller may see. A `job` of 0 selects all jobs."""
     principal = context.principal
     return [
         task
@@ -81,13 +82,13 @@ async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable)
     local_node = context.services.node
     requested_id = job_id(context.path("id").partition(".")[0])
     by_node = {local_node: _visible_tasks(context, requested_id)}
-    known = context.services.homes.states()
-    others = [name for name, state in known.items() if name not in (local_node, error.node) and state == "alive"]
+    node_states = context.services.homes.states()
+    peers = [name for name, state in node_states.items() if name not in (local_node, error.node) and state == "alive"]
     responses = await call_all(
-        others, lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={requested_id}")
+        peers, lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={requested_id}")
     )
     by_node |= {node: _decode(body) for node, body in responses.items() if body is not None}
-    unresponsive = sorted(set(others) - set(by_node))
+    unresponsive = sorted(set(peers) - set(by_node))
     descriptions = [_describe_task(node, task) for node, tasks in sorted(by_node.items()) for task in tasks]
     parts = list(_truncate(descriptions))
     if unresponsive:

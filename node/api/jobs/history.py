@@ -42,11 +42,11 @@ async def archived_rows(
     archive = context.services.jobs.archive
     if archive is None or (job_filter.states and not any(state.final for state in job_filter.states)):
         return []
-    known = {job_id for _, job_id, _ in recent}
+    ledger_ids = {job_id for _, job_id, _ in recent}
     if job_filter.ids:
-        if job_filter.ids <= known:
+        if job_filter.ids <= ledger_ids:
             return []
-        job_filter = replace(job_filter, ids=job_filter.ids - known)
+        job_filter = replace(job_filter, ids=job_filter.ids - ledger_ids)
     elif job_filter.limit is not None and len(recent) >= job_filter.limit:
         last_unix_s, _, _ = recent[job_filter.limit - 1]
         if job_filter.newest_first:
@@ -55,14 +55,14 @@ async def archived_rows(
             job_filter = replace(job_filter, until_unix_s=last_unix_s)
     rows: list[Row] = []
     first_runs: dict[int, int] = {}
-    for batch in _batches(await _search(context, archive, job_filter, known, unpaged_max)):
+    for batch in _batches(await _search(context, archive, job_filter, ledger_ids, unpaged_max)):
         loaded = await archive.load(batch)
         first_runs |= {finished.job.id: finished.job.record.first_run for finished in loaded}
         rows += await _rows_of(context, loaded, job_filter)
     if job_filter.ids and job_filter.reruns and first_runs:
-        rows += await _archived_reruns(context, archive, job_filter, first_runs, known)
-    absent = job_filter.ids - first_runs.keys()
-    if expired := [id_ for id_ in absent if archive.catalogue.expiry_of(id_)]:
+        rows += await _archived_reruns(context, archive, job_filter, first_runs, ledger_ids)
+    absent_ids = job_filter.ids - first_runs.keys()
+    if expired := [id_ for id_ in absent_ids if archive.catalogue.expiry_of(id_)]:
         add_note(context, str(unknown_job(context.services, max(expired))))
     return rows
 
@@ -75,9 +75,9 @@ async def _archived_reruns(
     unavailable: list[Segment] = []
     matches = await archive.search(query, unavailable)
     note_unavailable(context, unavailable)
-    listed = known | first_runs.keys()
+    listed_ids = known | first_runs.keys()
     rows: list[Row] = []
-    for batch in _batches([match for match in matches if match.entry.id not in listed]):
+    for batch in _batches([match for match in matches if match.entry.id not in listed_ids]):
         reruns = [finished for finished in await archive.load(batch) if finished.job.spec.original_job in first_runs]
         rows += await _rows_of(context, reruns, job_filter)
     return rows
@@ -161,6 +161,7 @@ async def history(context: RequestContext) -> EndedPage:
     services = context.services
     name = context.path("name")
     after = _position(context.text("after") or "0.0")
+    after_job, _ = after
     count = context.integer("count")
     owner = context.owner_filter()
     if owner is None:
@@ -171,7 +172,7 @@ async def history(context: RequestContext) -> EndedPage:
         until_unix_s=context.seconds("until") or 0.0,
     )
     if name == services.node:
-        jobs = services.jobs.machine.jobs_from(job_filter, after[0])
+        jobs = services.jobs.machine.jobs_from(job_filter, after_job)
     else:
         jobs = {}
     former_homes = set(node_documents.archived_homes(services))
@@ -181,17 +182,21 @@ async def history(context: RequestContext) -> EndedPage:
     archive = services.jobs.archive
     if archive is not None:
         former_homes |= set(archive.catalogue.homes()) - services.homes.states().keys()
-        query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after[0])
+        query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after_job)
         archived, end = await _archived_tasks(context, archive, query, after, count, unplaced)
     if end is not None:
-        jobs = {job_id: job for job_id, job in jobs.items() if job_id <= end[0]}
+        end_job, _ = end
+        jobs = {job_id: job for job_id, job in jobs.items() if job_id <= end_job}
     recent, recent_end = ended_tasks(jobs, None, after, count)
     tasks = {(task.job, task.index): task for task in (*archived, *recent)}
     positions = sorted(tasks)
     page_end = positions[count - 1] if len(positions) > count else None
     end = min(filter(None, (end, recent_end, page_end)), default=None)
     page = tuple(tasks[position] for position in positions if end is None or position <= end)
-    omitted = sum(number for job_id, number in unplaced.items() if after[0] < job_id and (not end or job_id <= end[0]))
+    if end is not None:
+        end_job, _ = end
+        unplaced = {job_id: number for job_id, number in unplaced.items() if job_id <= end_job}
+    omitted = sum(number for job_id, number in unplaced.items() if after_job < job_id)
     return EndedPage(name, page, end, tuple(sorted(former_homes)), omitted or msgspec.UNSET)
 
 
@@ -225,7 +230,8 @@ async def _archived_tasks(
         unplaced |= _never_placed(jobs)
         if len(tasks) > count:
             return tasks, (tasks[-1].job, tasks[-1].index)
-        end = (max(jobs), jobs[max(jobs)].indices[-1])
+        last_id = max(jobs)
+        end = (last_id, jobs[last_id].indices[-1])
     return tasks, end if len(matches) == query.jobs.limit else None
 
 

@@ -33,5 +33,10 @@ def check_home_directories(
 
 
 def _are_shared(services: Services) -> bool:
-    reports = (node.report for node in services.jobs.machine.nodes())
-    return any(SHARED_HOMES in dict(report.labels).get("volumes", "").split(",") for report in reports if report)
+    for node in services.jobs.machine.nodes():
+        if not node.report:
+            continue
+        volume_names = dict(node.report.labels).get("volumes", "").split(",")
+        if SHARED_HOMES in volume_names:
+            return True
+    return False

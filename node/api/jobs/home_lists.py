@@ -91,7 +91,10 @@ class HomeLists:
         pages: Pages = []
         page_bytes = FIRST_PAGE_BYTES
         remaining = self._filter.limit
-        while (page := await self._page(home, query | {"page_bytes": str(page_bytes)}, timeout_s)) is not None:
+        while True:
+            page = await self._page(home, query | {"page_bytes": str(page_bytes)}, timeout_s)
+            if page is None:
+                return None
             pages.append(page)
             if len(page) < page_bytes:
                 return pages
@@ -105,7 +108,6 @@ class HomeLists:
             query["after"] = f"{last.submitted_unix_s!r}:{last.id}"
             page_bytes = PAGE_BYTES
             timeout_s = BUSY_TIMEOUT_S
-        return None
 
     async def _page(self, home: str, query: dict[str, str], timeout_s: float) -> bytes | None:
         caller = self._context.principal

@@ -110,9 +110,9 @@ def _result(selector: str, outcome: Outcome) -> JobResultDocument:
 
 async def _change_elsewhere(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
     wait_s = EXTRA_WAIT_S if len(body.jobs) > JOBS_PER_EVENT else 0.0
-    part = replace(context, content=msgspec.json.encode(body))
+    home_context = replace(context, content=msgspec.json.encode(body))
     try:
-        response = await send_to_home(part, _id_of(body.jobs[0]), wait_s=wait_s)
+        response = await send_to_home(home_context, _id_of(body.jobs[0]), wait_s=wait_s)
     except HomeUnreachable as error:
         return [_result(job, error.for_job(_id_of(job))) for job in body.jobs]
     except (NodeError, SchedulerError) as error:
@@ -134,11 +134,18 @@ async def _change_here(context: RequestContext, body: JobActionBody) -> list[Job
     for first in range(0, len(body.jobs), JOBS_PER_EVENT):
         selectors = body.jobs[first : first + JOBS_PER_EVENT]
         plans = [await _plan(context, body, selector) for selector in selectors]
-        outcomes = iter(await _commit(context, [change for plan in plans for change in plan.changes]))
+        changes = [change for plan in plans for change in plan.changes]
+        outcomes = iter(await _commit(context, changes))
         for selector, plan in zip(selectors, plans, strict=True):
-            of_runs = [next(outcomes) for _ in plan.changes]
-            errors = (outcome for outcome in of_runs if isinstance(outcome, Exception))
-            results.append(_result(selector, plan.outcome or next(errors, of_runs[-1])))
+            run_outcomes = [next(outcomes) for _ in plan.changes]
+            errors = [outcome for outcome in run_outcomes if isinstance(outcome, Exception)]
+            if plan.outcome:
+                outcome = plan.outcome
+            elif errors:
+                outcome = errors[0]
+            else:
+                outcome = run_outcomes[-1]
+            results.append(_result(selector, outcome))
     return results
 
 
@@ -154,20 +161,20 @@ async def _plan(context: RequestContext, body: JobActionBody, selector: str) -> 
     caller = context.principal
     machine = context.services.jobs.machine
     requested_id = _id_of(selector)
-    of_job = context
+    job_context = context
     try:
         if machine.is_archived(requested_id):
-            of_job = replace(context)
-            await use_archived_job(of_job, requested_id)
-        tasks = select_tasks(of_job.services, requested_id, selector.partition(".")[2])
-        job = get_visible_job(of_job.services, caller, requested_id)
+            job_context = replace(context)
+            await use_archived_job(job_context, requested_id)
+        tasks = select_tasks(job_context.services, requested_id, selector.partition(".")[2])
+        job = get_visible_job(job_context.services, caller, requested_id)
         rerun_ids = machine.unfinished_reruns(job.id, tasks) if body.reruns else []
         reruns = [get_visible_job(context.services, caller, rerun_id) for rerun_id in rerun_ids]
     except (NodeError, SchedulerError) as error:
         return _Plan(outcome=error)
     runs = reruns if reruns and job.state.final else [job, *reruns]
     changes = [job_change(body.action, caller, run, tasks) for run in runs]
-    if of_job is context or reruns:
+    if job_context is context or reruns:
         return _Plan(changes)
-    (outcome,) = await _commit(of_job, changes)
+    (outcome,) = await _commit(job_context, changes)
     return _Plan(outcome=outcome)

@@ -145,8 +145,9 @@ async def list_jobs(context: RequestContext) -> Response:
 def _check_steps(job_filter: JobFilter, fields: frozenset[str]) -> None:
     if job_filter.tasks is ShownTasks.NONE:
         raise InvalidValue("steps", "1", "Select the tasks with `tasks=live` or `tasks=all`.")
-    if fields and (absent := listed_steps.NEEDED_FIELDS - fields):
-        raise InvalidValue("steps", "1", f"Add {', '.join(sorted(absent))} to `fields`.")
+    missing_fields = listed_steps.NEEDED_FIELDS - fields
+    if fields and missing_fields:
+        raise InvalidValue("steps", "1", f"Add {', '.join(sorted(missing_fields))} to `fields`.")
 
 
 async def _local_rows(context: RequestContext, job_filter: JobFilter, page_bytes: int = 0) -> list[Row]:
@@ -156,14 +157,14 @@ async def _local_rows(context: RequestContext, job_filter: JobFilter, page_bytes
 
 async def _all_rows(context: RequestContext, job_filter: JobFilter) -> list[Row]:
     """Return the sorted rows of all home nodes and of the archive."""
-    turn = context.services.job_list_cache.building
+    build_lock = context.services.job_list_cache.building
     rows = await _local_rows(context, job_filter)
     lists, unresponsive = await _other_lists(context, job_filter)
-    rows += await collect(split_pages(chain.from_iterable(lists.values())), turn)
-    async with turn:
+    rows += await collect(split_pages(chain.from_iterable(lists.values())), build_lock)
+    async with build_lock:
         rows.sort(reverse=job_filter.newest_first)
     if archived := await archived_rows(context, job_filter, rows, context.integer("archived")):
-        async with turn:
+        async with build_lock:
             rows += archived
             rows.sort(reverse=job_filter.newest_first)
     context.missing += unresponsive
@@ -179,15 +180,15 @@ async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[
     else:
         homes = set(states)
     alive = {name for name, state in states.items() if state in REACHABLE_STATES}
-    if not job_filter.ids and (activity := services.jobs.activity) is not None:
-        homes = activity.homes_for(job_filter, homes, alive)
-    archived = node_documents.archived_homes(services, homes if job_filter.ids else None)
-    others = homes - {services.node, *archived}
-    lists = await HomeLists(context, job_filter).fetch(sorted(others & alive))
-    records = await from_records(context, [*sorted(others - alive), *archived])
+    if not job_filter.ids and services.jobs.activity is not None:
+        homes = services.jobs.activity.homes_for(job_filter, homes, alive)
+    archived_homes = node_documents.archived_homes(services, homes if job_filter.ids else None)
+    other_homes = homes - {services.node, *archived_homes}
+    lists = await HomeLists(context, job_filter).fetch(sorted(other_homes & alive))
+    records = await from_records(context, [*sorted(other_homes - alive), *archived_homes])
     lists |= {name: [response.body] for name, response in records.items()}
-    note_unread_ledgers(context, set(archived) - lists.keys())
-    unresponsive = sorted(others - lists.keys())
+    note_unread_ledgers(context, set(archived_homes) - lists.keys())
+    unresponsive = sorted(other_homes - lists.keys())
     if not context.flag("whole"):
         return lists, unresponsive
     lists |= await _fallback_lists(context, job_filter, lists, unresponsive)
@@ -220,14 +221,16 @@ async def _fallback_lists(
     for name in unresponsive:
         if not job_filter.ids and context.services.homes.status(name).is_reachable:
             raise PeerUnreachable(name, "it did not list its jobs in time")
-        if cached := cache.lookup(name, (query, fields), user) or cache.lookup(name, (query, frozenset()), user):
+        # An empty set of fields selects all of them, so such a list serves any selection.
+        cached = cache.lookup(name, (query, fields), user) or cache.lookup(name, (query, frozenset()), user)
+        if cached:
             batches = split_pages(msgspec.msgpack.decode(cached, type=Pages))
             selected = (select_fields(_within_period(rows, job_filter), fields) for rows in batches)
             fallbacks[name] = [join_rows(await collect(selected, cache.building))]
-    if unknown := [name for name in unresponsive if name not in fallbacks]:
-        seen = await jobs_from_executors(context, unknown, job_filter)
-        await _check_complete(context, job_filter, unknown, seen)
-        rows = [row_of(job) for job in seen if _matches(job, job_filter)]
+    if uncached_homes := [name for name in unresponsive if name not in fallbacks]:
+        reconstructed_jobs = await jobs_from_executors(context, uncached_homes, job_filter)
+        await _check_complete(context, job_filter, uncached_homes, reconstructed_jobs)
+        rows = [row_of(job) for job in reconstructed_jobs if _matches(job, job_filter)]
         fallbacks[""] = [join_rows(select_fields(rows, fields))]
     return fallbacks
 

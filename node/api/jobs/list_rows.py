@@ -98,8 +98,8 @@ def _build_long_row(context: RequestContext, job: LongRow) -> Batches:
     parts = []
     for part in job.parts:
         tasks = redact_for_caller(context, render.summary(part)).listed
-        parts.append(_encode(tasks)[1:-1])
-        yield []
+        parts.append(_encode(tasks)[1:-1])  # without the array's brackets
+        yield []  # lets `collect` run other trio tasks
     document = redact_for_caller(context, render.summary(job.summary))
     yield [row_of(msgspec.structs.replace(document, listed=msgspec.Raw(_json_array(parts))))]
 
@@ -118,7 +118,8 @@ async def collect(batches: Batches, turn: trio.Lock, page_bytes: int = 0) -> lis
             continue
         for row in batch:
             rows.append(row)
-            size_bytes += len(row[2])
+            _, _, encoded = row
+            size_bytes += len(encoded)
             if size_bytes >= page_bytes:
                 return rows
 

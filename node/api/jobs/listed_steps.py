@@ -55,9 +55,11 @@ async def add_steps(context: RequestContext, rows: list[Row]) -> None:
             for (position, job), steps in zip(jobs.items(), reports, strict=True):
                 if unresponsive.isdisjoint(node for node, _ in job.attempts):
                     submitted_unix_s, job_id, encoded = rows[position]
-                    added = msgspec.json.encode(steps)
-                    added_bytes += len(added)
-                    rows[position] = (submitted_unix_s, job_id, b'%b,"steps":%b}' % (encoded[:-1], added))
+                    encoded_steps = msgspec.json.encode(steps)
+                    added_bytes += len(encoded_steps)
+                    # Insert the field before the closing brace, so that the row need not be decoded.
+                    with_steps = b'%b,"steps":%b}' % (encoded[:-1], encoded_steps)
+                    rows[position] = (submitted_unix_s, job_id, with_steps)
 
 
 def _next_batch(rows: list[Row], first: int) -> tuple[dict[int, JobAttempts], int]:

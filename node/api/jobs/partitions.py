@@ -45,8 +45,9 @@ async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | No
         raise errors[0]
     if spec.array is not None and len(preferences) > 1:
         warnings.append(_warning("the elements of an array that run at the same time share one partition"))
-    first = min(preferences, key=preferences.__getitem__)
-    return _in_partitions(spec, first, tuple(preferences) if len(preferences) > 1 else ()), warnings
+    preferred_name = min(preferences, key=lambda name: preferences[name])
+    usable_names = tuple(preferences) if len(preferences) > 1 else ()
+    return _in_partitions(spec, preferred_name, usable_names), warnings
 
 
 async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[bool, int]:
@@ -55,7 +56,8 @@ async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -
     jobs = request.services.jobs
     tier = jobs.machine.admitted_tier(request.owner, spec, queued)
     warnings = jobs.warnings(request.owner, spec) if queued is None else ()
-    return any(warning_code(warning) in _WOULD_NOT_START for warning in warnings), -tier
+    would_not_start = any(warning_code(warning) in _WOULD_NOT_START for warning in warnings)
+    return would_not_start, -tier
 
 
 def _warning(text: str) -> JobWarning:

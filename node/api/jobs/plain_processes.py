@@ -28,13 +28,13 @@ def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarn
 
 def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> list[str]:
     """Return a warning that lists the job's nodes that ignore its image, or an empty list if there are none."""
-    if _has_image(spec):
-        plain = sorted(name for name in set(nodes) if has_no_containers(services, name))
-    else:
-        plain = []
-    if not plain:
+    if not _has_image(spec):
         return []
-    return [str(_ignored(spec, f"{abbreviate_list(plain, NAMED_MAX)} {'has' if len(plain) == 1 else 'have'}"))]
+    plain_nodes = sorted(name for name in set(nodes) if has_no_containers(services, name))
+    if not plain_nodes:
+        return []
+    verb = "has" if len(plain_nodes) == 1 else "have"
+    return [str(_ignored(spec, f"{abbreviate_list(plain_nodes, NAMED_MAX)} {verb}"))]
 
 
 def has_no_containers(services: Services, name: str) -> bool:
@@ -50,7 +50,10 @@ def has_no_containers(services: Services, name: str) -> bool:
 def host_addresses(services: Services, name: str) -> list[str]:
     """Return a list with the node's host address, or an empty list if the address is unknown."""
     address = services.address if name == services.node else services.peers.address_of(name)
-    return [split_address("address", address)[0]] if address else []
+    if not address:
+        return []
+    host, _port = split_address("address", address)
+    return [host]
 
 
 def _has_image(spec: JobSpec) -> bool:

@@ -53,7 +53,8 @@ async def show(context: RequestContext) -> Any:
         return QueueDocument(leader=node, waiting=length.known, waiting_for_capacity=length.waiting, jobs=shown)
 
     result = await at_leader(context, handle_locally)
-    if context.forwarded or not context.flag("asked") or (isinstance(result, Response) and result.status_code != 200):
+    is_error = isinstance(result, Response) and result.status_code != 200
+    if context.forwarded or not context.flag("asked") or is_error:
         return result
     encoded = result.body if isinstance(result, Response) else msgspec.json.encode(result)
     queue = msgspec.json.decode(encoded)
@@ -62,10 +63,10 @@ async def show(context: RequestContext) -> Any:
     return {**queue, "jobs": [row | _details(jobs.get(row["job"])) for row in queue["jobs"]]}
 
 
-async def _rows(jobs: Iterator[WaitingView], turn: trio.Lock) -> list[WaitingDocument]:
+async def _rows(jobs: Iterator[WaitingView], build_lock: trio.Lock) -> list[WaitingDocument]:
     rows: list[WaitingDocument] = []
     while True:
-        async with turn:
+        async with build_lock:
             batch = [_row(job) for job in islice(jobs, BATCH_SIZE)]
         rows += batch
         if len(batch) < BATCH_SIZE:

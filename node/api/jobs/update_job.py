@@ -80,17 +80,19 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
     """Change the limits of an active job. With `tasks`, change only the selected tasks."""
     change = decode(_decode, await context.body(), UpdateBody)
     job_id = context.job.id
-    chosen = context.tasks
+    selected_tasks = context.tasks
     if "task" in context.request.query_params:  # the form that first-release nodes accept
-        if chosen and chosen != ((context.integer("task"),) * 2,):
+        index = context.integer("task")
+        single_task = ((index, index),)
+        if selected_tasks and selected_tasks != single_task:
             context.refuse("task", because="the request already selects other tasks")
-        chosen = ((context.integer("task"),) * 2,)
+        selected_tasks = single_task
     # The elements of an array often update themselves as their first step, all at once and before their nodes have
     # reported that they started.
     deadline_s = trio.current_time() + BUSY_WAIT_S
     while True:
         try:
-            outcome, warnings = await _update_once(context, change, chosen)
+            outcome, warnings = await _update_once(context, change, selected_tasks)
             break
         except JobBusy:
             if trio.current_time() >= deadline_s:
@@ -103,19 +105,21 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
 
 
 async def _update_once(
-    context: RequestContext, change: msgspec.Struct, chosen: Ranges
+    context: RequestContext, change: msgspec.Struct, selected_tasks: Ranges
 ) -> tuple[UpdateStatus, list[str]]:
     """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
     job_id = context.job.id
     job = get_visible_job(context.services, context.principal, job_id)
-    timed = getattr(change, "time_limit_s", UNSET) is not UNSET
+    sets_time_limit = getattr(change, "time_limit_s", UNSET) is not UNSET
     caller = context.principal
     excesses: list[str] = []
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:
         if not caller.operator:
             excesses.extend(await context.services.jobs.check_resize(job_id, specs[0]))
-        event = UpdateJob(job_id, specs[0], chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
+        event = UpdateJob(
+            job_id, specs[0], selected_tasks, caller.name, sets_time_limit=sets_time_limit, operator=caller.operator
+        )
         return await context.services.jobs.update_job(event)
 
     update = job_update(job.spec, apply_update(job.spec, change), is_running=job.state is not State.PENDING)
@@ -125,18 +129,21 @@ async def _update_once(
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
     """Return the spec with the changes applied. Raises InvalidValue for an invalid field."""
-    named = _without_nulls(msgspec.to_builtins(change))
-    named = {name: value for name, value in named.items() if value != {}}
-    at_once = named.pop("at_once", None)
-    if _NO_DEPENDENCIES.keys() & named.get("queueing", {}):
-        named["queueing"] = _NO_DEPENDENCIES | named["queueing"]
-    if "partition" in named.get("queueing", {}):
-        named["queueing"]["partitions"] = ()
+    fields = _without_nulls(msgspec.to_builtins(change))
+    fields = {name: value for name, value in fields.items() if value != {}}
+    at_once = fields.pop("at_once", None)
+    if _NO_DEPENDENCIES.keys() & fields.get("queueing", {}):
+        fields["queueing"] = _NO_DEPENDENCIES | fields["queueing"]
+    if "partition" in fields.get("queueing", {}):
+        fields["queueing"]["partitions"] = ()
     if spec.script is not None:
-        spec = resized(spec, named.pop("gang", {}).get("nodes"), named.get("script", {}).get("tasks"))
-    elif "script" in named:
-        raise InvalidValue("script", named["script"], "This field applies only to jobs with a batch script.")
-    updated = changed_spec(spec, job_spec(msgspec.convert(named, JobBody), ""), named)
+        node_count = fields.pop("gang", {}).get("nodes")
+        task_count = fields.get("script", {}).get("tasks")
+        spec = resized(spec, node_count, task_count)
+    elif "script" in fields:
+        raise InvalidValue("script", fields["script"], "This field applies only to jobs with a batch script.")
+    requested_spec = job_spec(msgspec.convert(fields, JobBody), prefix="")
+    updated = changed_spec(spec, requested_spec, fields)
     if at_once is None:
         return updated
     if spec.array is None:
@@ -144,9 +151,9 @@ def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
     return replace(updated, array=replace(spec.array, throttle=at_once))
 
 
-def _without_nulls(named: dict[str, Any]) -> dict[str, Any]:
+def _without_nulls(fields: dict[str, Any]) -> dict[str, Any]:
     return {
         name: _without_nulls(value) if name in _PARTS else value
-        for name, value in named.items()
+        for name, value in fields.items()
         if value is not None or name in _NULLABLE
     }

@@ -65,14 +65,14 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     """Report usage by day, account and user, or by job with `by=job`. Users see only their own usage."""
     if context.text("by") == "job":
         context.refuse("first", "last", because="usage by job is not recorded per day")
-    first = _day(context, "first", DAYS_DEFAULT)
-    last = _day(context, "last", 0)
+    first_day = _day(context, "first", days_ago=DAYS_DEFAULT)
+    last_day = _day(context, "last", days_ago=0)
     machine = context.services.jobs.machine
     by_job = context.text("by") == "job"
     if by_job:
         rows = _rows_by_job(context, machine.usage_of_jobs())
     else:
-        rows = _rows_by_day(context, machine.usage(), first, last)
+        rows = _rows_by_day(context, machine.usage(), first_day, last_day)
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
@@ -80,8 +80,8 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     responded = states.keys() - context.missing
     context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     if not by_job:
-        rows += _rows_by_day(context, machine.usage_without(responded), first, last)
-        _note_expired_days(context, first)
+        rows += _rows_by_day(context, machine.usage_without(responded), first_day, last_day)
+        _note_expired_days(context, first_day)
     else:
         recorded = context.services.recorded
         if recorded is not None:
@@ -97,12 +97,12 @@ async def show(context: RequestContext) -> list[UsageDocument]:
 def _note_expired_days(context: RequestContext, first: int) -> None:
     """Add a note if a report starts before the oldest stored daily totals, and jobs had finished by then."""
     archive = context.services.jobs.archive
-    oldest = int(time.time() // DAY_S) - RETENTION_DAYS
-    if archive is None or first >= oldest:
+    oldest_day = int(time.time() // DAY_S) - RETENTION_DAYS
+    if archive is None or first >= oldest_day:
         return
     ends = [segment.first_ended_unix_s for segment in archive.catalogue.segments()]
-    if any(0 < unix_s < oldest * DAY_S for unix_s in (*ends, archive.catalogue.latest_expiry.ended_unix_s)):
-        add_note(context, f"The daily totals before {EPOCH + timedelta(days=oldest)} have expired.")
+    if any(0 < unix_s < oldest_day * DAY_S for unix_s in (*ends, archive.catalogue.latest_expiry.ended_unix_s)):
+        add_note(context, f"The daily totals before {EPOCH + timedelta(days=oldest_day)} have expired.")
 
 
 def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:

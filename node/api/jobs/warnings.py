@@ -106,7 +106,9 @@ async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec])
         home = home_of(context.services, dependency.job)
         if home is not None and home != context.services.node:
             by_home.setdefault(home, {})[dependency.job] = None
-    missing = {id_ for home, ids in by_home.items() for id_ in await _missing_jobs(context, home, list(ids))}
+    missing: set[int] = set()
+    for home, ids in by_home.items():
+        missing.update(await _missing_jobs(context, home, list(ids)))
     return [_missing_job_warning(dependency) for dependency in dependencies if dependency.job in missing]
 
 
@@ -123,8 +125,8 @@ async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> l
 
 
 def _missing_job_warning(dependency: Dependency) -> str:
-    never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
+    is_unsatisfiable = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
     # The sbatch of release 0.2 recognizes this warning by "no such job" and "not waited for".
-    consequence = "the dependency can never be satisfied" if never else "the dependency is ignored"
+    consequence = "the dependency can never be satisfied" if is_unsatisfiable else "the dependency is ignored"
     text = f"{format_dependency(dependency)}: there is no such job, or it is no longer stored, so {consequence}"
-    return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)
+    return JobWarning(text, WarningCode.NEVER_MET if is_unsatisfiable else WarningCode.NOT_WAITED_FOR)

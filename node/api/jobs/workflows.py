@@ -89,7 +89,10 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
     workflow = secrets.token_hex(8)
     names = _dependency_order(body.jobs)
     positions = {name: position for position, name in enumerate(names)}
-    needs = [tuple(positions[dependency] for dependency in dict.fromkeys(body.jobs[name].needs)) for name in names]
+    needs: list[tuple[int, ...]] = []
+    for name in names:
+        dependencies = dict.fromkeys(body.jobs[name].needs)
+        needs.append(tuple(positions[dependency] for dependency in dependencies))
     steps = [_step_spec(name, body.jobs[name], workflow) for name in names]
     key = idempotency_key(context)
     try:
@@ -97,6 +100,7 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
             context, Work.JOB, steps, lambda specs: services.jobs.submit_all(owner, specs, key, needs)
         )
     except InvalidValue as error:
+        # Admission identifies a job by its position, as in `[2].image`, but the request has names.
         field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", error.field)
         raise error.for_field(field) from None
     jobs = dict(zip(names, ids, strict=True))
@@ -108,15 +112,18 @@ def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
     if not 1 <= len(steps) <= STEPS_MAX:
         raise InvalidValue("jobs", f"{len(steps)} steps", f"A workflow must have 1 to {STEPS_MAX:,} steps.")
     for name, step in steps.items():
-        for unknown in (dependency for dependency in step.needs if dependency not in steps):
-            raise InvalidValue(f"jobs.{name}.needs", unknown, f"There is no such step.{did_you_mean(unknown, steps)}")
+        for dependency in step.needs:
+            if dependency not in steps:
+                expected = f"There is no such step.{did_you_mean(dependency, steps)}"
+                raise InvalidValue(f"jobs.{name}.needs", dependency, expected)
         if len(step.needs) + len(step.job.queueing.after) > DEPENDENCIES_MAX:
             expected = f"A step can have at most {DEPENDENCIES_MAX:,} dependencies. Combine steps into an array."
             raise InvalidValue(f"jobs.{name}.needs", f"{len(step.needs)} steps", expected)
     try:
         return list(TopologicalSorter({name: step.needs for name, step in steps.items()}).static_order())
     except CycleError as error:
-        cycle = error.args[1][::-1]
+        _message, dependencies_first = error.args
+        cycle = dependencies_first[::-1]
         expected = f"The steps form a cycle: {' needs '.join(cycle)}."
         raise InvalidValue(f"jobs.{cycle[0]}.needs", cycle[1], expected) from None
 
@@ -174,9 +181,9 @@ def _requested_specs(home: HomeService, body: RerunBody, steps: list[Step]) -> t
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
     if body.requeue:
         return specs, []
-    keeping = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
-    must_append = [spec.script for spec in keeping] != [spec.script for spec in specs]
-    return keeping, [APPEND_WARNING] if must_append else []
+    output_keeping_specs = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
+    must_append = [spec.script for spec in output_keeping_specs] != [spec.script for spec in specs]
+    return output_keeping_specs, [APPEND_WARNING] if must_append else []
 
 
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
@@ -193,22 +200,22 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
     ids = await services.jobs.submitted_with(owner, body.key)
     warnings = list[str]()
-    related = await _with_relatives(services.jobs, context.job.id)
+    related_jobs = await _with_relatives(services.jobs, context.job.id)
     if not ids and body.failed and not tasks:
-        table = related()
-        earlier = continuation(table, table[context.job.id])
-        earlier = earlier or completing_rerun(table, table[context.job.id])
-        if earlier is not None:
-            ids = [earlier.id]
+        table = related_jobs()
+        earlier_rerun = continuation(table, table[context.job.id])
+        earlier_rerun = earlier_rerun or completing_rerun(table, table[context.job.id])
+        if earlier_rerun is not None:
+            ids = [earlier_rerun.id]
             warnings = [
-                f"nothing was submitted, because job {context.job.id} was already rerun as job {earlier.id} "
+                f"nothing was submitted, because job {context.job.id} was already rerun as job {earlier_rerun.id} "
                 "(omit --failed to run it again)"
             ]
     if not ids:
         workflow = secrets.token_hex(8)
 
         def plan() -> list[Step]:
-            table = related()
+            table = related_jobs()
             return plan_rerun(
                 table,
                 table[context.job.id],
@@ -229,6 +236,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
         warnings = [*warnings, *notes]
-    count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1
+    first_job = await services.jobs.find(ids[0])
+    count = len(ids) if first_job.spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
     return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

@@ -66,8 +66,8 @@ async def show(context: RequestContext) -> Container:
 async def create(context: RequestContext, body: ServiceBody) -> OperationDocument:
     """Create a stopped system container. Without a command, it runs the image's /sbin/init."""
     (owner, name) = owner_and_name(context)
-    given = msgspec.json.decode(await context.body())
-    definition = {key: value for key, value in given.items() if value is not None}
+    body_fields = msgspec.json.decode(await context.body())
+    definition = {key: value for key, value in body_fields.items() if value is not None}
     clean = context.flag("clean")
     if not clean:
         _check_existing_files(context, owner, name)
@@ -158,5 +158,7 @@ async def remove(context: RequestContext) -> OperationDocument:
     force = context.flag("force")
     lost = context.flag("lost")
     # An empty name must not delete the container.
-    only = context.text("snapshot") if "snapshot" in context.request.query_params else None
-    return await start(context, "removal", name, containers.plan_removal(name, owner, only, force=force, lost=lost))
+    snapshot_name = context.text("snapshot") if "snapshot" in context.request.query_params else None
+    return await start(
+        context, "removal", name, containers.plan_removal(name, owner, snapshot_name, force=force, lost=lost)
+    )

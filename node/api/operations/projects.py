@@ -65,12 +65,14 @@ async def list_projects(context: RequestContext) -> list[ProjectDocument]:
     owner = context.owner_filter()
     if owner is None:
         return []
-    projects_views = _by_project(context, owner)
-    all_views = [view for views in projects_views.values() for view in views]
-    services = iter(await documents(context, all_views, owner))
-    return [
-        _document(context, *key, views, list(islice(services, len(views)))) for key, views in projects_views.items()
-    ]
+    views_by_project = _by_project(context, owner)
+    all_views = [view for views in views_by_project.values() for view in views]
+    service_documents = iter(await documents(context, all_views, owner))
+    project_documents = []
+    for (project_owner, name), views in views_by_project.items():
+        services = list(islice(service_documents, len(views)))
+        project_documents.append(_document(context, project_owner, name, views, services))
+    return project_documents
 
 
 @route("GET /v1/projects/{name}", OF_USER)
@@ -174,7 +176,7 @@ async def record(context: RequestContext, body: VersionBody) -> ProjectDocument:
 def _completed(context: RequestContext, body: Selection) -> Selection:
     """Return a selection with the defaults from the project's newest version."""
     if body.services is None and not body.volumes:
-        _required_views(context)
+        _required_views(context)  # raises NotFound for an unknown project
     stored = context.services.operations.projects.get("/".join(owner_and_name(context)))
     if stored is None:
         return body

@@ -27,7 +27,7 @@ from scheduler.model.service import service_key
 from scheduler.settings.change import repetition
 
 FORWARDED_WAIT_S_MAX = 5.0
-"""The longest wait for news, which is below the timeout of a forwarded request."""
+"""The longest wait for new output, which is below the timeout of a forwarded request."""
 T = TypeVar("T")
 
 
@@ -72,7 +72,7 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     output = Output()
     caller = _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
-    before = {operation.id for operation in context.services.operations.all() if operation.is_exclusive}
+    exclusive_ids = {operation.id for operation in context.services.operations.all() if operation.is_exclusive}
     if isinstance(planning, Plan):
         plan = planning
     else:
@@ -81,7 +81,7 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)
     operations = context.services.operations
-    operation = await operations.start(caller, owner, kind, subject, plan, output, busy=before)
+    operation = await operations.start(caller, owner, kind, subject, plan, output, busy=exclusive_ids)
     return _document(operation)
 
 
@@ -129,7 +129,10 @@ async def show(context: RequestContext) -> Any:
 
     async def show_here() -> OperationDocument:
         with trio.move_on_after(min(context.wait_s(), FORWARDED_WAIT_S_MAX)):
-            while not _has_news(context.services.operations.view(stored.id)[0], after):
+            while True:
+                operation, _activity = context.services.operations.view(stored.id)
+                if _has_progressed(operation, after):
+                    break
                 await context.services.operations.wait_for_change()
         return _document(*context.services.operations.view(stored.id), after=after)
 
@@ -141,7 +144,7 @@ async def show(context: RequestContext) -> Any:
         return await show_here()
 
 
-def _has_news(operation: Operation, after: int) -> bool:
+def _has_progressed(operation: Operation, after: int) -> bool:
     return operation.is_finished or any(line.number > after for line in operation.lines[-1:])
 
 
@@ -175,12 +178,12 @@ def _document(operation: Operation, activity: str = "", *, after: int | None = 0
         state = "failed"
     else:
         state = "cancelled"
-    regular = [rule.when in (When.SUCCESS, When.ALWAYS) for rule in rules]
+    is_regular_step = [rule.when in (When.SUCCESS, When.ALWAYS) for rule in rules]
     return OperationDocument(
         **{name: getattr(operation, name) for name in ("id", "owner", "kind", "subject", "node", "created_unix_s")},
         state=state,
-        step=sum(regular[: operation.position + 1]),
-        steps=sum(regular),
+        step=is_regular_step[: operation.position + 1].count(True),
+        steps=is_regular_step.count(True),
         doing="" if operation.is_finished else rules[operation.position].title,
         activity=activity,
         error=error,

@@ -195,7 +195,8 @@ async def set_storage(
     """Choose the storage of new backup repositories, or replace the keys of a bucket."""
     url = body.s3_url.rstrip("/")
     if url and not _S3_URL.fullmatch(url):
-        raise InvalidValue("s3_url", url.rpartition("@")[2][:100], "Use the form https://HOST/BUCKET[/PREFIX].")
+        _credentials, _, public_part = url.rpartition("@")
+        raise InvalidValue("s3_url", public_part[:100], "Use the form https://HOST/BUCKET[/PREFIX].")
     if url:
         for field in ("access_key_id", "secret_access_key"):
             if not _S3_KEY.fullmatch(getattr(body, field)):
@@ -210,7 +211,8 @@ async def set_storage(
 async def restore(context: RequestContext, body: RestoreBody) -> OperationDocument:
     """Restore volumes from their backups. Their services are stopped meanwhile. Earlier files are set aside."""
     owner = context.owner_named() if context.is_given("owner") else None
-    if bool(body.volumes) == bool(body.lost_host) or len(body.volumes) > VOLUMES_MAX or not all(body.volumes):
+    has_one_selection = bool(body.volumes) != bool(body.lost_host)
+    if not has_one_selection or len(body.volumes) > VOLUMES_MAX or not all(body.volumes):
         raise InvalidValue("volumes", len(body.volumes), f"Name either 1 to {VOLUMES_MAX} volumes or a lost host.")
     if (body.backup or body.to) and (len(body.volumes) != 1 or body.if_unavailable):
         raise InvalidValue("volumes", len(body.volumes), "A backup's ID or a new name applies to exactly one volume.")

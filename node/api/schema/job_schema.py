@@ -148,18 +148,23 @@ def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
     counts = {name.replace(":", "/"): count for name, count in extra.items()}
     typed_totals: Counter[str] = Counter()
     for name, count in counts.items():
-        typed_totals[name.partition("/")[0]] += count if "/" in name else 0
-    return tuple(
-        sorted({**counts, **{name: max(n, counts.get(name, 0)) for name, n in typed_totals.items() if n > 0}}.items())
-    )
+        if "/" in name:
+            base_name, _, _ = name.partition("/")
+            typed_totals[base_name] += count
+    for base_name, total in typed_totals.items():
+        if total > 0:
+            counts[base_name] = max(total, counts.get(base_name, 0))
+    return tuple(sorted(counts.items()))
 
 
 def body_field(spec_field: str) -> str:
     """Convert a spec field name from a scheduler error to its name in the request body, preserving any list index
     prefix.
     """
-    index_prefix, end, field = spec_field.rpartition("].") if spec_field.startswith("[") else ("", "", spec_field)
-    return index_prefix + end + _BODY_FIELDS.get(field, field)
+    if not spec_field.startswith("["):
+        return _BODY_FIELDS.get(spec_field, spec_field)
+    index_prefix, separator, field = spec_field.rpartition("].")
+    return index_prefix + separator + _BODY_FIELDS.get(field, field)
 
 
 def _check(job: JobBody) -> None:
@@ -218,13 +223,11 @@ def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = J
     text = match[1]
     path = (match[2] or "").removeprefix(".")
     if unknown := _UNKNOWN.match(text):
-        known = ", ".join(_fields_at(path, kind))
-        path = _with_keys(body, path, unknown[1])
-        return InvalidValue(
-            _join_path(path, unknown[1]),
-            _value_at(body, _join_path(path, unknown[1])),
-            f"There is no such field. Valid fields: {known}.",
-        )
+        field = unknown[1]
+        valid_fields = ", ".join(_fields_at(path, kind))
+        field_path = _join_path(_with_keys(body, path, field), field)
+        expected = f"There is no such field. Valid fields: {valid_fields}."
+        return InvalidValue(field_path, _value_at(body, field_path), expected)
     if missing := _MISSING.match(text):
         return InvalidValue(_join_path(path, missing[1]), None, "This field is required.")
     return InvalidValue(

@@ -38,49 +38,58 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
     named = with_translated_fields(named, new)
     changes: dict[str, Any] = {}
     for field in msgspec.structs.fields(JobSpec):
-        before = getattr(old, field.name)
-        after = getattr(new, field.name)
+        old_value = getattr(old, field.name)
+        new_value = getattr(new, field.name)
         if field.name == "env":
-            changes["env"] = tuple(sorted({**dict(before), **dict(after)}.items()))
+            changes["env"] = tuple(sorted({**dict(old_value), **dict(new_value)}.items()))
         elif field.name == "limit":
-            changes["limit"] = _amounts(before, after, named.get("limit", {}))
+            changes["limit"] = _amounts(old_value, new_value, named.get("limit", {}))
         elif field.name not in named:
-            if named.get(EXCLUSIVE_FIELDS.get(field.name, "")):
+            if field.name in EXCLUSIVE_FIELDS and named.get(EXCLUSIVE_FIELDS[field.name]):
                 changes[field.name] = ()
-        elif isinstance(before, Part) and isinstance(after, Part):
-            changes[field.name] = replace(before, **{name: getattr(after, name) for name in named[field.name]})
+        elif isinstance(old_value, Part) and isinstance(new_value, Part):
+            changes[field.name] = replace(old_value, **{name: getattr(new_value, name) for name in named[field.name]})
         else:
-            changes[field.name] = after
+            changes[field.name] = new_value
     if new.life.health is not None:
         changes["life"] = replace(changes["life"], image_health=None)
     if "image" in named:
         changes["image_digest"] = ""
     request = _amounts(old.request, new.request, named)
-    for name in ("cpu_milli", "memory_bytes"):  # A limit that equals the request grows with it.
-        is_tied = getattr(old.limit, name) == getattr(old.request, name) > 0 and name not in named.get("limit", {})
-        if is_tied and getattr(request, name) > getattr(old.limit, name):
-            changes["limit"] = replace(changes["limit"], **{name: getattr(request, name)})
+    changes["limit"] = _with_tied_limits(old, changes["limit"], request, named.get("limit", {}))
     if "files" in named:
         changes["files"] = _with_inherited_access(old.files, changes["files"], named["files"])
         changes["files"] = _with_container_root(old.files, changes["files"])
     changed = replace(old, **changes, request=with_exclusive_cores(request, changes.get("limits", old.limits)))
-    return (
-        with_literal_flag(changed, old.kind is JobKind.SERVICE) if old.literal_labels or new.literal_labels else changed
-    )
+    if old.literal_labels or new.literal_labels:
+        return with_literal_flag(changed, is_service=old.kind is JobKind.SERVICE)
+    return changed
+
+
+def _with_tied_limits(old: JobSpec, limit: Resources, request: Resources, named: Mapping[str, Any]) -> Resources:
+    """Let each limit that equalled the old request grow with the new request, unless `named` sets that limit."""
+    for name in ("cpu_milli", "memory_bytes"):
+        old_limit = getattr(old.limit, name)
+        is_tied = old_limit > 0 and old_limit == getattr(old.request, name)
+        if is_tied and name not in named and getattr(request, name) > old_limit:
+            limit = replace(limit, **{name: getattr(request, name)})
+    return limit
 
 
 def _with_inherited_access(old: Files, new: Files, named: Mapping[str, Any]) -> Files:
     """Return the files in which a replaced secret keeps its mode, and a volume that is still mounted stays external."""
-    previous = {secret.name: secret for secret in old.secrets}
+    old_secrets = {secret.name: secret for secret in old.secrets}
     secrets = list(new.secrets)
-    for position, given in enumerate(named.get("secrets", ())):
-        if before := previous.get(given["name"]):
-            secret = secrets[position]
-            secrets[position] = replace(
-                secret,
-                group_id=secret.group_id if "group_id" in given or secret.group_id is not None else before.group_id,
-                world_readable=secret.world_readable or ("world_readable" not in given and before.world_readable),
-            )
+    for position, given_fields in enumerate(named.get("secrets", ())):
+        old_secret = old_secrets.get(given_fields["name"])
+        if old_secret is None:
+            continue
+        secret = secrets[position]
+        if "group_id" not in given_fields and secret.group_id is None:
+            secret = replace(secret, group_id=old_secret.group_id)
+        if "world_readable" not in given_fields and old_secret.world_readable:
+            secret = replace(secret, world_readable=True)
+        secrets[position] = secret
     is_given = "external_volumes" in named
     external = tuple(volume for volume in new.external_volumes if is_given or volume in new.personal_volumes)
     return replace(new, secrets=tuple(secrets), external_volumes=external)

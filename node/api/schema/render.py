@@ -49,8 +49,8 @@ def to_document(kind: type[Document], view: Any, **overrides: Any) -> Document:
 
     Large job listings avoid this function, because it takes twice as long as naming each field.
     """
-    names, values = _shared_fields(kind, type(view), (*overrides,))  # type: ignore[arg-type]
-    return kind(**dict(zip(names, values(view), strict=False)), **overrides)
+    names, read_values = _shared_fields(kind, type(view), (*overrides,))  # type: ignore[arg-type]
+    return kind(**dict(zip(names, read_values(view), strict=False)), **overrides)
 
 
 @cache
@@ -268,7 +268,7 @@ def explained_tasks(
     document: ExplanationDocument, view: JobView, tasks: Ranges, states: Counter[State]
 ) -> ExplanationDocument:
     """Restrict an explanation to `tasks`. `view` has the first of them, and `states` counts all of them."""
-    pending = states[State.PENDING]
+    pending_count = states[State.PENDING]
     description = ", ".join(f"{count} {state.value}" for state, count in states.items())
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
     failure = document.last_failure
@@ -281,9 +281,9 @@ def explained_tasks(
         document,
         state=selection_state,
         summary=description,
-        reasons=document.reasons if pending else [],
-        pending_tasks=pending,
-        unschedulable=document.unschedulable if pending else "",
+        reasons=document.reasons if pending_count else [],
+        pending_tasks=pending_count,
+        unschedulable=document.unschedulable if pending_count else "",
         last_failure=failure if failure and ranges_contain(tasks, failure.task) else None,
         evictions=evictions or msgspec.UNSET,
         tasks=[
@@ -306,8 +306,8 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
         reason = explained.quota_reason or describe_quota(explained.quota)
         entries = [{"kind": "limit", "text": reason, "limit": explained.quota}]
     entries += [
-        {"kind": "short", "text": short.describe(explained.nodes), **msgspec.structs.asdict(short)}
-        for short in explained.short
+        {"kind": "short", "text": shortage.describe(explained.nodes), **msgspec.structs.asdict(shortage)}
+        for shortage in explained.short
     ]
     for text, count in explained.constraints:
         description = describe_excluded(count, text)

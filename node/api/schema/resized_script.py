@@ -33,7 +33,7 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         raise InvalidValue(
             "gang.nodes", nodes, "A heterogeneous or unevenly spread job cannot be resized. Submit it again."
         )
-    previous_per_node = -(-script.tasks // gang.nodes)
+    previous_per_node = _divide_rounding_up(script.tasks, gang.nodes)
     has_task_count = tasks is not None or "SLURM_NTASKS" in env
     if tasks is None:
         by_node = "SLURM_NTASKS_PER_NODE" in env or "SLURM_NTASKS_PER_GPU" in env
@@ -42,9 +42,11 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         raise InvalidValue(
             "gang.nodes", nodes, "The number of nodes must be at least 1 and at most the number of tasks."
         )
-    tasks_per_node = -(-tasks // nodes)
+    tasks_per_node = _divide_rounding_up(tasks, nodes)
     request = _request(spec.request, env, nodes, (tasks_per_node, previous_per_node))
     limit = spec.limit
+    if limit.memory_bytes:
+        limit = replace(limit, memory_bytes=max(limit.memory_bytes, request.memory_bytes))
     updates = {"SLURM_NTASKS_PER_NODE": tasks_per_node, "SLURM_CPUS_ON_NODE": request.cpu_milli // 1000}
     env |= {name: str(count) for name, count in updates.items() if name in env}
     if has_task_count:
@@ -52,38 +54,45 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
     return replace(
         spec,
         request=request,
-        limit=replace(limit, memory_bytes=limit.memory_bytes and max(limit.memory_bytes, request.memory_bytes)),
+        limit=limit,
         gang=replace(gang, nodes=nodes) if nodes * gang.tasks_per_node > 1 else None,
         script=replace(script, tasks=tasks),
         env=tuple(sorted(env.items())),
     )
 
 
-def _request(previous: Resources, env: dict[str, str], nodes: int, tasks: Ratio) -> Resources:
+def _request(previous: Resources, env: dict[str, str], nodes: int, task_ratio: Ratio) -> Resources:
     """Return the new resource request per node."""
-    total_gpus = env.get("SLURM_GPUS", "").rpartition(":")[2]
+    _gpu_type, _, total_gpus = env.get("SLURM_GPUS", "").rpartition(":")
     if "SLURM_GPUS_PER_NODE" in env:
-        gpus = UNCHANGED
+        gpu_ratio = UNCHANGED
     elif "SLURM_GPUS_PER_TASK" in env or GPU in env.get("SLURM_TRES_PER_TASK", ""):
-        gpus = tasks
+        gpu_ratio = task_ratio
     elif total_gpus.isdecimal():
-        gpus_per_node = -(-int(total_gpus) // nodes)
-        gpus = (gpus_per_node, previous.get(GPU) or 1)
+        gpus_per_node = _divide_rounding_up(int(total_gpus), nodes)
+        gpu_ratio = (gpus_per_node, previous.get(GPU) or 1)
     else:
-        gpus = UNCHANGED
+        gpu_ratio = UNCHANGED
     if "SLURM_CPUS_PER_GPU" in env:
-        cores = gpus
+        cpu_ratio = gpu_ratio
     else:
-        cores = UNCHANGED if "SLURM_OVERCOMMIT" in env else tasks
+        cpu_ratio = UNCHANGED if "SLURM_OVERCOMMIT" in env else task_ratio
     if "SLURM_MEM_PER_NODE" in env:
-        memory = UNCHANGED
+        memory_ratio = UNCHANGED
     else:
-        memory = gpus if "SLURM_MEM_PER_GPU" in env else cores
-    extra = (
-        (name, _scaled(count, gpus if name.partition("/")[0] == GPU else UNCHANGED)) for name, count in previous.extra
-    )
-    return Resources(_scaled(previous.cpu_milli, cores), _scaled(previous.memory_bytes, memory), tuple(extra))
+        memory_ratio = gpu_ratio if "SLURM_MEM_PER_GPU" in env else cpu_ratio
+    extra = []
+    for name, count in previous.extra:
+        base_name, _, _ = name.partition("/")
+        ratio = gpu_ratio if base_name == GPU else UNCHANGED
+        extra.append((name, _scaled(count, ratio)))
+    return Resources(_scaled(previous.cpu_milli, cpu_ratio), _scaled(previous.memory_bytes, memory_ratio), tuple(extra))
 
 
 def _scaled(amount: int, ratio: Ratio) -> int:
-    return -(-amount * ratio[0] // ratio[1])
+    numerator, denominator = ratio
+    return _divide_rounding_up(amount * numerator, denominator)
+
+
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)

@@ -74,8 +74,8 @@ def _list(text: str) -> ArrayRange:
     """Parse an array in list form, such as `1-5,7%2`."""
     listed, percent, at_once = text.strip().partition("%")
     ranges = parse_ranges(listed, "array")
-    first = ranges[0][0]
-    last = ranges[-1][1]
+    first, _ = ranges[0]
+    _, last = ranges[-1]
     is_throttle_valid = re.fullmatch(r"[0-9]{1,10}", at_once) and int(at_once) > 0
     if (percent and not is_throttle_valid) or last > TASK_INDEX_MAX:
         raise InvalidValue("array", text, ARRAY_EXPECTED)
@@ -114,19 +114,22 @@ class _ConstraintParser:
         if depth > CONSTRAINT_DEPTH_MAX:
             raise ValueError(f"Use at most {CONSTRAINT_DEPTH_MAX} levels of nested parentheses.")
         clauses = self._operand(depth)
-        while (sign := self._peek()) in ("&", "|"):
+        while self._peek() in ("&", "|"):
+            sign = self._peek()
             self._position += 1
-            more = self._operand(depth)
+            right_clauses = self._operand(depth)
             if sign == "&":
-                clauses = tuple(dict.fromkeys(clauses + more))
+                clauses = tuple(dict.fromkeys(clauses + right_clauses))
             else:
-                combined = (tuple(dict.fromkeys(left + right)) for left in clauses for right in more)
+                # Distribute | over &, so that (a & b) | c becomes (a | c) & (b | c).
+                combined = (tuple(dict.fromkeys(left + right)) for left in clauses for right in right_clauses)
                 clauses = tuple(dict.fromkeys(combined))
             if len(clauses) > CONSTRAINT_CLAUSES_MAX:
                 raise ValueError(
                     "The expression is too complex. Use fewer alternatives that combine several conditions."
                 )
-        if sign != (")" if depth else ""):
+        terminator = ")" if depth else ""
+        if self._peek() != terminator:
             raise ValueError(CONSTRAINT_EXPECTED)
         return clauses
 
@@ -143,10 +146,10 @@ class _ConstraintParser:
             clauses = self.read(depth + 1)
             self._position += 1
             return clauses
-        for pattern, meaning in _CONDITIONS:
+        for pattern, build_constraint in _CONDITIONS:
             if match := pattern.match(self._text, self._position):
                 self._position = match.end()
-                return ((meaning(match),),)
+                return ((build_constraint(match),),)
         raise ValueError(CONSTRAINT_EXPECTED)
 
 

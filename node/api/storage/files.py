@@ -61,9 +61,9 @@ async def upload_file(context: RequestContext) -> FileDocument:
     files = context.services.files
     owner = context.principal.name
     digest = _digest(context)
-    declared = context.request.headers.get("content-length", "")[:20]
+    declared_length = context.request.headers.get("content-length", "")[:20]
     quota_bytes = files.store.quota_bytes
-    if declared.isdecimal() and int(declared) > quota_bytes:
+    if declared_length.isdecimal() and int(declared_length) > quota_bytes:
         raise TooLarge(f"The upload exceeds the quota of {format_size(quota_bytes)} per node (files.quota_bytes).")
     _, nodes = await files.add(owner, context.stream(2 * quota_bytes + (16 << 20)), digest)
     copy = StoredCopy(files.store.size(owner, digest) or 0, files.store.expires_unix_s(owner, digest))
@@ -90,9 +90,12 @@ async def remove_file(context: RequestContext) -> FileDocument:
     """Remove an archive from all reachable nodes. The response warns about workloads that still need it."""
     digest = _digest(context)
     dependents = node_documents.dependents(context.services)
-    if not context.flag("force") and (labels := await dependents.of_archive(context.owner_named(), digest)):
-        danger = f"Without the files {digest[:19]}, these workloads fail to start: {abbreviate_list(labels, 5)}."
-        context.check_risks(Risk(RiskCode.IN_USE, danger, "Wait for them to finish, or remove them first.", "--force"))
+    if not context.flag("force"):
+        labels = await dependents.of_archive(context.owner_named(), digest)
+        if labels:
+            danger = f"Without the files {digest[:19]}, these workloads fail to start: {abbreviate_list(labels, 5)}."
+            remedy = "Wait for them to finish, or remove them first."
+            context.check_risks(Risk(RiskCode.IN_USE, danger, remedy, option="--force"))
     removed = await context.services.files.locate(context.owner_named(), [digest], "remove")
     if digest not in removed:
         raise NotFound(f"No reachable node has the files {digest[:19]}.")
@@ -118,7 +121,10 @@ def _document(digest: str, copies: dict[str, StoredCopy]) -> FileDocument:
 async def require_uploads(services: Services, owner: str, specs: Sequence[JobSpec]) -> None:
     """Raise InvalidValue if the cluster lacks an upload of these jobs. Malformed digests are left to validation."""
     digests = [digest for spec in specs for digest in spec.files.archives if DIGEST.fullmatch(digest)]
-    if digests and (missing := await services.files.missing(owner, digests)):
+    if not digests:
+        return
+    missing = await services.files.missing(owner, digests)
+    if missing:
         raise InvalidValue(
             "files.uploads", missing[0], "No reachable node has this upload. It may have expired. Upload it again."
         )

@@ -47,11 +47,11 @@ async def list_images(context: RequestContext, *, images: ImageExchange) -> list
 
 async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
     principal = context.principal
-    held = context.services.jobs.machine.held_tasks()
+    local_tasks = context.services.jobs.machine.held_tasks()
     if principal.operator:
         visible_jobs = None
     else:
-        visible_jobs = {str(task.job) for task in held if task.owner == principal.name}
+        visible_jobs = {str(task.job) for task in local_tasks if task.owner == principal.name}
     listed = (image for image in images.list() if _is_visible(context, image.name))
     local_images = [_document(context, image, visible_jobs) for image in listed]
     if context.forwarded:
@@ -143,15 +143,15 @@ def _problem_line(error: Exception) -> bytes:
 async def show(context: RequestContext, *, images: ImageExchange) -> list[ImageDocument]:
     """Show an image by name or digest. A digest that has several names is listed once for each name."""
     reference = context.path("reference")
-    listed = await list_cluster_images(context, images)
+    cluster_images = await list_cluster_images(context, images)
     if DIGEST_START.fullmatch(reference):
         full_name = reference
-        matches = [image for image in listed if image.digest.startswith(reference)]
+        matches = [image for image in cluster_images if image.digest.startswith(reference)]
     else:
         full_name = ":".join(_reference(context, images))
-        matches = [image for image in listed if full_name == f"{image.name}:{image.tag}"]
+        matches = [image for image in cluster_images if full_name == f"{image.name}:{image.tag}"]
     if not matches:
-        suggestion = did_you_mean(full_name, (f"{image.name}:{image.tag}" for image in listed if image.name))
+        suggestion = did_you_mean(full_name, (f"{image.name}:{image.tag}" for image in cluster_images if image.name))
         if context.missing:
             missing_note = f" (no response from {', '.join(sorted(context.missing))})"
         else:
@@ -177,7 +177,7 @@ async def put(context: RequestContext, *, images: ImageExchange) -> ImageDocumen
             owned_name(parse_image_name(context.path("reference")), context.principal.name)
         )
         check = partial(_check_quota, context, images, f"{name}:{tag}", quota_bytes)
-        check(1)
+        check(size_bytes=1)  # Fail before the upload if not even the smallest image fits.
         image = await images.put(name, tag, context.stream(min(bytes_max, 2 * quota_bytes)), check)
     else:
         raise NotPermitted(
@@ -247,19 +247,19 @@ async def _prune_names(
     """Remove older tags that no workload needs, and return their names."""
     if context.forwarded:
         return []
-    listed = await list_cluster_images(context, images)
+    cluster_images = await list_cluster_images(context, images)
     if context.missing:  # an unreachable node may be using them
         return []
     now_s = time.time()
-    busy = {
+    busy_digests = {
         image.digest
-        for image in listed
+        for image in cluster_images
         for copy in image.copies
         if copy.uses or copy.percent < 100 or copy.last_used_unix_s > now_s - unused_for_s
     }
-    digests = {f"{image.name}:{image.tag}": image.digest for image in listed}
+    digests = {f"{image.name}:{image.tag}": image.digest for image in cluster_images}
     outdated = images.outdated_names(keep_last)
-    unused = [name for name in outdated if name in digests and digests[name] not in busy]
+    unused = [name for name in outdated if name in digests and digests[name] not in busy_digests]
     removable = [name for name in unused if not await images.garbage_collector.is_needed(digests[name])]
     if not dry_run:
         for name in removable:
@@ -291,15 +291,11 @@ def _document(context: RequestContext, image: Image, visible_jobs: Collection[st
     node = context.services.node
     users = [user for user in image.users if visible_jobs is None or user.partition(".")[0] in visible_jobs]
     copy = to_document(ImageCopyDocument, image, node=node, uses=len(image.users), used_by=users[:USERS_SHOWN_MAX])
-    extra_config = (("stop_signal", image.stop_signal), ("health", msgspec.to_builtins(image.config.health)))
-    return to_document(
-        ImageDocument,
-        image,
-        nodes=[node] if image.percent == 100 else [],
-        copies=[copy],
-        config=msgspec.to_builtins(image.config.with_health(None))
-        | {name: value for name, value in extra_config if value},
-    )
+    config = msgspec.to_builtins(image.config.with_health(None))
+    extra_config = {"stop_signal": image.stop_signal, "health": msgspec.to_builtins(image.config.health)}
+    config |= {name: value for name, value in extra_config.items() if value}
+    nodes = [node] if image.percent == 100 else []
+    return to_document(ImageDocument, image, nodes=nodes, copies=[copy], config=config)
 
 
 def _merged(images: list[ImageDocument]) -> list[ImageDocument]:
@@ -310,11 +306,11 @@ def _merged(images: list[ImageDocument]) -> list[ImageDocument]:
     merged: dict[tuple[str, str, str], ImageDocument] = {}
     for image in sorted(images, key=lambda image: (image.name, image.tag, image.digest, not image.nodes)):
         key = (image.name, image.tag, image.digest)
-        known = merged.setdefault(key, image)
-        if known is not image:
+        earlier_image = merged.setdefault(key, image)
+        if earlier_image is not image:
             merged[key] = msgspec.structs.replace(
-                known,
-                nodes=sorted({*known.nodes, *image.nodes}),
-                copies=sorted([*known.copies, *image.copies], key=lambda copy: copy.node),
+                earlier_image,
+                nodes=sorted({*earlier_image.nodes, *image.nodes}),
+                copies=sorted([*earlier_image.copies, *image.copies], key=lambda copy: copy.node),
             )
     return list(merged.values())

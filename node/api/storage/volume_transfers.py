@@ -103,16 +103,22 @@ async def _restore_destination(
 
 
 def _check(context: RequestContext, body: TransferBody) -> None:
-    if not re.fullmatch("[0-9a-f]{8,64}" if body.kind == "restore" else "", body.backup):
+    if body.kind == "restore":
+        is_backup_valid = re.fullmatch("[0-9a-f]{8,64}", body.backup) is not None
+    else:
+        is_backup_valid = not body.backup
+    if not is_backup_valid:
         raise InvalidValue("backup", body.backup[:80], "A restore needs the ID of a backup, and no other kind has one.")
     if body.node and body.kind not in ("import", "move", "restore"):
         raise InvalidValue("node", body.node, "Only an import, a move or a restore has a destination node.")
-    if body.node and body.node not in (nodes := [node.name for node in context.services.jobs.machine.nodes()]):
-        raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
+    if body.node:
+        nodes = [node.name for node in context.services.jobs.machine.nodes()]
+        if body.node not in nodes:
+            raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
     if body.partial and body.kind != "restore":
         raise InvalidValue("partial", body.partial, "Only a restore can be partial.")
-    is_beside = body.kind == "restore" and bool(body.to) and not body.replace
-    if body.kind == "copy" or is_beside:
+    restores_to_new_volume = body.kind == "restore" and bool(body.to) and not body.replace
+    if body.kind == "copy" or restores_to_new_volume:
         check_volume_name("to", body.to)
     elif body.to or body.replace:
         raise InvalidValue("to", body.to, "Only a copy has the field `replace`, and only a copy or a restore has `to`.")
@@ -132,7 +138,7 @@ async def _start(
     name: str,
 ) -> Transfer:
     volumes = context.services.volumes
-    here = context.services.node
+    local_node = context.services.node
     if body.kind == "restore":
         return backups.start_restore(owner, name, body.backup, body.to, is_partial=body.partial)
     volumes.require_present(owner, name)
@@ -146,14 +152,16 @@ async def _start(
     if body.kind == "export":
         return transfers.export(entry)
     if body.kind == "move":
-        if body.node == here:
-            raise Conflict(f"The volume {name} is already on {here}.")
+        if body.node == local_node:
+            raise Conflict(f"The volume {name} is already on {local_node}.")
         return transfers.move(entry, await volumes.destination(owner, name, body.node))
     node = volumes.registry.node_of(owner, body.to)
     if node and (not body.replace or body.to == name):
         raise Conflict(f"Cannot copy the volume {name}: the volume {body.to} already exists. Choose another name.")
-    if node not in ("", here):
-        raise Conflict(f"Cannot copy the volume {name} on {here} to the volume {body.to} on {node}. Move one of them.")
+    if node not in ("", local_node):
+        raise Conflict(
+            f"Cannot copy the volume {name} on {local_node} to the volume {body.to} on {node}. Move one of them."
+        )
     return transfers.copy(entry, body.to)
 
 

@@ -62,9 +62,9 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
     owner = context.owner_filter()
     if owner is None:
         return []
-    known = volumes.registry.of(owner)
+    entries = volumes.registry.of(owner)
     local = {
-        volume.key: _document(context, volume) for volume in known if volume.node == local_node and volumes.has_disk
+        volume.key: _document(context, volume) for volume in entries if volume.node == local_node and volumes.has_disk
     }
     if context.forwarded:
         return list(local.values())
@@ -72,17 +72,17 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
     reported = {f"{volume.owner}/{volume.name}": volume for volume in collected}
     # A stored response lacks the volumes that were created since.
     responded = set(context.services.hosts.others().reachable) - set(context.missing)
-    stored = responded if AGE_HEADER in context.headers else set()
+    cached_nodes = responded if AGE_HEADER in context.headers else set()
     recorded = {
         volume.key: msgspec.structs.replace(
             _basic_document(volume),
-            unreachable=volume.node not in stored,
+            unreachable=volume.node not in cached_nodes,
             lost=context.services.hosts.status(volume.node).is_removed,
         )
-        for volume in known
+        for volume in entries
     }
     documents = recorded | reported | local
-    return [msgspec.structs.replace(documents[volume.key], **backup_fields(backups, volume.key)) for volume in known]
+    return [msgspec.structs.replace(documents[volume.key], **backup_fields(backups, volume.key)) for volume in entries]
 
 
 def backup_fields(backups: VolumeBackups, key: str) -> dict[str, Any]:
@@ -106,15 +106,15 @@ async def remove(context: RequestContext) -> VolumeDocument:
     owner = context.owner_named()
     lost = context.flag("lost")
     dry_run = context.flag("dry_run")
-    known = require_volume(context, owner, name)
-    node = known.node
+    volume = require_volume(context, owner, name)
+    node = volume.node
     taken_over = context.services.hosts.status(node).is_taken_over
     if lost and (
         taken_over or (node != context.services.node and context.services.homes.status(node).state != "alive")
     ):
         if not dry_run:
             await volumes.forget(owner, name)
-        return _basic_document(known)
+        return _basic_document(volume)
     if taken_over:
         raise HostUnreachable(
             node,
@@ -123,7 +123,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
         )
 
     async def delete() -> VolumeDocument:
-        document = _document(context, known)
+        document = _document(context, volume)
         if lost and volumes.is_present(owner, name):
             raise Conflict(f"Volume {name} is not lost: node {node} is running and has it. To delete it, omit --lost.")
         if document.missing and not lost:
@@ -132,14 +132,14 @@ async def remove(context: RequestContext) -> VolumeDocument:
                 "on an empty volume."
             )
             context.check_risks(Risk(RiskCode.MISSING_VOLUME, danger, "Mount or restore its disk.", "--lost"))
-        leaving = {*document.stopping, *_instances(context, known)} if dry_run else set()
-        users = [user for user in document.used_by if user not in leaving]
+        stopping_tasks = {*document.stopping, *_instances(context, volume)} if dry_run else set()
+        users = [user for user in document.used_by if user not in stopping_tasks]
         if users and not document.missing:
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(users, 5)}. Stop those tasks first."
             )
         if not (context.flag("force") or document.missing):
-            await _check_dependents(context, known)
+            await _check_dependents(context, volume)
         if not dry_run:
             await volumes.remove(owner, name)
         return document

@@ -195,7 +195,9 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         open_call = OPEN_AS if body.user else OPEN
         response = await call_node(services, home, open_call, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
-        raise (HomeUnreachable(home, requested_id, error.why) if error.node == home else error) from None
+        if error.node == home:
+            raise HomeUnreachable(home, requested_id, error.why) from None
+        raise error from None
     return SessionDocument(response)
 
 
@@ -227,8 +229,8 @@ async def read(context: RequestContext) -> Response:
     stderr = context.integer("stderr")
     wait_s = context.wait_s()
     # srun reads one session for each node of its job, through the local socket.
-    extra = GANG_NODES_MAX if context.principal.account is not None else 0
-    with context.services.long_polls.by(context.principal.name, extra):
+    extra_polls = GANG_NODES_MAX if context.principal.account is not None else 0
+    with context.services.long_polls.by(context.principal.name, extra_polls):
         output = await _call_session(context, _READ, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
     context.headers["x-stdout-bytes"] = str(len(output.stdout))
     if output.exit_code is not None:
@@ -255,19 +257,19 @@ async def freeze(context: RequestContext) -> FrozenDocument:
     """Freeze a task's processes. Its time limit keeps counting, and it is still charged."""
     if not context.principal.operator:
         check_freeze(context.services.policy)
-    return await _set_frozen(context, True)
+    return await _set_frozen(context, frozen=True)
 
 
 @route("POST /v1/jobs/{id}/suspend", TASK, at=at_home, operators="suspend a job")
 async def suspend(context: RequestContext) -> FrozenDocument:
     """Freeze a task's processes, and stop its time limit and its charge. Only an operator can thaw it."""
-    return await _set_frozen(context, True, suspends=True)
+    return await _set_frozen(context, frozen=True, suspends=True)
 
 
 @route("POST /v1/jobs/{id}/thaw", TASK, at=at_home)
 async def thaw(context: RequestContext) -> FrozenDocument:
     """Resume a frozen task's processes."""
-    return await _set_frozen(context, False)
+    return await _set_frozen(context, frozen=False)
 
 
 async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool = False) -> FrozenDocument:
@@ -317,12 +319,18 @@ def error_preserving_call(
         try:
             return _Reply(payload=method.response.encode(await handler(services, request, **components)))
         except (NotFound, Busy, CallerError, UnknownJob) as error:
-            name = next((name for name, known in ERROR_KINDS.items() if isinstance(error, known)), "refused")
-            return _Reply(name, str(error))
+            for kind, error_type in ERROR_KINDS.items():
+                if isinstance(error, error_type):
+                    return _Reply(kind, str(error))
+            return _Reply("refused", str(error))
         except PeerUnreachable as error:
             return _Reply("busy", str(error), unreachable=(error.node, error.why))
 
-    return lambda handler: call(_with_reply(method))(update_wrapper(partial(receive, handler), handler))
+    def declare(handler: Receiver[CallRequest, CallResponse]) -> Receiver[CallRequest, _Reply]:
+        receiver = update_wrapper(partial(receive, handler), handler)
+        return call(_with_reply(method))(receiver)
+
+    return declare
 
 
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
@@ -332,7 +340,7 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
     """
     job, index = services.jobs.machine.element(job) or (job, index)
     view = get_visible_job(services, caller, job)
-    task = services.jobs.machine.job(job, ordinal_of(view, index), 1).tasks[0]
+    task = services.jobs.machine.job(job, first=ordinal_of(view, index), count=1).tasks[0]
     if task.state is not State.RUNNING:
         raise NotFound(f"Task {job}.{index} is not running (state: {task.state}).")
     return task.node, AllocationId(job, index, task.attempt)
@@ -373,7 +381,8 @@ async def _freeze_here(services: Services, request: _Live, *, sessions: ExecSess
     with trio.move_on_after(SUSPENSION_TIMEOUT_S):
         while services.jobs.machine.is_changing_suspension(id):  # noqa: ASYNC110 (the state machine has no event)
             await trio.sleep(0.02)
-    if (services.jobs.machine.frozen().get(id) == SUSPENDED) != request.frozen:
+    is_suspended = services.jobs.machine.frozen().get(id) == SUSPENDED
+    if is_suspended != request.frozen:
         raise CallerError(f"Cannot {'suspend' if request.frozen else 'resume'} task {id}. See the log of its node.")
 
 

@@ -44,7 +44,9 @@ class JobUsageSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 async def summarize(context: RequestContext) -> JobUsageSummaryDocument:
     job = await context.services.jobs.find(context.job.id)
-    nodes = sorted({job.tasks[index].node for index in job.live} | {bound.node for bound in job.ranges.values()})
+    nodes = sorted(
+        {job.tasks[index].node for index in job.live} | {task_range.node for task_range in job.ranges.values()}
+    )
     finished = _finished_usage(job)
     responses = await call_all(
         _sample(nodes), lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={job.id}")
@@ -66,13 +68,15 @@ def _finished_usage(job: Job) -> list[tuple[int, int]]:
         if result is not None and result.started_unix_s and result.run_s > 0:
             # The CPU time includes the container's set-up, which would dominate the rate of a very short task.
             run_s = max(result.run_s, 1.0)
-            usage.append((round(result.cpu_ns / 1e6 / run_s), result.memory_peak_bytes))
+            cpu_milli = round(result.cpu_ns / 1e6 / run_s)
+            usage.append((cpu_milli, result.memory_peak_bytes))
         if len(usage) == FINISHED_MAX:
             break
     return usage
 
 
 def _sample(nodes: Sequence[str]) -> list[str]:
+    """Return up to `NODES_MAX` nodes, evenly spaced through the list."""
     count = min(NODES_MAX, len(nodes))
     return [nodes[number * len(nodes) // count] for number in range(count)]
 

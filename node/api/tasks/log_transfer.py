@@ -85,12 +85,14 @@ def split_offset(stream: Streams, offset: str) -> dict[Stream, int]:
     """Split a combined offset into the offset of each stream."""
     if stream != "both":
         return {stream: int(offset)}
-    return {"stdout": int(offset) & (1 << OFFSET_BITS) - 1, "stderr": int(offset) >> OFFSET_BITS}
+    stderr_offset, stdout_offset = divmod(int(offset), 1 << OFFSET_BITS)
+    return {"stdout": stdout_offset, "stderr": stderr_offset}
 
 
 def join_offsets(offsets: dict[Stream, int]) -> str:
     if len(offsets) == 1:
-        return str(*offsets.values())
+        (offset,) = offsets.values()
+        return str(offset)
     return str(offsets["stderr"] << OFFSET_BITS | offsets["stdout"])
 
 
@@ -116,8 +118,10 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
             stream: logs.start_offset(request.allocation, stream, request.since_ms, request.lines) for stream in offsets
         }
     for stream in STREAMS:
-        if stream not in offsets or bytes_max <= len(data):
-            all_ended = all_ended and stream not in offsets
+        if stream not in offsets:
+            continue
+        if len(data) >= bytes_max:
+            all_ended = False
             continue
         start = offsets[stream]
         chunk, ended = await logs.read(request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole)
@@ -143,18 +147,18 @@ async def _stamped(
 ) -> tuple[bytes, int, bool]:
     """Return complete timestamped lines, the next offset, and whether the stream ends there."""
     data = chunk.data
-    broken = False
-    while data and b"\n" not in data and not ended and not broken and len(data) < LINE_BYTES_MAX:
+    has_gap = False
+    while data and b"\n" not in data and not ended and not has_gap and len(data) < LINE_BYTES_MAX:
         # The line may continue in the next segment, or the rest of it may have been dropped.
-        more, ended = await logs.read(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
-        if not more.data:
+        next_chunk, ended = await logs.read(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
+        if not next_chunk.data:
             break
-        broken = more.offset != chunk.offset + len(data)
-        if not broken:
-            data += more.data
-    notes = logs.time_marks(id, stream, chunk.offset, chunk.offset + len(data))
-    text, used = add_timestamps(data, chunk.offset, notes, bytes_max, last=ended or broken)
-    return text, chunk.offset + used, ended and not broken and used == len(data)
+        has_gap = next_chunk.offset != chunk.offset + len(data)
+        if not has_gap:
+            data += next_chunk.data
+    time_marks = logs.time_marks(id, stream, chunk.offset, chunk.offset + len(data))
+    text, used_bytes = add_timestamps(data, chunk.offset, time_marks, bytes_max, last=ended or has_gap)
+    return text, chunk.offset + used_bytes, ended and not has_gap and used_bytes == len(data)
 
 
 @call(METHOD)

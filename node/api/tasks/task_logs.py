@@ -135,7 +135,9 @@ class _Attempt(NamedTuple):
 
 def _attempts(task: TaskView) -> list[_Attempt]:
     """Return the attempts of a task that the home node still stores, oldest first."""
-    attempts = [_Attempt(old.attempt, old.node, old.result, True) for old in task.previous if not old.unconfirmed]
+    attempts = [
+        _Attempt(old.attempt, old.node, old.result, finished=True) for old in task.previous if not old.unconfirmed
+    ]
     if task.node:
         attempts.append(_Attempt(task.attempt, task.node, task.result, task.state.final))
     return attempts
@@ -157,13 +159,13 @@ class _TaskLog:
 
     @property
     def task(self) -> TaskView:
-        return self._services.jobs.machine.job(self._request.allocation.job, self._ordinal, 1).tasks[0]
+        return self._services.jobs.machine.job(self._request.allocation.job, first=self._ordinal, count=1).tasks[0]
 
     def choose(self, attempt_text: str) -> None:
         """Select the attempt that the caller specified. Raises NotFound if it is not stored."""
         task = self.task
         title = f"Task {task.index} of job {self._request.allocation.job}"
-        known = [attempt.number for attempt in _attempts(task)]
+        stored_numbers = [attempt.number for attempt in _attempts(task)]
         if attempt_text == PREVIOUS:
             if not task.previous:
                 raise NotFound(f"{title} has no previous attempt.")
@@ -171,9 +173,9 @@ class _TaskLog:
             if previous.unconfirmed:
                 raise NotFound(f"{title} has no output from its previous attempt: {previous.reason}.")
             self._attempt = previous.attempt
-        elif self._attempt and self._attempt not in known:
-            if known:
-                available = f"Available attempts: {', '.join(map(str, known))}."
+        elif self._attempt and self._attempt not in stored_numbers:
+            if stored_numbers:
+                available = f"Available attempts: {', '.join(map(str, stored_numbers))}."
             else:
                 available = "The task has not started yet."
             raise NotFound(f"{title} has no attempt {self._attempt}. {available}")
@@ -190,8 +192,8 @@ class _TaskLog:
                 if piece.ended and not piece.data and not self._single_attempt and self._advance_attempt() is not None:
                     continue
             task = self.task
-            newest = attempt is None or attempt.number == task.attempt
-            ended = piece.ended and (self._single_attempt or (task.state.final and newest))
+            is_newest = attempt is None or attempt.number == task.attempt
+            ended = piece.ended and (self._single_attempt or (task.state.final and is_newest))
             if piece.data or ended or trio.current_time() >= deadline:
                 number = self._attempt or (task.attempt if ended else 0)
                 return LogPiece(
@@ -221,18 +223,20 @@ class _TaskLog:
 
     def _advance_attempt(self) -> _Attempt | None:
         """Advance to the next attempt and return it, or return None if there is none."""
-        attempt = next((attempt for attempt in _attempts(self.task) if attempt.number > self._attempt), None)
-        if attempt is not None:
-            self._attempt = attempt.number
-            self._offset = "0"
-        return attempt
+        for attempt in _attempts(self.task):
+            if attempt.number > self._attempt:
+                self._attempt = attempt.number
+                self._offset = "0"
+                return attempt
+        return None
 
     def _first_since(self, attempts: list[_Attempt]) -> int:
         """Return the number of the first attempt that may have written output since the requested time, or 0."""
-        ends = (
-            (attempt.number, attempt.result.ended_unix_s if attempt.result is not None else inf) for attempt in attempts
-        )
-        return next((number for number, end_s in ends if end_s * 1000 >= self._request.since_ms), 0)
+        for attempt in attempts:
+            ended_unix_s = attempt.result.ended_unix_s if attempt.result is not None else inf
+            if ended_unix_s * 1000 >= self._request.since_ms:
+                return attempt.number
+        return 0
 
     async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
         """Return the number of the newest attempt that wrote any output, or else of the newest attempt."""
@@ -243,11 +247,9 @@ class _TaskLog:
                         return attempt.number
                     continue
                 with suppress(PeerUnreachable):
-                    if (
-                        await self._fetch(
-                            self._with_current_node_name(attempt), ReadLog(self._id(attempt), "both", "0", 1, 0.0)
-                        )
-                    ).data:
+                    probe = ReadLog(self._id(attempt), stream="both", offset="0", limit=1, wait_s=0.0)
+                    piece = await self._fetch(self._with_current_node_name(attempt), probe)
+                    if piece.data:
                         return attempt.number
         return attempts[-1].number if attempts else 0
 
@@ -255,11 +257,9 @@ class _TaskLog:
         """Return the next piece of an attempt's output. Output that its node no longer has is recorded as a gap."""
         log_request = self._request
         # The tail option applies only to the first attempt that is read.
-        if attempt.number == (self._first_attempt or attempt.number):
-            lines = log_request.lines
-        else:
-            lines = None
-        self._first_attempt = self._first_attempt or attempt.number
+        if not self._first_attempt:
+            self._first_attempt = attempt.number
+        lines = log_request.lines if attempt.number == self._first_attempt else None
         request = msgspec.structs.replace(
             log_request, allocation=self._id(attempt), offset=self._offset, wait_s=wait_s, lines=lines
         )

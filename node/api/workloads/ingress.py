@@ -194,8 +194,10 @@ async def configure(context: RequestContext, body: IngressBody, *, directory: In
         }
         if len(domains) > DOMAIN_USERS_MAX:
             raise InvalidValue("domains", len(domains), f"List at most {DOMAIN_USERS_MAX:,} users.")
-        given = {field: getattr(body, field) for field in old.__struct_fields__ if getattr(body, field) is not None}
-        return msgspec.structs.replace(old, **given | {"domains": domains})
+        given_fields = {
+            field: getattr(body, field) for field in old.__struct_fields__ if getattr(body, field) is not None
+        }
+        return msgspec.structs.replace(old, **given_fields | {"domains": domains})
 
     changes = [directory.stored_settings.change("default", change)]
     if body.acme_key_id is not None or body.acme_mac_key:
@@ -221,19 +223,24 @@ def _binding(body: IngressBody, acme_url: str) -> bytes | None:
         return None
     if not body.acme_key_id or not acme_url:
         raise InvalidValue("acme_key_id", body.acme_key_id or "", "Set it together with an ACME server and a MAC key.")
+    # Convert the key to URL-safe Base64 without padding.
     key = (body.acme_mac_key or "").strip().rstrip("=").replace("+", "-").replace("/", "_")
     if not re.fullmatch(r"[A-Za-z0-9_-]{16,1024}", key):
         raise InvalidValue("acme_mac_key", "(not shown)", "Set it to the Base64 key that belongs to the key ID.")
     return msgspec.json.encode(AccountBinding(body.acme_key_id, key))
 
 
-def _check_nodes(context: RequestContext, new: list[str]) -> None:
+def _check_nodes(context: RequestContext, added_nodes: list[str]) -> None:
+    if not added_nodes:
+        return
     machine = context.services.jobs.machine
-    for node in new:
-        if node not in (nodes := [status.name for status in machine.nodes()]):
+    nodes = [status.name for status in machine.nodes()]
+    for node in added_nodes:
+        if node not in nodes:
             raise NotFound(f"There is no node {node[:100]!r}.{did_you_mean(node[:100], nodes)}")
-    if new and (taken := [port for port in PORTS if ("tcp", port) in machine.published_ports()]):
-        raise Conflict(f"A service publishes port {taken[0]}, which the ingress needs. Deploy it without that port.")
+    for port in PORTS:
+        if ("tcp", port) in machine.published_ports():
+            raise Conflict(f"A service publishes port {port}, which the ingress needs. Deploy it without that port.")
 
 
 def _check_settings(body: IngressBody) -> None:

@@ -100,11 +100,14 @@ async def show(context: RequestContext) -> ScheduleDocument:
 async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     """Create or replace a schedule."""
     owner, name = owner_and_name(context)
-    requested = job_spec(body, "", b"\\u" in await context.body())
-    test = context.flag("test")
+    requested = job_spec(body, prefix="", escaped=b"\\u" in await context.body())
+    is_test = context.flag("test")
 
     async def commit(specs: list[JobSpec]) -> ScheduleView:
-        spec = specs[0] if body.name != JobBody().name else replace(specs[0], name=name)
+        (spec,) = specs
+        has_default_name = body.name == JobBody().name
+        if has_default_name:
+            spec = replace(spec, name=name)
         schedule = Schedule(
             owner=owner,
             name=name,
@@ -118,10 +121,10 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
             source=body.source,
         )
         return await context.services.jobs.set_schedule(
-            schedule, new=context.flag("new"), test=test, by=context.principal.name
+            schedule, new=context.flag("new"), test=is_test, by=context.principal.name
         )
 
-    view, warnings = await admit(context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=test)
+    view, warnings = await admit(context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=is_test)
     return replace(document(view), **warning_fields(warnings))
 
 

@@ -178,12 +178,12 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     With PATCH, fields that the body omits keep their values.
     """
     content = await context.body()
-    plan = context.flag("plan")
+    is_plan = context.flag("plan")
     is_patch = context.request.method == "PATCH"
-    spec = job_spec(body, "", b"\\u" in content)
+    spec = job_spec(body, prefix="", escaped=b"\\u" in content)
     services = context.services.services
-    like = context.text("like") if is_patch else ""
-    if is_patch and not (spec.project or like):
+    original_name = context.text("like") if is_patch else ""
+    if is_patch and not (spec.project or original_name):
         key = _key(context, spec.image)
     else:
         key = _key_to_deploy(context, spec)
@@ -201,9 +201,9 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             body.replicas,
             body.at_once,
             check_risks=context.check_risks,
-            plan=plan,
+            plan=is_plan,
             operator=caller.operator,
-            like=like,
+            like=original_name,
             retained=_version_in_project(context, key),
         )
         return await _with_consent(
@@ -213,8 +213,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     async def handle_locally() -> ServiceDocument:
         async with _lock(context, key):
             old = services.spec_of(key) if is_patch else None
-            if old is None and like:
-                old = services.as_clone(service_key(owner, like), name)
+            if old is None and original_name:
+                old = services.as_clone(service_key(owner, original_name), name)
             requested = changed_spec(old, spec, fields_of(content)) if old is not None else spec
             change = _deployment(context, key, requested, body.replicas)
             if change.old is None:  # A clone inherits what an operator has granted its original.
@@ -239,27 +239,27 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
     escaped = b"\\u" in await context.body()
     specs = [job_spec(service, "", escaped) for service in body.services]
     owner = context.owner_named()
-    plan = context.flag("plan")
+    is_plan = context.flag("plan")
 
     async def place(admitted: list[JobSpec]) -> dict[str, str]:
         jobs = context.services.jobs
         pairs = list(zip(admitted, body.services, strict=True))
         for spec, _ in pairs:
             check_no_time_limit(spec)
-        await jobs.check_service_limits(
-            *(
-                (service_key(owner, spec.name), spec, service_body.replicas)
-                for spec, service_body in pairs
-                if (service_body.replicas or 0) > 0
-            )
-        )
-        return await jobs.place_volumes(owner, admitted, dry_run=plan)
+        deployments = [
+            (service_key(owner, spec.name), spec, service_body.replicas)
+            for spec, service_body in pairs
+            if (service_body.replicas or 0) > 0
+        ]
+        await jobs.check_service_limits(*deployments)
+        return await jobs.place_volumes(owner, admitted, dry_run=is_plan)
 
     changes = [
         _deployment(context, service_key(owner, spec.name), spec, service.replicas)
         for spec, service in zip(specs, body.services, strict=True)
     ]
-    nodes, _ = await admit(context, Work.SERVICE, changes, place, owner=owner, dry_run=True)  # Each deployment asks.
+    # This is a dry run because each deployment requests its own confirmation.
+    nodes, _ = await admit(context, Work.SERVICE, changes, place, owner=owner, dry_run=True)
     return VolumePlanDocument(nodes)
 
 
@@ -288,13 +288,13 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
     jobs = context.services.jobs
-    by = context.principal.name
+    caller_name = context.principal.name
 
     async def commit(service: Service, spec: JobSpec) -> ServiceView:
         key = service.key
         await jobs.check_service_limits((key, spec, body.replicas))
         return await _with_consent(
-            context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared))
+            context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, caller_name, shared))
         )
 
     return await _change(context, partial(_same_version, replicas=body.replicas), commit)
@@ -374,7 +374,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     service = view.service
     number = service.version or service.failed
     spec = service.spec_of(number)
-    stored = spec or service.versions[-1].spec
+    stored_spec = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
     nodes = (instance.node for instance in view.instances)
     warnings = list(view.warnings)
@@ -392,8 +392,8 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         image=spec.image if spec is not None else "",
         command=list(spec.words) if spec is not None else [],
         publish=[port.text for port in publish],
-        volumes=stored.files.personal_volumes,
-        project=stored.project,
+        volumes=stored_spec.files.personal_volumes,
+        project=stored_spec.project,
         versions=[version.number for version in service.versions],
         failed_version=service.failed or None,
         failed_reason=service.why,
@@ -481,14 +481,14 @@ async def _with_consent(
     owner = key.rpartition("/")[0]
     mounts = spec.files.volumes if spec is not None else ()
     # A request's volume names are not resolved yet, and those of a stored spec are.
-    names = set()
+    volume_names = set()
     for mount in mounts:
         if mount.name == PERSONAL_VOLUMES_ROOT:
-            names.add(mount.folder.partition("/")[0])
+            volume_names.add(mount.folder.partition("/")[0])
         else:
-            names.add(mount.name)
+            volume_names.add(mount.name)
     async with AsyncExitStack() as locks:
-        for volume in sorted(names):
+        for volume in sorted(volume_names):
             lock = context.services.merge_locks.setdefault(f"volume {owner}/{volume}", trio.Lock())
             await locks.enter_async_context(lock)
         old = services.show(key).service if services.spec_of(key) is not None else None
@@ -516,7 +516,7 @@ def _key(context: RequestContext, image: str = "") -> str:
         raise InvalidValue(
             "name", name, f"The name is ambiguous. Include the project: {abbreviate_list(matches, NAMED_MAX)}."
         )
-    return service_key(owner, *(matches or [name]))
+    return service_key(owner, matches[0] if matches else name)
 
 
 def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:

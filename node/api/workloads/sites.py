@@ -85,12 +85,15 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
             "Only operators and reverse proxies can create sites for other users. "
             f"You are authenticated as {_caller_name(context)}."
         )
+    # The lowest claim to a host name wins (see scheduler/sites/hosts.py).
     if context.principal.role is Role.DOOR:
-        declaration = REVERSE_PROXY
+        claim = REVERSE_PROXY
+    elif context.principal.operator:
+        claim = -time.time()
     else:
-        declaration = time.time() * (-1 if context.principal.operator else 1)
-    site = with_declared_hosts(build_site(body, catalogue), declaration)
-    known = await _find_site(sites, body.backend)
+        claim = time.time()
+    site = with_declared_hosts(build_site(body, catalogue), claim)
+    existing_site = await _find_site(sites, body.backend)
 
     async def commit(specs: list[JobSpec]) -> SiteView:
         check_total_size(specs[0], SERVICE_BYTES_MAX, "A site")
@@ -99,7 +102,7 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
             return await (sites.define(admitted) if asleep else sites.ensure_awake(admitted, wait_s))
 
     view, _ = await admit(context, Work.SITE, site.spec, commit, owner=site.owner)
-    status = 200 if known else 201
+    status = 200 if existing_site else 201
     return Response(msgspec.json.encode(document(view)), status, media_type="application/json")
 
 
@@ -158,8 +161,8 @@ async def busy(context: RequestContext, body: Busy, *, sites: SiteDirectory) -> 
 @route("GET /v1/applications", allows_proxies=True)
 async def applications(context: RequestContext, *, catalogue: Catalogue) -> list[ApplicationDocument]:
     """List the applications in this node's catalogue."""
-    known = ((name, catalogue.get(name)) for name in catalogue.names())
-    return [to_document(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in known]
+    entries = ((name, catalogue.get(name)) for name in catalogue.names())
+    return [to_document(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in entries]
 
 
 def document(view: SiteView) -> SiteDocument:

@@ -132,7 +132,7 @@ class Capture:
             try:
                 _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
                 # A clone has new inodes, and a modification time alone does not prove that a file is unchanged.
-                summary = await restic.store(clone, "")
+                summary = await restic.store(clone, parent="")
                 return Stored(summary.snapshot_id, unix_s, pause_s)
             finally:
                 with trio.CancelScope(shield=True):
@@ -166,7 +166,7 @@ class Capture:
         return Stored(summary.snapshot_id, unix_s, pause_s)
 
     async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
-        """Call `read` while nothing can change the volume."""
+        """Call `read` while nothing can change the volume. Return its result, and the pause's time and duration."""
         async with self._pause_lock:
             with self._volumes.locked(entry.owner, entry.name, "backed up"):
                 return await self._pause_with_retries(entry, read)
@@ -198,7 +198,8 @@ class Capture:
             async with self._pauses.frozen(containers):
                 unix_s = time.time()
                 result = await read()
-            return result, unix_s, trio.current_time() - start_s if containers else 0.0
+            pause_s = trio.current_time() - start_s if containers else 0.0
+            return result, unix_s, pause_s
         raise PauseTooLong(
             f"reading the changed files would pause its tasks for more than {PAUSE_S_MAX:g} s. Store the node's "
             "volumes on btrfs or XFS, which clone files"
@@ -225,7 +226,7 @@ async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: 
     find = ["find", str(path), "-xdev", "-type", "f", "-newerct", f"@{since_unix_s:.0f}", "-print0"]
     code, output, _ = await run_program(find, {})
     if code or len(output) >= OUTPUT_BYTES_MAX:
-        return await restic.store(path, "")
+        return await restic.store(path, parent="")
 
     def renew_ctimes() -> None:
         for name in output.split(b"\0")[:-1]:

@@ -78,7 +78,7 @@ def with_missing_repositories(records: Sequence[Record], unix_s: float) -> dict[
 class BackupCatalogue:
     """Backup policies by OWNER/NAME, and their repositories.
 
-    `hosts` returns the reachable hosts that store volumes. `is_gone` returns whether a host has left for good.
+    `hosts` returns the reachable hosts that store volumes. `is_gone` returns whether a host has left permanently.
     """
 
     def __init__(
@@ -116,8 +116,10 @@ class BackupCatalogue:
         self.local = RepositoryHost(directory, peers, self._writer_of)
 
     def _writer_of(self, repository: str) -> str:
-        keys = (key for key, policy in self.policies.items() if family_of(policy.repository) == family_of(repository))
-        return next(map(self.writer, keys), "")
+        for key, policy in self.policies.items():
+            if family_of(policy.repository) == family_of(repository):
+                return self.writer(key)
+        return ""
 
     def _volume_node(self, key: str) -> str:
         return self._registry.node_of(*key.split("/", 1))
@@ -156,7 +158,7 @@ class BackupCatalogue:
 
     def ranked_hosts(self, key: str, repository: Repository) -> list[str]:
         if self._loads is None:
-            self._loads = Counter(node for other, _ in self.policies.items() for node in self.nodes(other))
+            self._loads = Counter(node for volume_key, _ in self.policies.items() for node in self.nodes(volume_key))
         # A diskless host gets no new copy, and retains an earlier one only until another host can take it.
         diskless = self._diskless()
         loads = {host: self._loads[host] for host in self.hosts() if host not in diskless or host in repository.nodes}
@@ -181,7 +183,9 @@ class BackupCatalogue:
 
     def status(self, key: str) -> BackupStatus:
         policy = self.policies.get(key)
-        return (policy and self.statuses.get(policy.repository)) or BackupStatus()
+        if policy is None:
+            return BackupStatus()
+        return self.statuses.get(policy.repository) or BackupStatus()
 
     def record(self, key: str, **changes: object) -> None:
         """Change fields of a volume's status, if this node is its writer."""
@@ -194,7 +198,9 @@ class BackupCatalogue:
         """Report a sign of damage from any node, so that the writer verifies the repository."""
 
         def changed(status: BackupStatus | None) -> BackupStatus | None:
-            return status and msgspec.structs.replace(status, suspicion=reason, check_unix_s=0.0)
+            if status is None:
+                return None
+            return msgspec.structs.replace(status, suspicion=reason, check_unix_s=0.0)
 
         try:
             if not repository.retired_unix_s:
@@ -314,8 +320,9 @@ class BackupCatalogue:
         )
 
     def _new_policy(self, key: str, repository: str) -> BackupPolicy:
-        owner = key.partition("/")[0]
-        if sum(other.startswith(f"{owner}/") for other, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
+        owner, _, _ = key.partition("/")
+        owned_keys = [volume_key for volume_key, _ in self.policies.items() if volume_key.startswith(f"{owner}/")]
+        if len(owned_keys) >= VOLUMES_PER_OWNER_MAX:
             raise Conflict(f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first.")
         s3_url = self.storage.get("default") or ""
         return BackupPolicy(

@@ -48,15 +48,15 @@ async def synchronize(
     `deletes` also deletes the files that `source` lacks, so `source` must be known to be complete. `verifies` raises
     RepositoryDamaged instead of copying a damaged file.
     """
-    wanted = await _list_files(source)
-    present = await _list_files(target)
-    if present and present.keys().isdisjoint(wanted):
+    source_sizes = await _list_files(source)
+    target_sizes = await _list_files(target)
+    if target_sizes and target_sizes.keys().isdisjoint(source_sizes):
         raise Conflict(f"{target.node} has a different repository of the same name")
-    missing = [name for name in wanted if name not in present]
-    obsolete = [name for name in reversed(present) if deletes and name not in wanted]
-    needed_bytes = sum(wanted[name] for name in missing)
+    missing = [name for name in source_sizes if name not in target_sizes]
+    obsolete = [name for name in reversed(target_sizes) if deletes and name not in source_sizes]
+    needed_bytes = sum(source_sizes[name] for name in missing)
     if missing and needed_bytes > free_bytes:
-        if needed_bytes > free_bytes + sum(present[name] for name in obsolete):
+        if needed_bytes > free_bytes + sum(target_sizes[name] for name in obsolete):
             raise Conflict(f"the disk of {target.node} is full")
         # The target is inconsistent until the new files have arrived, and a copy without this file is never used.
         for name in (CONFIG, *obsolete):
@@ -64,9 +64,9 @@ async def synchronize(
         obsolete = []
     for name in missing:
         if verifies:
-            await target.write(name, _read_verified(source, name, wanted[name]))
+            await target.write(name, _read_verified(source, name, source_sizes[name]))
         else:
-            await target.write(name, source.read(name, 0, wanted[name]))
+            await target.write(name, source.read(name, 0, source_sizes[name]))
     for name in obsolete:
         await target.delete(name)
     if await target.size(CONFIG) is None:

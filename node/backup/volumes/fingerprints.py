@@ -31,7 +31,7 @@ def is_intact(path: Path) -> bool:
 
 def record(root: Path, path: Path) -> None:
     """Record that the agent itself has written or deleted a file."""
-    _store(root, {str(path.relative_to(root)): _fingerprint(path)}, "a")
+    _store(root, {str(path.relative_to(root)): _fingerprint(path)}, mode="a")
 
 
 def needs_verification(root: Path) -> bool:
@@ -49,7 +49,7 @@ def needs_verification(root: Path) -> bool:
         or sum(path.stat().st_size for path in changed) > READ_BYTES_MAX
         or not all(map(is_intact, changed))
     )
-    _store(root, current, "w")
+    _store(root, current, mode="w")
     return is_suspect
 
 

@@ -43,7 +43,9 @@ async def _non_ascii_links(directory: Path) -> list[tuple[bytes, bytes]]:
     find = ["find", str(directory), "-xdev", "-type", "l", "-lname", "*[! -~]*", "-printf", r"%P\0%l\0"]
     _, output, _ = await run_program(find, {"LC_ALL": "C"})
     fields = output.split(b"\0")
-    return list(zip(fields[::2], fields[1::2], strict=False))
+    paths = fields[::2]
+    targets = fields[1::2]
+    return list(zip(paths, targets, strict=False))
 
 
 def _listed(paths: list[bytes]) -> str:

@@ -48,13 +48,13 @@ class Maintenance:
                 await restic.run("init")
             return restic
         current = self._layout.current
-        ranked = catalogue.ranked_hosts(self._key, current)
-        if ranked in ([], [catalogue.node]):
+        ranked_hosts = catalogue.ranked_hosts(self._key, current)
+        if ranked_hosts in ([], [catalogue.node]):
             raise Conflict(NO_HOST)
         holders = await self._current_holders()
         if not holders:
             await self._create()
-        elif current.nodes[:1] != (holders[0],) or holders[0] != ranked[0]:
+        elif current.nodes[:1] != (holders[0],) or holders[0] != ranked_hosts[0]:
             await self.distribute()
         await trio.lowlevel.checkpoint_if_cancelled()  # Deleted backups have no layout.
         current = self._layout.current
@@ -81,15 +81,15 @@ class Maintenance:
             await self._retire(is_damaged=False)
         catalogue.record(self._key, latest=None)
         current = replace(self._layout.current, nodes=())
-        ranked = catalogue.ranked_hosts(self._key, current)
-        if not ranked:
+        ranked_hosts = catalogue.ranked_hosts(self._key, current)
+        if not ranked_hosts:
             raise Conflict(NO_HOST)
         try:
-            await catalogue.restic(self._key, current, ranked[0]).run("init")
+            await catalogue.restic(self._key, current, ranked_hosts[0]).run("init")
         except Conflict:
-            self.avoid(ranked[0])
+            self.avoid(ranked_hosts[0])
             raise
-        await catalogue.set_layout(self._key, replace(self._layout, current=replace(current, nodes=(ranked[0],))))
+        await catalogue.set_layout(self._key, replace(self._layout, current=replace(current, nodes=(ranked_hosts[0],))))
 
     async def _retire(self, *, is_damaged: bool) -> None:
         layout = self._layout
@@ -175,8 +175,9 @@ class Maintenance:
     async def prune(self, restic: Restic, listing: Listing) -> None:
         """Delete the expired backups, and everything that failed attempts have left."""
         await self._sweep(restic.location)
-        kept = rules.retained(listing.backups, self._policy.keep)
-        await restic.prune([*listing.incomplete, *(backup.id for backup in listing.backups if backup.id not in kept)])
+        retained_ids = rules.retained(listing.backups, self._policy.keep)
+        expired_ids = [backup.id for backup in listing.backups if backup.id not in retained_ids]
+        await restic.prune([*listing.incomplete, *expired_ids])
         for repository in self._layout.retired:
             if listing.backups and rules.has_expired(repository, self._policy.keep, listing.backups[-1]):
                 await self._delete_retired(repository)
@@ -241,32 +242,32 @@ class Maintenance:
         holders = await self._current_holders()
         if not holders:
             raise Conflict("no reachable host has its backup repository")
-        first = catalogue.remote(current, holders[0])
-        others = [catalogue.remote(current, node) for node in holders[1:] if node in current.nodes]
-        restic = catalogue.restic(self._key, current, first.node)
+        primary = catalogue.remote(current, holders[0])
+        replicas = [catalogue.remote(current, node) for node in holders[1:] if node in current.nodes]
+        restic = catalogue.restic(self._key, current, primary.node)
         try:
             await self._check(restic)
-            for other in others:
-                await copies.require_snapshots(first, other)
+            for replica in replicas:
+                await copies.require_snapshots(primary, replica)
         except RepositoryDamaged:
-            if not others:
+            if not replicas:
                 raise
-            outcome = "repaired" if await copies.repair(first, others[0]) else "found"
+            outcome = "repaired" if await copies.repair(primary, replicas[0]) else "found"
             if not await restic.exists():
-                await copies.copy_config(others[0], first)
+                await copies.copy_config(replicas[0], primary)
                 outcome = "repaired"
             # A restore can interrupt the second check, and the next verification would find no damage.
-            catalogue.report_damage(self._key, f"damage on {first.node} was {outcome}")
+            catalogue.report_damage(self._key, f"damage on {primary.node} was {outcome}")
             await self._check(restic, accepts_loss=True)
         await self.distribute(is_pruned=True)
         nodes = self._layout.current.nodes
-        if first.node not in nodes:
+        if primary.node not in nodes:
             return
-        for other in others:
-            if other.node in nodes:
-                if await copies.repair(other, first):
-                    catalogue.report_damage(self._key, f"damage on {other.node} was repaired")
-                await copies.copy_config(first, other)  # This is the only file without a digest.
+        for replica in replicas:
+            if replica.node in nodes:
+                if await copies.repair(replica, primary):
+                    catalogue.report_damage(self._key, f"damage on {replica.node} was repaired")
+                await copies.copy_config(primary, replica)  # This is the only file without a digest.
         for repository in (self._layout.current, *self._layout.retired):
             await self._delete_unlisted_copies(repository)
 

@@ -50,12 +50,12 @@ class Pauses:
         Raises Busy if one cannot be frozen, or is thawed meanwhile.
         """
         self._directory.mkdir(parents=True, exist_ok=True)
-        ours = [name for name in containers if not self._runtime.freezer.is_frozen(name)]
+        containers_to_freeze = [name for name in containers if not self._runtime.freezer.is_frozen(name)]
         try:
-            for container in ours:
+            for container in containers_to_freeze:
                 await trio.to_thread.run_sync(write_durably, self._directory / container, b"")
             deadline_s = trio.current_time() + SETTLE_S
-            for container in ours:
+            for container in containers_to_freeze:
                 await self._freeze_unless_exited(container, deadline_s)
             remaining = [name for name in containers if self.may_write(name)]
             yield
@@ -63,7 +63,7 @@ class Pauses:
                 raise Busy(f"task {thawed[0]} was thawed or stopped during the backup")
         finally:
             with trio.CancelScope(shield=True):
-                for container in ours:
+                for container in containers_to_freeze:
                     await self._thaw(container)
 
     async def _freeze_unless_exited(self, container: str, deadline_s: float) -> None:

@@ -110,27 +110,27 @@ class RepositoryHost:
 
 
 def _sweep(root: Path) -> int:
-    for partial in list(root.rglob(".*")):
-        partial.unlink(missing_ok=True)
+    for partial_path in list(root.rglob(".*")):
+        partial_path.unlink(missing_ok=True)
     root.parent.mkdir(parents=True, exist_ok=True)
     return shutil.disk_usage(root.parent).free - FREE_BYTES_MIN
 
 
 def _write(root: Path, path: Path, call: FileCall) -> None:
-    is_new = not path.parent.exists()
+    is_new_directory = not path.parent.exists()
     path.parent.mkdir(parents=True, exist_ok=True)
     if call.name.startswith("data/") and shutil.disk_usage(root).free < FREE_BYTES_MIN:
         raise OSError(f"less than {FREE_BYTES_MIN >> 30} GiB of its disk is free")
-    partial = path.with_name(f".{path.name}")
-    with partial.open("r+b" if call.offset else "wb") as file:
+    partial_path = path.with_name(f".{path.name}")
+    with partial_path.open("r+b" if call.offset else "wb") as file:
         file.seek(call.offset)
         file.write(call.data)
         if not call.data:
             os.fsync(file.fileno())
     if not call.data:
-        partial.rename(path)
+        partial_path.rename(path)
         sync_directory(path.parent)
-        if is_new:
+        if is_new_directory:
             for directory in (path.parent.parent, root.parent, root.parent.parent):
                 sync_directory(directory)
 
@@ -164,7 +164,10 @@ class RemoteRepository:
 
     async def read(self, name: str, start: int, end: int) -> AsyncIterator[bytes]:
         offset = start
-        while offset < end and (chunk := await self._call(_READ, "read", name, offset, end - offset)):
+        while offset < end:
+            chunk = await self._call(_READ, "read", name, offset, length=end - offset)
+            if not chunk:
+                return
             offset += len(chunk)
             yield chunk
 
@@ -182,7 +185,7 @@ class RemoteRepository:
                 pending.clear()
         if end > offset:
             await self._call(METHOD, "write", name, offset, data=b"".join(pending))
-        await self._call(METHOD, "write", name, end)
+        await self._call(METHOD, "write", name, end)  # A write without data completes the file.
 
     async def delete(self, name: str) -> None:
         await self._call(METHOD, "delete", name)

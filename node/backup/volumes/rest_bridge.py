@@ -39,7 +39,8 @@ class RestBridge:
         """Start to listen, and return the repository's address for restic."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         await nursery.start(trio.serve_listeners, self._serve, listeners)
-        return f"rest:http://127.0.0.1:{listeners[0].socket.getsockname()[1]}{self._prefix}"
+        _host, port = listeners[0].socket.getsockname()
+        return f"rest:http://127.0.0.1:{port}{self._prefix}"
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         client = _Client(stream)
@@ -66,29 +67,40 @@ class RestBridge:
         is_file = NAME.fullmatch(name) is not None and not name.endswith("/")
         if request.method == b"POST" and is_file:
             await repository.write(name, client.body())
-            return await client.start(200, 0)
-        async for _ in client.body():
+            await client.start(200, length=0)
+            return
+        async for _ in client.body():  # h11 accepts the next request only after this one has been read.
             await trio.lowlevel.checkpoint()
         if name == "?create=true":  # Directories are created with their first file.
-            await client.start(200, 0)
+            await client.start(200, length=0)
         elif NAME.fullmatch(name) and not is_file:
             sizes = await repository.sizes(name)
             listing = msgspec.json.encode([{"name": file_name, "size": size} for file_name, size in sizes.items()])
             await client.start(200, len(listing), ("content-type", LISTING_TYPE))
             await client.send(h11.Data(listing))
-        elif not is_file or (size := await repository.size(name)) is None:
-            await client.start(404, 0)
-        elif request.method == b"DELETE":
-            await repository.delete(name)
-            await client.start(200, 0)
         else:
-            part = _RANGE.fullmatch(dict(request.headers).get(b"range", b""))
-            start, end = (int(part[1]), min(size, int(part[2] or size) + 1)) if part else (0, size)
-            await client.start(206 if part else 200, max(0, end - start))
-            if request.method == b"GET":
-                async for chunk in repository.read(name, start, end):
-                    await client.send(h11.Data(chunk))
-        return None
+            size = await repository.size(name) if is_file else None
+            if size is None:
+                await client.start(404, length=0)
+            elif request.method == b"DELETE":
+                await repository.delete(name)
+                await client.start(200, length=0)
+            else:
+                await self._send_file(client, request, name, size)
+
+    async def _send_file(self, client: _Client, request: h11.Request, name: str, size: int) -> None:
+        byte_range = _RANGE.fullmatch(dict(request.headers).get(b"range", b""))
+        start = 0
+        end = size
+        if byte_range:
+            first_byte, last_byte = byte_range.groups()
+            start = int(first_byte)
+            if last_byte:
+                end = min(size, int(last_byte) + 1)
+        await client.start(206 if byte_range else 200, length=max(0, end - start))
+        if request.method == b"GET":
+            async for chunk in self._repository.read(name, start, end):
+                await client.send(h11.Data(chunk))
 
 
 class _Client:

@@ -208,15 +208,18 @@ class Restic:
         return True
 
     async def snapshots(self) -> Listing:
-        listing = Listing([], [], [])
-        live_of = {}
+        listing = Listing(backups=[], incomplete=[], claims=[])
+        live_id_by_backup = {}
         markers = {}
         for snapshot in msgspec.json.decode(await self.run("snapshots", "--json", "--no-lock"), type=list[_Snapshot]):
-            tags = dict(tag.partition("=")[::2] for tag in snapshot.tags)
+            tags = {}
+            for tag in snapshot.tags:
+                key, _, value = tag.partition("=")
+                tags[key] = value
             if "time" in tags and "pause" in tags:
                 backup = Backup(snapshot.id[:12], float(tags["time"]), float(tags["pause"]))
                 listing.backups.append(backup)
-                live_of[backup.id] = tags.get("live")
+                live_id_by_backup[backup.id] = tags.get("live")
                 listing.claims.append(Claim(int(tags.get("version", 0)), backup.unix_s))
             elif "claimed" in tags and "version" in tags:
                 markers[snapshot.id] = Claim(int(tags["version"]), float(tags["claimed"]))
@@ -225,8 +228,12 @@ class Restic:
         listing.claims.extend(markers.values())
         listing.incomplete.extend(marker for marker, claim in markers.items() if claim < max(listing.claims))
         listing.backups.sort(key=lambda backup: backup.unix_s)
-        if listing.backups and (live := live_of[listing.backups[-1].id]):
-            listing = listing._replace(live=next((name for name in listing.incomplete if name.startswith(live)), ""))
+        live_id = live_id_by_backup[listing.backups[-1].id] if listing.backups else None
+        if live_id:
+            for name in listing.incomplete:
+                if name.startswith(live_id):
+                    listing = listing._replace(live=name)
+                    break
         return listing._replace(incomplete=[name for name in listing.incomplete if name != listing.live])
 
     async def store(
@@ -307,11 +314,11 @@ class Restic:
             return []
         if no_space := _NO_SPACE.search(errors):
             raise Conflict(f"its files do not fit: {no_space[0]}. Free some space, or choose another node")
-        lost = {printable(path or ".") for path in _LOST_FILE.findall(errors)}
+        lost_paths = {printable(path or ".") for path in _LOST_FILE.findall(errors)}
         # Without this line, restic has stopped early, and the list is incomplete.
-        if not lost or "Fatal: There were " not in errors:
+        if not lost_paths or "Fatal: There were " not in errors:
             raise _failure(code, errors)
-        return sorted(lost)
+        return sorted(lost_paths)
 
 
 async def _watch_fence(

@@ -24,32 +24,32 @@ async def fetch(catalogue: BackupCatalogue, key: str, backup: str, directory: Pa
     failure = Conflict("no reachable host has its backup repository")
     suspicion = f"a restore found damage in the backup {backup}"
     losses: dict[Restic, list[str]] = {}
-    latest = None
+    restored_copy = None
     for copy in copies:
         try:
-            latest, lost = await _restore_with_any_index(copy, backup, directory)
+            restored_copy, lost_paths = await _restore_with_any_index(copy, backup, directory)
         except Conflict as error:
-            latest = None
+            restored_copy = None
             failure = error
             if isinstance(error, RepositoryDamaged):
                 await catalogue.suspect(key, repository, suspicion)
             continue
-        if lost or latest is not copy:
+        if lost_paths or restored_copy is not copy:
             await catalogue.suspect(key, repository, suspicion)
-        if not lost:
+        if not lost_paths:
             return []
-        losses[latest] = lost
+        losses[restored_copy] = lost_paths
     if not losses:
         raise failure
-    best = min(losses, key=lambda restic: len(losses[restic]))
-    names = abbreviate_list(losses[best], NAMED_MAX)
+    best_copy = min(losses, key=lambda restic: len(losses[restic]))
+    names = abbreviate_list(losses[best_copy], NAMED_MAX)
     if not is_partial:
         raise Conflict(
             f"the backup is damaged, and these files are lost: {names}. To restore the other files, use "
             f"--backup {backup} --partial"
         )
-    if best is not latest:
-        await _restore(best, backup, directory)
+    if best_copy is not restored_copy:
+        await _restore(best_copy, backup, directory)
     return [f"the backup is damaged, so these files are missing or incomplete: {names}"]
 
 
@@ -67,9 +67,9 @@ async def _restore_with_any_index(restic: Restic, backup: str, directory: Path) 
 
 async def _restore(restic: Restic, backup: str, directory: Path) -> list[str]:
     await trio.to_thread.run_sync(staging.delete, directory / TOP)
-    lost = await restic.restore(backup, directory)
+    lost_paths = await restic.restore(backup, directory)
     if not await trio.Path(directory / TOP).is_dir():
-        if lost:
+        if lost_paths:
             raise RepositoryDamaged(f"the backup {backup} is damaged, and has no readable file. Choose another one")
         raise Conflict(f"the repository has no backup {backup}")
-    return lost
+    return lost_paths

@@ -97,7 +97,10 @@ class VolumeBackups:
             nursery.start_soon(self._watch_local_copies)
             while True:
                 for key, policy in self.catalogue.policies.items():
-                    if key not in self._scheduled and (work := self._due_work(key, policy)) is not None:
+                    if key in self._scheduled:
+                        continue
+                    work = self._due_work(key, policy)
+                    if work is not None:
                         self._scheduled.add(key)
                         nursery.start_soon(self._run_scheduled, key, work)
                 await trio.sleep(CHECK_S)
@@ -132,10 +135,10 @@ class VolumeBackups:
         is_stored = self._volumes.registry.node_of(*key.split("/", 1))
         if is_stored and is_due(policy, status, time.time(), is_exposed=catalogue.is_exposed(key)):
             return self.back_up
-        is_awaited = bool(unreachable) and trio.current_time() < self._reachable_s[key] + REPLACE_COPY_S
+        is_waiting_for_host = bool(unreachable) and trio.current_time() < self._reachable_s[key] + REPLACE_COPY_S
         if trio.current_time() < self._distribute_after_s.get(key, 0.0):
             return None
-        if catalogue.should_move(key) or (self._needs_copying(key) and not is_awaited):
+        if catalogue.should_move(key) or (self._needs_copying(key) and not is_waiting_for_host):
             return self._distribute
         return None
 

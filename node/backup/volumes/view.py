@@ -65,19 +65,19 @@ class View:
     async def store(self, restic: Restic, live: str) -> str:
         """Store the captured state with the data of the snapshot `live`, and return the new snapshot's ID."""
         parent = ""
-        placeholders = await self._request("add_placeholders")
-        if placeholders:
+        placeholder_count = await self._request("add_placeholders")
+        if placeholder_count:
             # This pass compares only sizes and mtimes. A changed file can have both unchanged, so it must be absent.
             summary = await restic.store(self._directory, live, ignores_inodes=True)
-            parent = _require_unread(summary, placeholders)
+            parent = _require_unread(summary, placeholder_count)
         await self._request("add_copies")
-        return _require_unread(await restic.store(self._directory, parent), placeholders)
+        return _require_unread(await restic.store(self._directory, parent), placeholder_count)
 
 
-def _require_unread(summary: Summary, placeholders: int) -> str:
+def _require_unread(summary: Summary, placeholder_count: int) -> str:
     """Return the snapshot's ID, unless restic has read a placeholder and thus stored zeros."""
-    if summary.files_unmodified != placeholders:
-        raise ViewFailed(f"restic reused {summary.files_unmodified:,} of {placeholders:,} unchanged files")
+    if summary.files_unmodified != placeholder_count:
+        raise ViewFailed(f"restic reused {summary.files_unmodified:,} of {placeholder_count:,} unchanged files")
     return summary.snapshot_id
 
 
@@ -85,11 +85,11 @@ def _require_unread(summary: Summary, placeholders: int) -> str:
 async def open_view(volume: Path, views: Path, since_unix_s: float) -> AsyncIterator[View]:
     """Run a worker during the block, and delete its files afterwards. Raises OSError."""
     scratch = views / secrets.token_hex(8)
-    in_mount = ["unshare", "--mount", "sh", "-c", _IN_MOUNT, str(volume)]
+    mount_prefix = ["unshare", "--mount", "sh", "-c", _IN_MOUNT, str(volume)]
     command = [sys.executable, "-I", "-S", str(WORKER), str(volume), str(scratch), str(int(since_unix_s * 1e9))]
     pipe = subprocess.PIPE
     worker = await start_process(
-        [*in_mount, "setpriv", "--pdeathsig", "KILL", *command], stdin=pipe, stdout=pipe, stderr=pipe
+        [*mount_prefix, "setpriv", "--pdeathsig", "KILL", *command], stdin=pipe, stdout=pipe, stderr=pipe
     )
     try:
         yield View(worker, scratch / "view")

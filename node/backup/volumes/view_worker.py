@@ -72,7 +72,7 @@ class RenameWatch:
         with suppress(BlockingIOError):  # All events have been read.
             while self._watches:
                 events = struct.iter_unpack("iIII", os.read(self._descriptor, 1 << 16))
-                self._triggered.update(event[0] for event in events)
+                self._triggered.update(watch for watch, _mask, _cookie, _name_length in events)
         if _OVERFLOW in self._triggered:
             return set()
         return {path for path, watch in self._watches.items() if watch not in self._triggered}
@@ -143,7 +143,7 @@ class View:
             self._captured[path] = entry
 
         root = os.lstat(ROOT)
-        record(ROOT, root, False)
+        record(ROOT, root, may_have_moved=False)
         pending = [(ROOT, False)]
         while pending:
             directory, may_have_moved = pending.pop()
@@ -171,19 +171,19 @@ class View:
     def add_placeholders(self) -> int:
         """Create the view without the changed files. Return the number of placeholders."""
         count = 0
-        linked: dict[int, bytes] = {}
+        path_by_inode: dict[int, bytes] = {}
         for path, entry in self._captured.items():
             if entry.inode in self._copied:
                 continue
             target = self._view + path
             if stat.S_ISDIR(entry.mode):
                 os.mkdir(os.path.normpath(target))
-            elif entry.inode in linked:
-                os.link(linked[entry.inode], target, follow_symlinks=False)
+            elif entry.inode in path_by_inode:
+                os.link(path_by_inode[entry.inode], target, follow_symlinks=False)
             else:
                 _create_placeholder(target, entry)
                 if entry.links > 1:
-                    linked[entry.inode] = target
+                    path_by_inode[entry.inode] = target
             if stat.S_ISREG(entry.mode):
                 count += 1
         return count
@@ -244,7 +244,7 @@ def _copy_data(path: bytes, copy: bytes) -> None:
             except OSError as error:
                 if error.errno != errno.ENXIO:
                     raise
-                return
+                return  # No data follows the offset.
             end = os.lseek(source, offset, os.SEEK_HOLE)
             target.seek(offset)
             offset += os.sendfile(target.fileno(), source, offset, end - offset)
@@ -278,7 +278,8 @@ def main(volume: bytes, scratch: bytes, since_ns: bytes) -> None:
         os.removexattr(scratch, "system.posix_acl_default")
     view = View(scratch, int(since_ns))
     for line in sys.stdin:
-        os.write(sys.stdout.fileno(), b"%d\n" % getattr(view, line.strip())())
+        method = getattr(view, line.strip())
+        os.write(sys.stdout.fileno(), b"%d\n" % method())
 
 
 if __name__ == "__main__":

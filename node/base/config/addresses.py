@@ -16,7 +16,8 @@ def split_address(name: str, address: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port` into host and port. Raises InvalidConfig for the setting `name` if malformed."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    if not (colon and host and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536):
+    is_port_valid = port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536
+    if not (colon and host and is_port_valid):
         raise InvalidConfig(name, address, "Use HOST:PORT, such as 10.78.0.1:7946.")
     return host, int(port)
 
@@ -31,5 +32,7 @@ def is_loopback(host: str) -> bool:
 
 
 def host_name() -> str:
-    name = socket.gethostname().split(".")[0].lower()
-    return "".join(char if char.isascii() and char.isalnum() else "-" for char in name)[:63].strip("-") or "node"
+    """Return the host's short name as a DNS label, which has at most 63 letters, digits and hyphens."""
+    short_name, _, _domain = socket.gethostname().partition(".")
+    label = "".join(char if char.isascii() and char.isalnum() else "-" for char in short_name.lower())
+    return label[:63].strip("-") or "node"

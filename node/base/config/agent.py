@@ -1,9 +1,8 @@
 """Load and validate the agent's TOML configuration.
 
 Each setting is declared once, with its meaning, trade-off, default and bounds. docs/reference/configuration.md is
-generated from these
-declarations by node/base/config/reference.py. An invalid setting raises InvalidConfig, whose one-line message names the
-setting, its value and the valid values.
+generated from these declarations by node/base/config/reference.py. An invalid setting raises InvalidConfig, whose
+one-line message names the setting, its value and the valid values.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class AgentConfig:
                 if not is_loopback(host):
                     raise InvalidConfig(name, host, "Use a loopback address, or set cluster.key_file.")
         if self.door.listen is not None:
-            split_address("gateway.listen", self.door.listen)
+            split_address("gateway.listen", self.door.listen)  # raises if it is malformed
         if len(str(self.socket_path)) > 101:
             raise InvalidConfig(
                 "node.data_dir",
@@ -90,7 +89,8 @@ class AgentConfig:
     def node_labels(self) -> dict[str, str]:
         """Return the operator's labels for this node. Raises InvalidConfig if the topology file is invalid."""
         path = self.node.topology_file
-        return {**(read_topology_labels(path, self.node_name) if path else {}), **self.node.labels}
+        topology_labels = read_topology_labels(path, self.node_name) if path else {}
+        return topology_labels | self.node.labels
 
     def with_node_name(self, name: str) -> AgentConfig:
         return replace(self, node=replace(self.node, name=name))

@@ -114,7 +114,8 @@ class HostSection(
         for directory in self.writable or ():
             parts = directory.strip("/").split("/")
             is_safe = all(SAFE_NAME.fullmatch(part) and part not in (".", "..") for part in parts)
-            if not is_safe or (f"/{parts[0]}" in PRIVATE_DIRECTORIES and directory.rstrip("/") != "/tmp"):  # noqa: S108
+            is_private = f"/{parts[0]}" in PRIVATE_DIRECTORIES and directory.rstrip("/") != "/tmp"  # noqa: S108
+            if not is_safe or is_private:
                 raise InvalidConfig(
                     "host.writable",
                     directory,

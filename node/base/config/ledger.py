@@ -87,8 +87,7 @@ class LedgerSection(
         "How long the host of a managed etcd member may be unreachable or drained before a spare host replaces it. "
         "After a failover of its jobs, it is replaced sooner.",
         trade_off="A shorter time restores fault tolerance sooner. A longer one avoids copying data for hosts that are "
-        "only "
-        "under repair.",
+        "only under repair.",
         low=5,
         high=30 * 86_400,
     )
@@ -111,8 +110,7 @@ class LedgerSection(
         "How long a home node must have been failed before another node takes over its jobs.",
         unset="60 seconds with an external etcd (`etcd_urls`), 5 with the managed etcd",
         trade_off="A shorter time makes the jobs available sooner. A longer one avoids failover for hosts that are "
-        "only "
-        "rebooting.",
+        "only rebooting.",
         low=1,
         high=86_400,
     )
@@ -127,7 +125,8 @@ class LedgerSection(
     def __post_init__(self) -> None:
         super().__post_init__()
         ports = self.failover_port_range
-        if not 1 <= ports.start < ports.stop - 1 <= 65_535:
+        last_port = ports.stop - 1
+        if not 1 <= ports.start < last_port <= 65_535:
             raise InvalidConfig(
                 "ledger.failover_ports", self.failover_ports, "Use FIRST-LAST with at least two ports from 1 to 65535."
             )

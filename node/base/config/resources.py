@@ -130,17 +130,18 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     @property
     def never_overcommits_memory(self) -> bool:
         """Whether the same memory is never committed to two tasks at once."""
-        learns = self.overcommit_settings()["learn_memory"]
-        return (self.overcommit_memory_max if learns else self.overcommit_memory or 1.0) <= 1.0
+        if self.overcommit_settings()["learn_memory"]:
+            return self.overcommit_memory_max <= 1.0
+        return (self.overcommit_memory or 1.0) <= 1.0
 
     def overcommit_settings(self) -> dict[str, Any]:
         """Return the overcommit settings and the GPU reserve as keyword arguments for `SchedulerConfig`."""
-        learns = self.overcommit == "auto"
+        is_auto = self.overcommit == "auto"
         return {
             "cpu_ratio_permille": round((self.overcommit_cpu or 1.0) * 1000),
             "memory_ratio_permille": round((self.overcommit_memory or 1.0) * 1000),
-            "learn_cpu": learns and self.overcommit_cpu is None,
-            "learn_memory": learns and self.overcommit_memory is None,
+            "learn_cpu": is_auto and self.overcommit_cpu is None,
+            "learn_memory": is_auto and self.overcommit_memory is None,
             "overcommit_risk": self.overcommit_risk,
             "cpu_ratio_permille_max": round(self.overcommit_cpu_max * 1000),
             "memory_ratio_permille_max": round(self.overcommit_memory_max * 1000),

@@ -105,10 +105,10 @@ def documented(*path: str) -> str:
 
 def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) -> dict[str, Any]:
     """Return a table with the keys in `known`. Raises InvalidConfig for other keys, and for two names of one key."""
-    keys = {spelling: name for name in known for spelling in (name, documented(name))}
+    key_by_spelling = {spelling: name for name in known for spelling in (name, documented(name))}
     entries = {}
     for spelling, value in table.items():
-        key = keys.get(spelling)
+        key = key_by_spelling.get(spelling)
         if key is None:
             raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
         if key in entries:
@@ -120,9 +120,9 @@ def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) 
 def unknown_key(key: str, known: list[str]) -> str:
     import difflib  # needed only after a typo
 
-    close = difflib.get_close_matches(key, known, n=1)
-    if close:
-        return f"There is no such setting. Did you mean `{close[0]}`?"
+    suggestions = difflib.get_close_matches(key, known, n=1)
+    if suggestions:
+        return f"There is no such setting. Did you mean `{suggestions[0]}`?"
     return f"There is no such setting. The valid settings are: {', '.join(known)}."
 
 
@@ -144,9 +144,9 @@ def describe_type(name: str, kind: Any) -> str:
     if typing.get_origin(kind) is dict:
         return "table of strings"
     suffix = _quantity_suffix(name)
-    return {"_bytes": "size", "_s": "duration", "_milli": "cores"}.get(
-        suffix, _TYPE_NAMES[kind].removeprefix("a ").removeprefix("an ")
-    )
+    type_name = _TYPE_NAMES[kind].removeprefix("a ").removeprefix("an ")
+    quantity_names = {"_bytes": "size", "_s": "duration", "_milli": "cores"}
+    return quantity_names.get(suffix, type_name)
 
 
 def describe_bounds(declaration: Declaration) -> str:
@@ -169,7 +169,10 @@ def _unwrap_optional(kind: Any) -> tuple[Any, bool]:
 
 
 def _quantity_suffix(name: str) -> str:
-    return next((suffix for suffix in _QUANTITIES if name.removesuffix("_max").endswith(suffix)), "")
+    for suffix in _QUANTITIES:
+        if name.removesuffix("_max").endswith(suffix):
+            return suffix
+    return ""
 
 
 def _convert(name: str, value: Any, kind: Any) -> Any:
@@ -205,10 +208,11 @@ def _check(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
         raise InvalidConfig(name, value, _expected(declaration, _TYPE_NAMES[kind]))
     elif kind is str:
         _check_text(name, value, declaration)
-    elif (declaration.low is not None and value < declaration.low) or (
-        declaration.high is not None and value > declaration.high
-    ):
-        raise InvalidConfig(name, value, _expected(declaration, _TYPE_NAMES[kind]))
+    else:
+        is_too_low = declaration.low is not None and value < declaration.low
+        is_too_high = declaration.high is not None and value > declaration.high
+        if is_too_low or is_too_high:
+            raise InvalidConfig(name, value, _expected(declaration, _TYPE_NAMES[kind]))
 
 
 def _check_collection(name: str, value: Any, kind: Any, declaration: Declaration) -> None:
@@ -240,4 +244,5 @@ def _expected(declaration: Declaration, kind: str) -> str:
     bound = describe_bounds(declaration)
     if declaration.choices or not bound:
         return f"The value must be {bound or kind}."
-    return f"The value must be {kind}{' ' if bound.startswith('from') else ', '}{bound}."
+    separator = " " if bound.startswith("from") else ", "
+    return f"The value must be {kind}{separator}{bound}."

@@ -242,27 +242,28 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
             raise InvalidConfig(
                 "runtime.address_pool", self.address_pool, "Use a network such as 10.77.1.0/24, of size /30 or larger."
             )
-        self.pool_for(0)
+        self.pool_for(node_address=0)  # raises if address_pool_range is invalid
 
     def pool_for(self, node_address: int) -> str:
         """Return the pool of the node with this numeric address. Raises InvalidConfig if the range is invalid."""
         if self.address_pool_range is None:
             return self.address_pool
-        model = ipaddress.ip_network(self.address_pool)
+        pool = ipaddress.ip_network(self.address_pool)
         try:
-            whole = ipaddress.ip_network(self.address_pool_range)
+            pool_range = ipaddress.ip_network(self.address_pool_range)
         except ValueError:
-            whole = None
-        if whole is None or whole.version != model.version or whole.prefixlen >= model.prefixlen:
+            pool_range = None
+        if pool_range is None or pool_range.version != pool.version or pool_range.prefixlen >= pool.prefixlen:
             advice = "Use a network such as 10.128.0.0/14 that is larger than runtime.address_pool."
             raise InvalidConfig("runtime.address_pool_range", self.address_pool_range, advice)
-        offset = node_address * model.num_addresses % whole.num_addresses
-        return f"{whole[offset]}/{model.prefixlen}"
+        offset = node_address * pool.num_addresses % pool_range.num_addresses
+        return f"{pool_range[offset]}/{pool.prefixlen}"
 
     @property
     def address_capacity(self) -> int:
         """The number of containers for which there are both addresses and bridge ports."""
-        return min(ipaddress.ip_network(self.address_pool).num_addresses - 3, BRIDGE_PORTS_MAX)
+        reserved_addresses = 3  # the network, the bridge and broadcast
+        return min(ipaddress.ip_network(self.address_pool).num_addresses - reserved_addresses, BRIDGE_PORTS_MAX)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -402,7 +403,7 @@ class FilesSection(
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        read_roots(self.volumes)
+        read_roots(self.volumes)  # raises if a root is invalid
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -495,8 +496,7 @@ class SchedulingSection(
         "that do not delay the best-ranked job that waits for each node. `conservative` also protects the first "
         "reservations_max jobs.",
         trade_off="The queue leader uses its own value, so set this and the next two settings to the same values on "
-        "all "
-        "nodes.",
+        "all nodes.",
         choices=("fcfs", "easy", "conservative"),
     )
     reservations_max: int = setting(

@@ -25,7 +25,9 @@ def read_topology_labels(path: str, node: str) -> dict[str, str]:
     except OSError as error:
         raise InvalidConfig(SETTING, path, f"The file cannot be read: {error.strerror}.") from None
     switch_of: dict[str, dict[str, str]] = {"nodes": {}, "switches": {}}
-    for line in re.sub(r"\\[ \t]*\n", "", re.sub(r"#.*", "", text)).splitlines():
+    without_comments = re.sub(r"#.*", "", text)
+    without_continuations = re.sub(r"\\[ \t]*\n", "", without_comments)
+    for line in without_continuations.splitlines():
         try:
             fields = _parse_line(line)
             for kind, parents in switch_of.items():
@@ -38,7 +40,9 @@ def read_topology_labels(path: str, node: str) -> dict[str, str]:
     labels: dict[str, str] = {}
     switch = switch_of["nodes"].get(node)
     while switch is not None and switch not in labels.values():
-        labels[f"{SWITCH}{len(labels) + 1 if labels else ''}"] = switch
+        level = len(labels) + 1
+        label = SWITCH if level == 1 else f"{SWITCH}{level}"
+        labels[label] = switch
         switch = switch_of["switches"].get(switch)
     return labels
 

@@ -52,13 +52,16 @@ class Accounts:
         """Return the account for a uid, or None if it does not exist or may not use this node."""
         now = time.monotonic()
         cached = self._cache.get(uid)
-        if cached is not None and now - cached[0] < CACHE_TTL_S:
-            return cached[1]
-        entry = self._cache[uid] = (now, self._look_up(uid))
+        if cached is not None:
+            cached_s, account = cached
+            if now - cached_s < CACHE_TTL_S:
+                return account
+        account = self._look_up(uid)
+        self._cache[uid] = (now, account)
         self._cache.move_to_end(uid)
         if len(self._cache) > CACHE_SIZE_MAX:
             self._cache.popitem(last=False)
-        return entry[1]
+        return account
 
     def verify(self, user: HostUser) -> HostUser:
         """Return this host's account for one from another host. Raises AccountMismatch unless name and uid match."""
@@ -128,18 +131,21 @@ def _group_id(name: str) -> int:
 
 def _first_regular_uid() -> int:
     """Return the lowest uid that useradd(8) assigns to regular users."""
-    lines = [line.split() for line in read_text_or_empty(LOGIN_DEFS).splitlines()]
-    first_uid = next((words[1] for words in lines if len(words) > 1 and words[0] == "UID_MIN"), "1000")
-    return int(first_uid) if first_uid.isdigit() else 1000
+    default_uid = 1000
+    for line in read_text_or_empty(LOGIN_DEFS).splitlines():
+        match line.split():
+            case ["UID_MIN", value, *_]:
+                return int(value) if value.isdigit() else default_uid
+    return default_uid
 
 
 def is_in_groups(user: str, groups: Sequence[str]) -> bool:
     """Return whether this host has the user in one of the groups. This call blocks."""
-    wanted = set()
+    group_ids = set()
     for name in groups:
         with suppress(KeyError):  # a group that this host lacks has no members
-            wanted.add(grp.getgrnam(name).gr_gid)
+            group_ids.add(grp.getgrnam(name).gr_gid)
     try:
-        return not wanted.isdisjoint(os.getgrouplist(user, pwd.getpwnam(user).pw_gid))
+        return not group_ids.isdisjoint(os.getgrouplist(user, pwd.getpwnam(user).pw_gid))
     except KeyError:  # a token's user need not have an account
         return False

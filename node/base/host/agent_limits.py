@@ -52,7 +52,7 @@ def _mounts(proc: Path, prefix: Path) -> Iterator[_Mount]:
         fields, _, source = line.partition(" - ")
         kind, _, options = source.split(" ")[:3]
         if kind in ("cgroup", "cgroup2"):
-            root, point = fields.split(" ")[3:5]
+            _id, _parent_id, _device, root, point, *_ = fields.split(" ")
             unified = kind == "cgroup2"
             controllers = frozenset() if unified else frozenset(options.split(","))
             yield _Mount(root, prefix / point.lstrip("/"), controllers, unified)
@@ -70,14 +70,15 @@ def _groups(proc: Path) -> dict[str, str]:
 def _group_and_ancestors(mount: _Mount, groups: dict[str, str]) -> Iterator[Path]:
     """Yield the directories of this process's group and of its ancestors that are visible in this mount."""
     names = [""] if mount.unified else [name for name in groups if name in mount.controllers]
-    for name in names[:1]:
-        path = groups.get(name, "/")
-        # In a container without a cgroup namespace, the path is the host's, but only a subtree is mounted.
-        relative = path.removeprefix(mount.root) if mount.root != "/" else path
-        directory = mount.point / relative.lstrip("/")
-        while directory.is_relative_to(mount.point):
-            yield directory
-            directory = directory.parent
+    if not names:
+        return
+    path = groups.get(names[0], "/")
+    # In a container without a cgroup namespace, the path is the host's, but only a subtree is mounted.
+    relative = path.removeprefix(mount.root) if mount.root != "/" else path
+    directory = mount.point / relative.lstrip("/")
+    while directory.is_relative_to(mount.point):
+        yield directory
+        directory = directory.parent
 
 
 def _memory_limits(directory: Path, mount: _Mount) -> list[int]:
@@ -104,8 +105,8 @@ def _cpu_limits(directory: Path, mount: _Mount) -> list[int]:
 
 
 def _layout(mounts: list[_Mount]) -> str:
-    v1 = any(mount.controllers - {"rw", "name=systemd"} for mount in mounts if not mount.unified)
-    unified = any(mount.unified for mount in mounts)
-    if v1:
-        return "hybrid" if unified else "v1"
-    return "v2" if unified else "none"
+    has_v1 = any(mount.controllers - {"rw", "name=systemd"} for mount in mounts if not mount.unified)
+    has_v2 = any(mount.unified for mount in mounts)
+    if has_v1:
+        return "hybrid" if has_v2 else "v1"
+    return "v2" if has_v2 else "none"

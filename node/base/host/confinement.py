@@ -18,9 +18,18 @@ def is_sandboxed(pid: int, uid: int) -> bool:
         return True
     if str(uid) not in peer["Uid"]:  # Another process has its PID now.
         return True
-    return peer.get("NoNewPrivs") == ["1"] and len(peer.get("NSpid", ())) > len(_status("self").get("NSpid", ()))
+    if peer.get("NoNewPrivs") != ["1"]:
+        return False
+    # NSpid has one PID for each nested PID namespace.
+    peer_depth = len(peer.get("NSpid", ()))
+    own_depth = len(_status("self").get("NSpid", ()))
+    return peer_depth > own_depth
 
 
 def _status(pid: str) -> dict[str, list[str]]:
     lines = Path(f"/proc/{pid}/status").read_bytes().decode(errors="replace").split("\n")
-    return {name: values.split() for name, _, values in (line.partition(":") for line in lines)}
+    fields = {}
+    for line in lines:
+        name, _, values = line.partition(":")
+        fields[name] = values.split()
+    return fields

@@ -42,7 +42,9 @@ def written_bytes(pids: Iterable[int]) -> int:
     for pid in pids:
         with suppress(OSError):  # The process has exited, or the kernel has no I/O accounting.
             counters = Path(f"/proc/{pid}/io").read_text()
-            total += int(counters.partition("\nwrite_bytes: ")[2].partition("\n")[0] or 0)
+            _, _, rest = counters.partition("\nwrite_bytes: ")
+            value, _, _ = rest.partition("\n")
+            total += int(value or 0)
     return total
 
 
@@ -63,6 +65,6 @@ def _is_deleted(link: str) -> bool:
 
 def _is_on_disk(link: str, disk: Path) -> bool:
     """Compare the sizes of the file systems, because an overlay has its own device number but reports its disk's."""
-    own = os.statvfs(link)
-    other = os.statvfs(disk)
-    return (own.f_blocks, own.f_frsize) == (other.f_blocks, other.f_frsize)
+    file_status = os.statvfs(link)
+    disk_status = os.statvfs(disk)
+    return (file_status.f_blocks, file_status.f_frsize) == (disk_status.f_blocks, disk_status.f_frsize)

@@ -69,19 +69,19 @@ def kill_tree(pid: int) -> None:
     """Kill a process and all its descendants. They are stopped first, so that none can fork meanwhile."""
     stopped: list[int] = []
     for _ in range(STOP_ROUNDS_MAX):
-        new = [process_id for process_id in _tree(pid) if process_id not in stopped]
-        if not new:
+        new_pids = [process_id for process_id in _tree(pid) if process_id not in stopped]
+        if not new_pids:
             break
-        for process_id in new:
+        for process_id in new_pids:
             _signal(process_id, signal.SIGSTOP)
-        stopped += new
+        stopped += new_pids
     for process_id in reversed(stopped):
         _signal(process_id, signal.SIGKILL)
 
 
 def _tree(pid: int) -> list[int]:
     pids = [pid]
-    for parent in pids:
+    for parent in pids:  # The loop also visits the children that it appends.
         pids += _children(parent)
         if len(pids) > TREE_MAX:
             break
@@ -128,11 +128,17 @@ def find_init_process(pids: Iterable[int]) -> int | None:
     """
     depths = {pid: _depth_as_init(pid) for pid in pids}
     inits = [(depth, pid) for pid, depth in depths.items() if depth]
-    return min(inits)[1] if inits else None
+    if not inits:
+        return None
+    _depth, outermost_pid = min(inits)
+    return outermost_pid
 
 
 def _depth_as_init(pid: int) -> int:
     """Return the nesting depth of the pid namespace in which a process is PID 1, or 0 if there is none."""
     lines = read_text_or_empty(Path(f"/proc/{pid}/status")).split("\n")
-    numbers = next((line.split()[1:] for line in lines if line.startswith("NSpid:")), [])
-    return len(numbers) - 1 if numbers[-1:] == ["1"] else 0
+    for line in lines:
+        if line.startswith("NSpid:"):
+            _label, *pids = line.split()  # one for each namespace, with the innermost last
+            return len(pids) - 1 if pids and pids[-1] == "1" else 0
+    return 0

@@ -83,8 +83,9 @@ def _compile(directory: Path) -> None:
     from contextlib import suppress
 
     compileall.compile_dir(directory, quiet=2, maxlevels=0)
-    compiled = directory / "__pycache__"
-    for path, mode in ((compiled, 0o755), *((path, 0o644) for path in compiled.glob("*.pyc"))):
+    cache_directory = directory / "__pycache__"
+    modes = {cache_directory: 0o755} | dict.fromkeys(cache_directory.glob("*.pyc"), 0o644)
+    for path, mode in modes.items():
         with suppress(OSError):  # owned by another user, or another agent was faster
             path.chmod(mode)
 

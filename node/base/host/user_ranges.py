@@ -65,15 +65,17 @@ class UserRanges:
 
         Raises RangeTaken if an owner already has such a range, and OSError if the reservation cannot be saved.
         """
-        for id in {self._slot_of(host_id): host_id for host_id in ids}.values():
+        id_by_slot = {self._slot_of(host_id): host_id for host_id in ids}
+        for slot, id in id_by_slot.items():
             if self.is_container(id):
                 raise RangeTaken(
                     f"Id {id} is in a range that containers use on this node. "
                     "An operator can move the ranges with runtime.first_user_id."
                 )
-            if 0 <= self._slot_of(id) < self._count and f"{RESERVED_PREFIX}{self._slot_of(id)}" not in self._slots:
+            name = f"{RESERVED_PREFIX}{slot}"
+            if 0 <= slot < self._count and name not in self._slots:
                 async with self._assigning:
-                    await self._write({**self._slots, f"{RESERVED_PREFIX}{self._slot_of(id)}": self._slot_of(id)})
+                    await self._write({**self._slots, name: slot})
 
     def _slot_of(self, id: int) -> int:
         return (id - self._first) // RANGE_WIDTH
@@ -86,7 +88,8 @@ class UserRanges:
                 f"All {self._count} user id ranges of this node are assigned. {self._path} lists their owners."
             )
         taken = set(self._slots.values())
-        await self._write({**self._slots, owner: next(slot for slot in range(self._count) if slot not in taken)})
+        free_slots = (slot for slot in range(self._count) if slot not in taken)
+        await self._write({**self._slots, owner: next(free_slots)})
 
     async def _write(self, slots: dict[str, int]) -> None:
         with trio.CancelScope(shield=True):  # keep the file and memory consistent

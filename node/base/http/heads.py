@@ -44,13 +44,18 @@ async def next_head(buffer: bytearray, receive_more: Callable[[], Awaitable[bool
     `receive_more` appends to the buffer and returns False at the end of the stream. Returns None if the stream ends
     before the head is complete. Raises Malformed as soon as the input is invalid, even if the head is incomplete.
     """
-    checked = 0
-    while (end := buffer.find(b"\r\n\r\n", max(0, checked - 3))) < 0:
+    checked_bytes = 0
+    while True:
+        # Up to three bytes of the terminator may have arrived earlier.
+        end = buffer.find(b"\r\n\r\n", max(0, checked_bytes - 3))
+        if end >= 0:
+            break
         # The last byte may be a CR whose LF has not arrived yet.
-        if _CONTROLS.search(buffer, max(0, checked - 1), len(buffer) - buffer.endswith(b"\r")):
+        search_end = len(buffer) - 1 if buffer.endswith(b"\r") else len(buffer)
+        if _CONTROLS.search(buffer, max(0, checked_bytes - 1), search_end):
             raise Malformed(_BAD_LINES)
-        checked = len(buffer)
-        if checked > bytes_max:
+        checked_bytes = len(buffer)
+        if checked_bytes > bytes_max:
             raise HeadTooLarge(bytes_max)
         if not await receive_more():
             return None
@@ -75,9 +80,13 @@ def _parse(
     raw: bytes, head: AnyStr, line_pattern: re.Pattern[AnyStr], field_pattern: re.Pattern[AnyStr]
 ) -> tuple[AnyStr, list[tuple[AnyStr, AnyStr]]]:
     line = line_pattern.match(head)
-    fields = field_pattern.findall(head, line.end()) if line else []
-    if line is None or (fields and not fields[-1][0]):
+    if line is None:
         raise Malformed(_describe_error(raw))
+    fields = field_pattern.findall(head, line.end())
+    if fields:
+        last_name, _ = fields[-1]
+        if not last_name:  # See `_FIELD`.
+            raise Malformed(_describe_error(raw))
     return line[1], fields
 
 

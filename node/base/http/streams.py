@@ -75,9 +75,10 @@ class BufferedStream:
         while True:
             if self.stream is self.transport and view:
                 try:
-                    view = view[os.write(self.fileno(), view) :]
+                    written_bytes = os.write(self.fileno(), view)
+                    view = view[written_bytes:]
                 except BlockingIOError:
-                    pass
+                    pass  # The socket buffer is full, and `send` waits for space.
                 except OSError as error:
                     raise trio.BrokenResourceError(f"{error}") from None
             if not view:

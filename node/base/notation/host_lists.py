@@ -54,21 +54,22 @@ def _split_host(host: str) -> tuple[bool, str, str, int, int]:
 
 
 def _format_hosts(hosts: Iterable[tuple[bool, str, str, int, int]]) -> str:
+    """Format the results of `_split_host`. Neighbours that differ only in the last item, the number, form a group."""
     groups = groupby(hosts, lambda host: host[:4])
     return ",".join(_format_group(pattern, [host[4] for host in group]) for pattern, group in groups)
 
 
 def _format_group(pattern: tuple[bool, str, str, int], numbers: list[int]) -> str:
-    numbered, before, after, width = pattern
+    numbered, prefix, suffix, width = pattern
     if not numbered:
-        return before
+        return prefix
     runs = [
         f"{first:0{width}}" + (f"-{last:0{width}}" if last > first else "") for first, last in consecutive_runs(numbers)
     ]
     inner = ",".join(runs)
     if len(numbers) == 1:
-        return f"{before}{inner}{after}"
-    return f"{before}[{inner}]{after}"
+        return f"{prefix}{inner}{suffix}"
+    return f"{prefix}[{inner}]{suffix}"
 
 
 def _split_outside_brackets(text: str) -> list[str]:
@@ -76,20 +77,23 @@ def _split_outside_brackets(text: str) -> list[str]:
     depth = 0
     start = 0
     for index, char in enumerate(text):
-        depth += (char == "[") - (char == "]")
-        if char == "," and depth == 0:
+        if char == "[":
+            depth += 1
+        elif char == "]":
+            depth -= 1
+        elif char == "," and depth == 0:
             parts.append(text[start:index])
             start = index + 1
     return [part.strip() for part in (*parts, text[start:]) if part.strip()]
 
 
 def _expand(part: str, text: str, field: str) -> list[str]:
-    before, bracket, rest = part.partition("[")
+    prefix, bracket, rest = part.partition("[")
     if not bracket:
         if "]" in part or any(char.isspace() for char in part):
             raise InvalidValue(field, text, HOSTS_EXPECTED)
         return [part]
-    inner, closed, after = rest.partition("]")
+    inner, closed, suffix = rest.partition("]")
     if not closed or not inner:
         raise InvalidValue(field, text, HOSTS_EXPECTED)
     numbers: list[str] = []
@@ -101,10 +105,10 @@ def _expand(part: str, text: str, field: str) -> list[str]:
         numbers += [f"{number:0{len(first)}}" for number in range(int(first), int(last) + 1)]
         if len(numbers) > HOSTS_MAX:
             raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
-    tails = _expand(after, text, field) if after else [""]
+    tails = _expand(suffix, text, field) if suffix else [""]
     if len(numbers) * len(tails) > HOSTS_MAX:
         raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
-    return [before + number + tail for number in numbers for tail in tails]
+    return [prefix + number + tail for number in numbers for tail in tails]
 
 
 def parse_repeated_counts(text: str) -> list[int]:
@@ -115,10 +119,8 @@ def parse_repeated_counts(text: str) -> list[int]:
 
 def format_repeated_counts(counts: Sequence[int]) -> str:
     """Format counts in Slurm's run-length notation, such as `2(x3),1`."""
-    groups: list[list[int]] = []
-    for count in counts:
-        if groups and groups[-1][0] == count:
-            groups[-1][1] += 1
-        else:
-            groups.append([count, 1])
-    return ",".join(f"{count}(x{times})" if times > 1 else str(count) for count, times in groups)
+    parts = []
+    for count, run in groupby(counts):
+        times = len(list(run))
+        parts.append(f"{count}(x{times})" if times > 1 else str(count))
+    return ",".join(parts)

@@ -26,7 +26,8 @@ class JobComponent(NamedTuple):
 
     @property
     def cpus_per_node(self) -> int:
-        return self.cpus_per_task * -(-self.tasks // self.nodes)
+        tasks_per_node = -(-self.tasks // self.nodes)  # rounded up
+        return self.cpus_per_task * tasks_per_node
 
 
 def format_components(components: Iterable[JobComponent]) -> str:
@@ -64,10 +65,12 @@ def component_variables(env: Mapping[str, str], index: int) -> dict[str, str]:
 
 def step_environment(env: Mapping[str, str], index: int) -> dict[str, str]:
     """Return a script's environment for a step on one component. Raises KeyError if the component does not exist."""
-    changed = {**env, **component_variables(env, index)}
+    step_env = {**env, **component_variables(env, index)}
     if index and GPUS_VARIABLE in env:
-        changed = {name: value for name, value in changed.items() if not name.startswith(("SLURM_GPU", "SLURM_TRES_"))}
+        step_env = {
+            name: value for name, value in step_env.items() if not name.startswith(("SLURM_GPU", "SLURM_TRES_"))
+        }
         gpus = env[GPUS_VARIABLE].split(",")[index]
         if int(gpus):
-            changed["SLURM_GPUS_ON_NODE"] = gpus
-    return changed
+            step_env["SLURM_GPUS_ON_NODE"] = gpus
+    return step_env

@@ -21,7 +21,8 @@ def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iter
             else:
                 consequence = "the job will fail because that directory does not exist there"
             yield f"--{option} writes to {parent}, but each job has a private {private} on its node: {consequence}"
-    if not loses_output and (private := _private_directory(directory)):
+    private = _private_directory(directory)
+    if private and not loses_output:
         yield (
             f"the working directory is {directory}, but each job has a private {private} on its node: files that the "
             "job writes there will be deleted when it finishes"
@@ -43,4 +44,7 @@ def _parents(directory: str, files: Mapping[str, str]) -> Iterator[tuple[str, st
 
 def _private_directory(path: str) -> str:
     """Return the private directory of jobs that is or contains a path, or ""."""
-    return next((private for private in PRIVATE_DIRECTORIES if f"{path}/".startswith(f"{private}/")), "")
+    for directory in PRIVATE_DIRECTORIES:
+        if f"{path}/".startswith(f"{directory}/"):
+            return directory
+    return ""

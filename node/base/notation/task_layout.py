@@ -13,11 +13,19 @@ def distribute_tasks(tasks: int, slots: Sequence[int]) -> list[int]:
     """
     if tasks >= sum(slots):
         extra, remainder = divmod(tasks - sum(slots), len(slots))
-        return [count + extra + (index < remainder) for index, count in enumerate(slots)]
-    level = bisect_right(range(1, max(slots)), tasks, key=lambda level: sum(min(count, level) for count in slots))
+        counts = [count + extra for count in slots]
+        for index in range(remainder):
+            counts[index] += 1
+        return counts
+
+    def tasks_at(level: int) -> int:
+        return sum(min(count, level) for count in slots)
+
+    # Find the highest level to which the tasks can fill every node that has that many slots.
+    level = bisect_right(range(1, max(slots)), tasks, key=tasks_at)
     counts = [min(count, level) for count in slots]
-    larger = [index for index, count in enumerate(slots) if count > level]
-    for index in larger[: tasks - sum(counts)]:
+    indexes_with_free_slots = [index for index, count in enumerate(slots) if count > level]
+    for index in indexes_with_free_slots[: tasks - sum(counts)]:
         counts[index] += 1
     return counts
 

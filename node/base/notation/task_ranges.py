@@ -69,13 +69,19 @@ def parse_job(text: str, field: str = "job id") -> tuple[int, Ranges]:
     match = _JOB.fullmatch(text.strip())
     if match is None:
         raise InvalidValue(field, text, JOB_EXPECTED)
-    inner = match[2] or match[3]
-    number = int(match[1])
-    if number >= ELEMENTS_FROM and not inner:
-        is_long = number >= LONG_ELEMENTS_FROM
-        job, index = divmod(number - (LONG_ELEMENTS_FROM if is_long else ELEMENTS_FROM), ELEMENT_INDICES)
-        return job * 1000 if is_long else job, ((index, index),)
-    return number, parse_ranges(inner.partition("%")[0], field) if inner else ()
+    number_text, bracketed_selection, plain_selection = match.groups()
+    number = int(number_text)
+    selection = bracketed_selection or plain_selection
+    if selection:
+        ranges_text, _, _throttle = selection.partition("%")
+        return number, parse_ranges(ranges_text, field)
+    if number >= LONG_ELEMENTS_FROM:
+        job_thousands, index = divmod(number - LONG_ELEMENTS_FROM, ELEMENT_INDICES)
+        return job_thousands * 1000, ((index, index),)
+    if number >= ELEMENTS_FROM:
+        job, index = divmod(number - ELEMENTS_FROM, ELEMENT_INDICES)
+        return job, ((index, index),)
+    return number, ()
 
 
 def parse_ranges(text: str, field: str = "array") -> Ranges:
@@ -86,8 +92,12 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
     ranges: list[tuple[int, int]] = []
     for part in text.split(",", PARTS_MAX + 1):
         match = _PART.fullmatch(part)
-        first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
-        step = int(match[3] or 1) if match else 1
+        if match is None:
+            raise InvalidValue(field, text, RANGES_EXPECTED)
+        first_text, last_text, step_text = match.groups()
+        first = int(first_text)
+        last = int(last_text or first_text)
+        step = int(step_text or 1)
         if last < first or step < 1 or (last - first) // step >= TASKS_MAX:
             raise InvalidValue(field, text, RANGES_EXPECTED)
         ranges += [(first, last)] if step == 1 else [(index, index) for index in range(first, last + 1, step)]

@@ -105,11 +105,11 @@ class JobSecrets:
         if secret.sealed:
             raise InvalidValue(field, "sealed", "Send the plaintext content instead. The node encrypts it.")
         # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
-        least = 0 if isinstance(secret, Config) else 1
-        if not least <= len(secret.content) <= SECRET_BYTES_MAX:
+        bytes_min = 0 if isinstance(secret, Config) else 1
+        if not bytes_min <= len(secret.content) <= SECRET_BYTES_MAX:
             # Clients stop reading at the limit, so the true size of an oversized file is unknown.
             size = f"more than {SECRET_BYTES_MAX:,} bytes" if secret.content else "0 bytes"
-            raise InvalidValue(field, size, f"The content must be {least} to {SECRET_BYTES_MAX:,} bytes.")
+            raise InvalidValue(field, size, f"The content must be {bytes_min} to {SECRET_BYTES_MAX:,} bytes.")
         if not self._box.has_key:
             raise InvalidValue(
                 field,

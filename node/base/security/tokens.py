@@ -165,8 +165,9 @@ def _split(token: str) -> tuple[bytes, bytes]:
             f"The token is malformed: it must have three parts and start with {PREFIX!r}. "
             "Create a token with `fofoca token create`."
         )
+    _prefix, payload, mac = parts
     try:
-        return _decode_base64(parts[1]), _decode_base64(parts[2])
+        return _decode_base64(payload), _decode_base64(mac)
     except (binascii.Error, UnicodeEncodeError):
         raise MalformedToken("The token is corrupt. Copy the whole token again.") from None
 
@@ -176,4 +177,5 @@ def _encode_base64(data: bytes) -> str:
 
 
 def _decode_base64(text: str) -> bytes:
-    return base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    padding = b"=" * (-len(text) % 4)
+    return base64.b64decode(text.encode("ascii") + padding, altchars=b"-_", validate=True)

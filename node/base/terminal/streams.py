@@ -26,7 +26,7 @@ class _EscapingStream:
 
     def write(self, text: str) -> int:
         pieces = text.split(_MARK)
-        pieces[::2] = map(without_controls, pieces[::2])
+        pieces[::2] = map(without_controls, pieces[::2])  # The odd pieces are between two marks.
         self.stream.write("".join(pieces))
         return len(text)
 

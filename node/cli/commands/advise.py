@@ -50,7 +50,8 @@ def advise(apply: bool, as_json: bool) -> None:
 def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str]) -> list[AdviceDocument]:
     """Omit and report the services with a task on a `missing` node, because that task may be the busiest."""
     measured = []
-    for row in {(row["owner"], row["service"] or row["job"]): row for row in rows}.values():
+    row_by_service = {(row["owner"], row["service"] or row["job"]): row for row in rows}
+    for row in row_by_service.values():
         if row["service"]:
             service = agents.get_service(row["service"], owner=row["owner"]).json()
             nodes = {instance["node"] for instance in service["instances"]}
@@ -77,8 +78,8 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
                 totals.append(f"{_amounts(cpu_milli, memory_bytes)} {meaning}")
         print("Total:", "; ".join(totals))
     elif rows:
-        young = sum(row["ask_cpu_milli"] is None for row in rows)
-        reason = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
+        recent_count = sum(row["ask_cpu_milli"] is None for row in rows)
+        reason = f": {recent_count} of {len(rows)} jobs have run for less than an hour" if recent_count else ""
         print(f"No recommendations{reason}")
     else:
         print("No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.")

@@ -44,13 +44,11 @@ def list_apps() -> list[ApplicationDocument]:
 def show_app(name: str) -> ApplicationDocument:
     """Show an application's catalogue entry."""
     applications = connect.agents().list_applications().json()
-    match = next((application for application in applications if application["name"] == name), None)
-    if match is None:
-        raise CommandError(
-            f"Application {name!r} not found. Available applications: "
-            f"{', '.join(application['name'] for application in applications)}."
-        )
-    return match
+    for application in applications:
+        if application["name"] == name:
+            return application
+    names = ", ".join(application["name"] for application in applications)
+    raise CommandError(f"Application {name!r} not found. Available applications: {names}.")
 
 
 def _print_application(application: ApplicationDocument) -> None:

@@ -48,13 +48,13 @@ def backup(path: Path, as_json: bool) -> None:
     if _is_missing(path.parent):
         raise CommandError(f"Cannot write {path}: the directory {path.parent} does not exist. Create it first.")
     chunks = connect.agents().get_stream(API.get_node_backup(), BACKUP_TIMEOUT_S)
-    new = path.with_name(f".{path.name}.new")
+    temporary_path = path.with_name(f".{path.name}.new")
     try:
-        output.write_atomically(new, with_progress(chunks, "Downloading the ledger: "), 0o600)
-        snapshot = read_download(new)  # validate it before it replaces an older backup
-        new.replace(path)
+        output.write_atomically(temporary_path, with_progress(chunks, "Downloading the ledger: "), 0o600)
+        snapshot = read_download(temporary_path)  # validate it before it replaces an older backup
+        temporary_path.replace(path)
     finally:
-        new.unlink(missing_ok=True)
+        temporary_path.unlink(missing_ok=True)
     origin_node = snapshot.origin.node if snapshot.origin else ""
     size_bytes = path.stat().st_size
     if as_json:
@@ -122,10 +122,10 @@ def repair(accept_loss: bool, config: Path | None) -> None:
     if report.why:
         print(report.why)
         _print_loss(report)
-    in_etcd = _ledger_location(settings).etcd is not None and _is_damaged_in_etcd(
+    has_etcd_damage = _ledger_location(settings).etcd is not None and _is_damaged_in_etcd(
         settings, directory.ledger, accept_loss
     )
-    if not report.why and not in_etcd:
+    if not report.why and not has_etcd_damage:
         print(f"The ledger of {settings.node_name} is intact.")
         return
     if not accept_loss:
@@ -171,12 +171,12 @@ def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) ->
 
     name = settings.node_name
     owner = RecordOwner(cluster=settings.cluster.name, home=name, node=name)
-    bad = trio.run(
+    bad_rows = trio.run(
         partial(repair_record, settings.ledger, path, owner, _ledger_location(settings), accept_loss=accept_loss)
     )
-    for row in bad[:LOST_SHOWN_MAX]:
+    for row in bad_rows[:LOST_SHOWN_MAX]:
         print(f"Unreadable in etcd: {row.table}/{row.key} ({row.why})")
-    return bool(bad)
+    return bool(bad_rows)
 
 
 def _print_loss(report: Repair) -> None:

@@ -148,10 +148,10 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     if count := len(list(data.backups.glob("*/config"))):
         advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
         click.echo(f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True)
-    stored = sorted(str(path.relative_to(directory)) for path in volume_paths(directory))
-    if not stored:
+    volume_names = sorted(str(path.relative_to(directory)) for path in volume_paths(directory))
+    if not volume_names:
         return
-    names = printable(abbreviate_list(stored, 5))
+    names = printable(abbreviate_list(volume_names, 5))
     if leave:
         click.echo(f"fofoca: warning: The only copy of these volumes stays in {directory}: {names}.", err=True)
         return
@@ -214,12 +214,10 @@ def _find_node_network(address: str) -> tuple[str, str]:
         routes = host_routes()
     except (ValueError, NetworkError):
         return "", ""
-    matching_routes = (
-        route
-        for route in routes
-        if route.connected and local_address in route.network and not local_address.is_loopback
-    )
-    return next(((str(route.network), route.device) for route in matching_routes), ("", ""))
+    for route in routes:
+        if route.connected and local_address in route.network and not local_address.is_loopback:
+            return str(route.network), route.device
+    return "", ""
 
 
 def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:

@@ -136,7 +136,7 @@ def create(
             host_start.make_image(as_json)
             if alone:
                 set_high_availability(connect.agents(), protected=False)
-    invitation = _invite(hosts, 3_600.0) if is_running else None
+    invitation = _invite(hosts, valid_s=3_600.0) if is_running else None
     if as_json:
         result = {
             "cluster": cluster_name,
@@ -269,8 +269,10 @@ def join(
         network_text = f"Its container network is {config.runtime.address_pool}."
         click.echo(f"{config.node_name} joined cluster {config.cluster.name}. {network_text}", err=as_json)
         is_running = host_start.start(path, previous_config, as_json, joins=True)
-        if is_running and (message := protection.enable_ha_if_undecided(connect.agents())):
-            click.echo(message, err=as_json)
+        if is_running:
+            message = protection.enable_ha_if_undecided(connect.agents())
+            if message:
+                click.echo(message, err=as_json)
     else:
         is_running = host_start.report_unchanged(path, config, _requested(name, address, network), as_json)
     if as_json:

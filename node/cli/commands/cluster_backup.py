@@ -87,7 +87,8 @@ def backup(
     if images is not None:
         with _explain_failure("Cannot save the images."):
             save_images(images, contents.images)
-    headline = f"Wrote {file} ({output.size(file.stat().st_size)}){f' and the images in {images}' if images else ''}."
+    images_note = f" and the images in {images}" if images else ""
+    headline = f"Wrote {file} ({output.size(file.stat().st_size)}){images_note}."
     _report(file, contents, summary, headline, as_json, saved, has_images=images is not None)
 
 
@@ -128,8 +129,8 @@ def restore(
     from node.base.config import agent
     from node.peers.joining import host_setup
 
-    configures = not keep_config and part == 1 and not check
-    if not configures and (name or address or network):
+    writes_config = not keep_config and part == 1 and not check
+    if not writes_config and (name or address or network):
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
     with _explain_failure(f"Cannot restore {file}."):
         contents, segments = _read_backup(file, passphrase_file)
@@ -145,11 +146,11 @@ def restore(
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
         if keep_config and contents.keys and config.key_file is None:
             raise CommandError(f"Cannot restore the cluster key: {path} does not set cluster.key_file. Set it first.")
-        if configures:
+        if writes_config:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
         _restore_data(contents, segments, config, path=path, part=part, files=files, saved=saved)
-    if configures:
+    if writes_config:
         assert address is not None
         ports = (contents.gossip_port, contents.api_port)
         host_start.configure_first_host(
@@ -167,7 +168,7 @@ def restore(
         host_setup.write_key(config.key_file, contents.keys)
     headline = f"Restored part {part} of {file}." if part > 1 else f"Restored {file}."
     _report(file, contents, summary, headline, as_json, saved)
-    if configures:
+    if writes_config:
         _start_cluster(contents, config, path, as_json)
     elif keep_config:
         click.echo("Start the agent now.", err=as_json)
@@ -323,8 +324,8 @@ def _report(
             result |= {"archived_jobs": contents.archived_jobs, "missing_archived_jobs": contents.missing_archived_jobs}
         output.print_json({**result, "volumes": volumes, "stranded": stranded._asdict(), "parts": parts, **counts})
         return
-    listed = ", ".join(f"{count:,} {table if count != 1 else table[:-1]}" for table, count in counts.items())
-    print(f"{headline} It contains cluster {contents.cluster} as of {format_time(contents.unix_s)}: {listed}.")
+    counts_text = ", ".join(f"{count:,} {table if count != 1 else table[:-1]}" for table, count in counts.items())
+    print(f"{headline} It contains cluster {contents.cluster} as of {format_time(contents.unix_s)}: {counts_text}.")
     if contents.archived_jobs:
         print(f"Its job archive has {contents.archived_jobs:,} finished jobs.")
     if contents.missing_archived_jobs:

@@ -76,7 +76,9 @@ class ControlWrite(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        return f"{self.key} {self.value}" if self.key else self.value or "\n"
+        if self.key:
+            return f"{self.key} {self.value}"
+        return self.value or "\n"
 
     @property
     def child_text(self) -> str | None:
@@ -92,8 +94,9 @@ class ControlWrite(msgspec.Struct, frozen=True):
         if not self.key:
             return actual.strip().removeprefix("default ") == self.value
         lines = dict(line.split(" ", 1) for line in actual.splitlines() if " " in line)
-        default = self.value == self.file.unlimited
-        return lines.get(self.key, self.value if default else "").split() == self.value.split()
+        if self.key not in lines and self.value == self.file.unlimited:
+            return True
+        return lines.get(self.key, "").split() == self.value.split()
 
 
 def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[ControlWrite]:
@@ -112,9 +115,13 @@ def order_memory_writes(changes: list[ControlWrite], memsw_bytes: int) -> list[C
     The kernel rejects a memory limit above the current limit on memory plus swap.
     """
     names = [write.file.names[0] for write in changes]
-    if MEMORY_V1 in names and MEMSW_V1 in names and int(changes[names.index(MEMORY_V1)].value) > memsw_bytes:
+    if MEMORY_V1 not in names or MEMSW_V1 not in names:
+        return changes
+    memory_position = names.index(MEMORY_V1)
+    if int(changes[memory_position].value) > memsw_bytes:
         changes = list(changes)  # the caller's list is cached
-        changes.insert(names.index(MEMORY_V1), changes.pop(names.index(MEMSW_V1)))
+        memsw_write = changes.pop(names.index(MEMSW_V1))
+        changes.insert(memory_position, memsw_write)
     return changes
 
 
@@ -221,10 +228,11 @@ def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
     """
 
     def values(limits: Limits) -> Values:
-        requested = next((limit.bytes for limit in limits.huge_pages if limit.page == page), None)
-        if requested is None:
-            return {}
-        return {"": str(requested // _PAGE_BYTES[page] * _PAGE_BYTES[page])}
+        for limit in limits.huge_pages:
+            if limit.page == page:
+                page_count = limit.bytes // _PAGE_BYTES[page]
+                return {"": str(page_count * _PAGE_BYTES[page])}
+        return {}
 
     return ControlFile(
         "hugetlb", (f"hugetlb.{page}.rsvd.{suffix}", f"hugetlb.{page}.{suffix}"), values, unlimited=unlimited
@@ -242,16 +250,16 @@ The kernel converts -1 to it, so writing it directly lets the value be verified.
 CGROUP_SETTINGS = (
     CgroupSetting(
         "memory",
-        (
+        v1=(
             ControlFile(
                 "memory",
                 (MEMORY_V1,),
                 lambda limits: _single_value(_memory_v1(limits)),
-                _UNLIMITED_V1,
+                unlimited=_UNLIMITED_V1,
                 child_value=_add_margin,
             ),
         ),
-        (
+        v2=(
             ControlFile(
                 "memory",
                 (MEMORY_V2,),
@@ -262,17 +270,17 @@ CGROUP_SETTINGS = (
     ),
     CgroupSetting(
         "swap",
-        (
+        v1=(
             ControlFile(
                 "memory",
                 (MEMSW_V1,),
                 lambda limits: _single_value(_memory_and_swap(limits)),
-                _UNLIMITED_V1,
-                lambda limits: not limits.swap_bytes,
+                unlimited=_UNLIMITED_V1,
+                optional=lambda limits: not limits.swap_bytes,
                 child_value=_add_margin,
             ),
         ),
-        (
+        v2=(
             ControlFile(
                 "memory",
                 ("memory.swap.max",),
@@ -284,22 +292,22 @@ CGROUP_SETTINGS = (
     ),
     CgroupSetting(
         "soft",
-        (
+        v1=(
             ControlFile(
                 "memory",
                 ("memory.soft_limit_in_bytes",),
                 lambda limits: _single_value(_round_to_pages(limits.memory_soft_bytes)),
-                _UNLIMITED_V1,
+                unlimited=_UNLIMITED_V1,
                 child_value=str,
                 may_be_ignored=True,
             ),
         ),
-        (
+        v2=(
             ControlFile(
                 "memory",
                 ("memory.low",),
                 lambda limits: _single_value(_round_to_pages(limits.memory_soft_bytes)),
-                "0",
+                unlimited="0",
                 child_value=str,
                 is_summed=True,
             ),
@@ -307,8 +315,8 @@ CGROUP_SETTINGS = (
     ),
     CgroupSetting(
         "high",
-        (),
-        (
+        v1=(),
+        v2=(
             ControlFile(
                 "memory",
                 ("memory.high",),
@@ -319,43 +327,51 @@ CGROUP_SETTINGS = (
     ),
     CgroupSetting(
         "swappiness",
-        (
+        v1=(
             ControlFile(
                 "memory",
                 ("memory.swappiness",),
                 lambda limits: {} if limits.swappiness is None else {"": str(limits.swappiness)},
-                "60",
+                unlimited="60",
                 copy_to_children=True,
             ),
         ),
-        (),
+        v2=(),
     ),
     CgroupSetting(
         "oom-group",
-        (),
-        (
+        v1=(),
+        v2=(
             ControlFile(
                 "memory",
                 ("memory.oom.group",),
-                lambda limits: _single_value(limits.oom_group and 1),
-                "0",
+                lambda limits: _single_value(1 if limits.oom_group else 0),
+                unlimited="0",
                 child_value=str,
             ),
         ),
     ),
     CgroupSetting(
         "cpu",
-        (ControlFile("cpu", ("cpu.shares",), lambda limits: _single_value(_shares(limits)), "1024", weight=True),),
-        (ControlFile("cpu", ("cpu.weight",), lambda limits: _single_value(_weight(limits)), "100", weight=True),),
+        v1=(
+            ControlFile(
+                "cpu", ("cpu.shares",), lambda limits: _single_value(_shares(limits)), unlimited="1024", weight=True
+            ),
+        ),
+        v2=(
+            ControlFile(
+                "cpu", ("cpu.weight",), lambda limits: _single_value(_weight(limits)), unlimited="100", weight=True
+            ),
+        ),
     ),
     CgroupSetting(
         "cpu-period",
-        (
+        v1=(
             ControlFile(
                 "cpu",
                 ("cpu.cfs_period_us",),
                 lambda limits: _single_value(_period_us(limits)),
-                "100000",
+                unlimited="100000",
                 child_value=str,
                 lift_in_children=QUOTA_V1,
             ),
@@ -363,56 +379,68 @@ CGROUP_SETTINGS = (
                 "cpu",
                 (QUOTA_V1,),
                 lambda limits: _single_value(_quota_us(limits)),
-                "-1",
+                unlimited="-1",
                 child_value=str,
                 lift_in_children=QUOTA_V1,
             ),
         ),
-        (
+        v2=(
             ControlFile(
-                "cpu", ("cpu.max",), lambda limits: _single_value(_bandwidth(limits)), "max 100000", child_value=str
+                "cpu",
+                ("cpu.max",),
+                lambda limits: _single_value(_bandwidth(limits)),
+                unlimited="max 100000",
+                child_value=str,
             ),
         ),
     ),
     CgroupSetting(
         "pids",
-        (ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
-        (ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
+        v1=(ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
+        v2=(ControlFile("pids", ("pids.max",), lambda limits: _single_value(limits.pids_max), child_value=str),),
     ),
     CgroupSetting(
         "cpuset",
-        (
-            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), "", listed=True),
-            ControlFile("cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), "", listed=True),
+        v1=(
+            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), unlimited="", listed=True),
+            ControlFile(
+                "cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), unlimited="", listed=True
+            ),
         ),
-        (
-            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), "", listed=True),
-            ControlFile("cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), "", listed=True),
+        v2=(
+            ControlFile("cpuset", ("cpuset.cpus",), lambda limits: _list(limits.cores), unlimited="", listed=True),
+            ControlFile(
+                "cpuset", ("cpuset.mems",), lambda limits: _list(limits.memory_nodes), unlimited="", listed=True
+            ),
         ),
     ),
     CgroupSetting(
         "disk",
-        (
+        v1=(
             _throttle("read_bps", lambda disk: disk.read_bytes),
             _throttle("write_bps", lambda disk: disk.write_bytes),
             _throttle("read_iops", lambda disk: disk.read_ops),
             _throttle("write_iops", lambda disk: disk.write_ops),
         ),
-        (ControlFile("io", ("io.max",), _io_max, "rbps=max wbps=max riops=max wiops=max"),),
+        v2=(ControlFile("io", ("io.max",), _io_max, unlimited="rbps=max wbps=max riops=max wiops=max"),),
     ),
     CgroupSetting(
         "disk-weight",
-        (
+        v1=(
             ControlFile(
-                "blkio", ("blkio.bfq.weight",), lambda limits: _single_value(limits.disk_weight), "100", weight=True
+                "blkio",
+                ("blkio.bfq.weight",),
+                lambda limits: _single_value(limits.disk_weight),
+                unlimited="100",
+                weight=True,
             ),
         ),
-        (
+        v2=(
             ControlFile(
                 "io",
                 ("io.bfq.weight", "io.weight"),
                 lambda limits: _single_value(limits.disk_weight),
-                "100",
+                unlimited="100",
                 weight=True,
             ),
         ),
@@ -420,22 +448,22 @@ CGROUP_SETTINGS = (
     *(
         CgroupSetting(
             f"hugetlb-{page}",
-            (_huge_page_file(page, "limit_in_bytes", _UNLIMITED_V1),),
-            (_huge_page_file(page, "max", "max"),),
+            v1=(_huge_page_file(page, "limit_in_bytes", _UNLIMITED_V1),),
+            v2=(_huge_page_file(page, "max", "max"),),
         )
         for page in _PAGE_BYTES
     ),
     CgroupSetting(
         "net-class",
-        (
+        v1=(
             ControlFile(
                 "net_cls",
                 ("net_cls.classid",),
                 lambda limits: _single_value(limits.net_class),
-                "0",
+                unlimited="0",
                 copy_to_children=True,
             ),
         ),
-        (),
+        v2=(),
     ),
 )

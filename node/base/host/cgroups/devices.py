@@ -38,7 +38,8 @@ def granted_in_root(path: Path) -> list[str]:
 def merge_rules(rules: Iterable[str]) -> set[str]:
     """Merge rules into one for each device, as the kernel stores them. A grant may repeat a default device."""
     letters: dict[str, str] = {}
-    for device, _, access in (rule.rpartition(" ") for rule in rules):
+    for rule in rules:
+        device, _, access = rule.rpartition(" ")
         letters[device] = letters.get(device, "") + access
     merged = set()
     for device, access in letters.items():

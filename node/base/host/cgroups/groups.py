@@ -97,14 +97,14 @@ class Cgroups:
 
     def supervisor_directives(self, name: str) -> list[tuple[str, str]]:
         """Return the supervisor directives that list a container's groups and the locations of its counters."""
-        counters = (("memory", ("memory",)), ("cpu", ("cpuacct", "cpu")))
-        counter_controllers = (
-            (key, next(filter(self._hierarchy_for, controllers), "")) for key, controllers in counters
-        )
-        supervisor_directives = [("cgroup", f"{root}/{name}") for root in self._roots]
-        return supervisor_directives + [
-            (key, self._payload(controller, name)) for key, controller in counter_controllers if controller
-        ]
+        directives = [("cgroup", f"{root}/{name}") for root in self._roots]
+        if self._hierarchy_for("memory"):
+            directives.append(("memory", self._payload("memory", name)))
+        if self._hierarchy_for("cpuacct"):
+            directives.append(("cpu", self._payload("cpuacct", name)))
+        elif self._hierarchy_for("cpu"):
+            directives.append(("cpu", self._payload("cpu", name)))
+        return directives
 
     def names(self) -> set[str]:
         """Return the names of all containers that have a group in any hierarchy, excluding other agents' roots."""
@@ -118,20 +118,17 @@ class Cgroups:
         The container's limits or device rules would not be enforced in that controller.
         """
         controllers = dict.fromkeys(write.file.controller for write in self._writes(Limits(), limits))
-        available = filter(self._hierarchy_for, (*controllers, "devices"))
-        return next(
-            (
-                controller
-                for controller in available
-                if not os.path.exists(f"{self._payload(controller, name)}/{group}")
-            ),
-            None,
-        )
+        for controller in (*controllers, "devices"):
+            if self._hierarchy_for(controller) and not os.path.exists(f"{self._payload(controller, name)}/{group}"):
+                return controller
+        return None
 
     def supported_settings(self) -> set[str]:
         """Return the names of the settings that this kernel supports. Call `ensure` first."""
         return {
-            setting.name for setting in CGROUP_SETTINGS if self._has(setting.v1, False) or self._has(setting.v2, True)
+            setting.name
+            for setting in CGROUP_SETTINGS
+            if self._has(setting.v1, unified=False) or self._has(setting.v2, unified=True)
         }
 
     def _is_in_root(self, controller: str, file: str) -> bool:
@@ -256,14 +253,14 @@ class Cgroups:
         Only the differences are written and verified. If a write fails, the earlier writes are rolled back. Raises
         CgroupError on failure, which includes a memory limit below the current usage.
         """
-        done: list[ControlWrite] = []
+        applied_changes: list[ControlWrite] = []
         rollback = {(change.file.names, change.key): change for change in self._writes(new, old)}
         try:
             for change in order_memory_writes(self._writes(old, new), self._memsw_limit_bytes(name)):
                 self._apply(name, change)
-                done.append(change)
+                applied_changes.append(change)
         except CgroupError:
-            for change in reversed(done):
+            for change in reversed(applied_changes):
                 self._apply(name, rollback[change.file.names, change.key])
             raise
 
@@ -351,15 +348,14 @@ class Cgroups:
         for setting in CGROUP_SETTINGS:
             v1 = list(diff_writes(setting.v1, old, new))
             v2 = list(diff_writes(setting.v2, old, new))
-            applicable = self._filter_by_version(v1, False) or self._filter_by_version(v2, True)
+            applicable = self._filter_by_version(v1, unified=False) or self._filter_by_version(v2, unified=True)
             if not applicable:
                 for unsupported in (*v2, *v1):
                     if not unsupported.optional:
                         file = unsupported.file
                         raise CgroupError(
                             f"cannot set {file.names[0]} to {unsupported.text}: the host has no {file.controller} "
-                            "controller "
-                            "with that file"
+                            "controller with that file"
                         )
             chosen += applicable
         return chosen
@@ -383,8 +379,13 @@ class Cgroups:
 
     def _file_of(self, name: str, change: ControlWrite) -> str | None:
         """Return the container's file for a write, or None if this kernel does not have it."""
-        group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
-        return next(filter(os.path.exists, (f"{group}/{file_name}" for file_name in change.file.names)), None)
+        controller = change.file.controller
+        group = self._group(controller, name) if change.file.weight else self._payload(controller, name)
+        for file_name in change.file.names:
+            path = f"{group}/{file_name}"
+            if os.path.exists(path):
+                return path
+        return None
 
     def _apply(self, name: str, change: ControlWrite, *, is_empty: bool = False) -> None:
         """Perform one write and verify it. `is_empty` means that the group has no processes or children yet."""
@@ -445,9 +446,11 @@ class Cgroups:
 
         Every hierarchy that has a payload group contains all of these processes, so reading the first is enough.
         """
-        payloads = (f"{root}/{name}/{PAYLOAD}" for root in self._roots)
-        first = next(filter(os.path.exists, payloads), None)
-        return set() if first is None else set(_processes(first))
+        for root in self._roots:
+            payload = f"{root}/{name}/{PAYLOAD}"
+            if os.path.exists(payload):
+                return set(_processes(payload))
+        return set()
 
     # --- Freezing
 
@@ -506,7 +509,10 @@ class Cgroups:
             return
         summed_files = self._summed_files(name)
         deadline = time.monotonic() + REMOVE_TIMEOUT_S
-        while [root for root in self._roots if not _try_remove(f"{root}/{name}")]:
+        while True:
+            busy_roots = [root for root in self._roots if not _try_remove(f"{root}/{name}")]
+            if not busy_roots:
+                break
             if time.monotonic() > deadline:
                 raise CgroupError(f"processes of {name} did not exit after SIGKILL: {sorted(self.processes(name))}")
             self.kill(name)

@@ -29,7 +29,10 @@ class Layout(msgspec.Struct, frozen=True):
     hierarchies: tuple[Hierarchy, ...]
 
     def hierarchy_for(self, controller: str) -> Hierarchy | None:
-        return next((h for h in self.hierarchies if controller in h.controllers), None)
+        for hierarchy in self.hierarchies:
+            if controller in hierarchy.controllers:
+                return hierarchy
+        return None
 
     @property
     def has_v1(self) -> bool:
@@ -38,7 +41,10 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def unified(self) -> Hierarchy | None:
-        return next((h for h in self.hierarchies if h.unified), None)
+        for hierarchy in self.hierarchies:
+            if hierarchy.unified:
+                return hierarchy
+        return None
 
 
 def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout:
@@ -57,7 +63,7 @@ def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout
         if unified:
             keys = {"unified"}
         else:
-            keys = {w for w in options.split(",") if w in CONTROLLERS_V1 or _is_name(w)}
+            keys = {option for option in options.split(",") if option in CONTROLLERS_V1 or _is_name(option)}
         base = next((bases[key] for key in keys if key in bases), "")
         root = Path(mount + base)
         controllers = _controllers_v2(root) if unified else keys

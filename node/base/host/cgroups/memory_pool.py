@@ -42,15 +42,17 @@ class Swap(NamedTuple):
 
 
 def read_swap(swaps: Path = SWAPS, disks: Path = DISKS) -> Swap:
-    free = used = in_memory = 0
+    free_bytes = used_bytes = zram_bytes = 0
     if swaps.exists():
-        for line in swaps.read_text(errors="replace").splitlines()[1:]:
+        for line in swaps.read_text(errors="replace").splitlines()[1:]:  # The first line is a header.
             path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
-            free = free + (int(size_kib) - int(used_kib) << 10)
-            used = used + (int(used_kib) << 10)
+            free_bytes += (int(size_kib) - int(used_kib)) * 1024
+            used_bytes += int(used_kib) * 1024
             if path.startswith("/dev/zram"):
-                in_memory += int((disks / Path(path).name / "mm_stat").read_text().split()[2])  # mem_used_total
-    return Swap(free, min(1.0, in_memory / used) if used else 0.0)
+                statistics = (disks / Path(path).name / "mm_stat").read_text().split()
+                zram_bytes += int(statistics[2])  # mem_used_total
+    in_memory = min(1.0, zram_bytes / used_bytes) if used_bytes else 0.0
+    return Swap(free_bytes, in_memory)
 
 
 class MemoryPool:
@@ -144,4 +146,6 @@ def _has_swap(group: Path) -> bool:
 
 
 def _page_aligned(size_bytes: int) -> str:
-    return str(max(PAYLOAD_MARGIN_BYTES // PAGE_BYTES + 1, size_bytes // PAGE_BYTES) * PAGE_BYTES)
+    pages_min = PAYLOAD_MARGIN_BYTES // PAGE_BYTES + 1  # A page must remain after `cap` subtracts the margin.
+    pages = max(pages_min, size_bytes // PAGE_BYTES)
+    return str(pages * PAGE_BYTES)

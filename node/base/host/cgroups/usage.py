@@ -29,7 +29,7 @@ def read_memory(directory: Path | str, *, unified: bool) -> Memory:
     """Return the memory usage of a group and its descendants. Raises OSError if the group does not exist."""
     counter = f"{directory}/{'memory.current' if unified else 'memory.usage_in_bytes'}"
     charged = int(read(counter, COUNTER_BYTES))
-    stat = "\n" + read(f"{directory}/memory.stat", STAT_BYTES)
+    stat = "\n" + read(f"{directory}/memory.stat", STAT_BYTES)  # `_field` expects a newline before each name.
     reclaimable_fields = RECLAIMABLE_V2 if unified else RECLAIMABLE_V1
     reclaimable = sum(_field(stat, name) for name in reclaimable_fields)
     swapped = _swapped_v2(directory) if unified else _field(stat, "total_swap")
@@ -45,8 +45,9 @@ def _swapped_v2(directory: Path | str) -> int:
 
 def _field(stat: str, name: str) -> int:
     """Return one field of memory.stat, or 0 if it is absent. Searching is much faster than parsing every line."""
-    rest = stat.partition(f"\n{name} ")[2]
-    return int(rest.partition("\n")[0] or 0)
+    _, _, rest = stat.partition(f"\n{name} ")
+    value, _, _ = rest.partition("\n")
+    return int(value or 0)
 
 
 class Counters:
@@ -73,7 +74,8 @@ class Counters:
         if self._cpuacct is not None:
             return int(self._read(self._cpuacct.mount, group, "cpuacct.usage"))
         if self._unified is not None:
-            return int(self._read(self._unified.mount, group, "cpu.stat").split()[1]) * 1000
+            words = self._read(self._unified.mount, group, "cpu.stat").split()
+            return int(words[1]) * 1000  # The file starts with `usage_usec N`.
         return 0
 
     def pids(self, group: str) -> int:
@@ -89,7 +91,9 @@ class Counters:
             text = self._read(self._unified.mount, group, "cpu.pressure")
         except OSError:  # PSI is disabled, or the container has no v2 group.
             return None
-        return int(text.partition("\n")[0].rpartition("total=")[2]) * 1000
+        first_line, _, _ = text.partition("\n")
+        _, _, total_us = first_line.rpartition("total=")
+        return int(total_us) * 1000
 
     def _read(self, mount: Path, group: str, file: str) -> str:
         return read(f"{mount}/{self._root}/{group}/{file}", COUNTER_BYTES)

@@ -35,12 +35,13 @@ def write_list(file: Path, value: str) -> None:
     v1 requires each group's list to be a subset of its parent's. The lists are therefore first extended from the top
     down, and then reduced from the bottom up.
     """
-    wanted = value or read(file.parent.parent / file.name).strip()
+    new_list = value or read(file.parent.parent / file.name).strip()
     groups = [Path(path) for path, _, _ in os.walk(file.parent)]
     for group in groups:
-        write(group / file.name, ",".join(filter(None, (read(group / file.name).strip(), wanted))))
+        old_list = read(group / file.name).strip()
+        write(group / file.name, ",".join(filter(None, (old_list, new_list))))
     for group in reversed(groups):
-        write(group / file.name, wanted)
+        write(group / file.name, new_list)
 
 
 def write_with_children(file: Path, text: str, child_text: str, lifted_file: str) -> None:

@@ -33,4 +33,7 @@ def whole_disk(path: Path, block: Path = BLOCK) -> str | None:
 def scheduler(disk: str, block: Path = BLOCK) -> str:
     """Return the name of the disk's I/O scheduler, or "none" if it has no scheduler."""
     text = read_text_or_empty(block / disk / "queue" / "scheduler")
-    return text.partition("[")[2].partition("]")[0] or "none"
+    # The active scheduler is in brackets, as in `none [mq-deadline] bfq`.
+    _, _, rest = text.partition("[")
+    name, _, _ = rest.partition("]")
+    return name or "none"

@@ -234,11 +234,14 @@ def _requested_links(hooks: Sequence[Mapping[str, Any]], skipped: set[str]) -> I
         # The toolkit's hooks are called as `nvidia-cdi-hook NAME` or `nvidia-ctk hook NAME`.
         name = next((argument for argument in arguments if argument != "hook"), "")
         if name == SYMLINK_HOOK:
-            for word in (argument.removeprefix("--link=") for argument in arguments if "::" in argument):
-                target, _, link = word.partition("::")
+            for argument in arguments:
+                if "::" not in argument:
+                    continue
+                target, _, link = argument.removeprefix("--link=").partition("::")
                 yield os.path.normpath(link), os.path.normpath(os.path.join(os.path.dirname(link), target))
         elif name not in COVERED_HOOKS:
-            skipped.add(f"the hook {f'{program} {name}'.strip()} is not run")
+            command = f"{program} {name}".strip()
+            skipped.add(f"the hook {command} is not run")
 
 
 def _linked_files(links: Mapping[str, str], mounted: Sequence[HostFile], skipped: set[str]) -> Iterator[HostFile]:
@@ -269,12 +272,12 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
         return None
     if stat.S_ISBLK(status.st_mode):
         letter = "b"
+    elif stat.S_ISCHR(status.st_mode):
+        letter = "c"
     else:
-        letter = "c" if stat.S_ISCHR(status.st_mode) else ""
-    if not letter:
         return None
-    ordered = "".join(permission for permission in "rwm" if permission in access)
-    rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {ordered}"
+    permissions = "".join(permission for permission in "rwm" if permission in access)
+    rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {permissions}"
     return Device(Path(path), rule, target or path, open=True)
 
 

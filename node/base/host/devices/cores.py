@@ -78,12 +78,14 @@ class CorePool:
         """
         if name not in self._owned:
             free = self._free(avoided)
-            available = min(sum(map(len, free.values())), self._count_max - sum(map(len, self._owned.values())))
+            free_count = sum(map(len, free.values()))
+            assigned_count = sum(map(len, self._owned.values()))
+            available = min(free_count, self._count_max - assigned_count)
             if count > available:
                 raise HostError(f"Cannot assign {count} exclusive cores: only {available} are available.")
             self._write({**self._owned, name: _pick(free, count)})
         cores = self._owned[name]
-        memory_nodes = tuple(node for node, all_ in sorted(self._by_node.items()) if set(cores) & set(all_))
+        memory_nodes = tuple(node for node, node_cores in sorted(self._by_node.items()) if set(cores) & set(node_cores))
         return CoreAssignment(cores, memory_nodes)
 
     def release(self, name: str) -> bool:
@@ -116,10 +118,10 @@ def _pick(free: dict[int, tuple[int, ...]], count: int) -> tuple[int, ...]:
     picked: list[int] = []
     while len(picked) < count:
         needed = count - len(picked)
-        enough = [(len(cores), node) for node, cores in free.items() if len(cores) >= needed]
+        fitting_nodes = [(len(cores), node) for node, cores in free.items() if len(cores) >= needed]
         # If no node has enough cores, use the node with the most, so that the fewest nodes are involved.
-        if enough:
-            node = min(enough)[1]
+        if fitting_nodes:
+            _size, node = min(fitting_nodes)
         else:
             node = max(free, key=lambda numa_node: (len(free[numa_node]), -numa_node))
         picked += free.pop(node)[:needed]

@@ -40,9 +40,16 @@ def memory_nodes_of(rules: Iterable[str], root: Path = ROOT) -> frozenset[int]:
 
     Devices whose NUMA node is unknown are skipped.
     """
-    matches = filter(None, map(_RULE.fullmatch, rules))
-    texts = (_read(_device_directory(match[1], match[2], root) / "numa_node") for match in matches)
-    return frozenset(int(text) for text in texts if text.isdecimal())
+    memory_nodes = set()
+    for rule in rules:
+        match = _RULE.fullmatch(rule)
+        if match is None:
+            continue
+        major, minor = match.groups()
+        text = _read(_device_directory(major, minor, root) / "numa_node")
+        if text.isdecimal():
+            memory_nodes.add(int(text))
+    return frozenset(memory_nodes)
 
 
 def _device_directory(major: str, minor: str, root: Path) -> Path:

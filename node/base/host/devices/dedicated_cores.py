@@ -78,6 +78,7 @@ class DedicatedCores:
             self._idle_siblings[new_name] = self._idle_siblings.pop(name)
 
     def _choose(self, count: int, request: CoreRequest, avoided: Collection[int]) -> tuple[int, ...]:
+        # An idle sibling costs 1 and each assignment costs 2. An avoided CPU costs more than any other can.
         cost = Counter(cpu for cpus in self._idle_siblings.values() for cpu in cpus)
         for cpus in self._assigned.values():
             cost.update(dict.fromkeys(cpus, 2))
@@ -134,5 +135,7 @@ def _pack(cores: list[list[int]], needed: int) -> list[int]:
     taken = list[int]()
     while cores and len(cores[0]) < needed - len(taken):
         taken += cores.pop(0)
-    rest = needed - len(taken)
-    return taken + min((cpus for cpus in cores if len(cpus) >= rest), key=len, default=[])[:rest]
+    remaining_count = needed - len(taken)
+    fitting_cores = [cpus for cpus in cores if len(cpus) >= remaining_count]
+    best_fit = min(fitting_cores, key=len, default=[])
+    return taken + best_fit[:remaining_count]

@@ -23,7 +23,8 @@ def identifying(paths: Iterable[str]) -> frozenset[str]:
     files = frozenset(paths)
     if named(NVIDIA_GPU, files):  # Such a GPU has DRM files only while an optional module is loaded.
         files -= named(DRM, files)
-    return files - named(DRIVER_WIDE, files) or files
+    specific_files = files - named(DRIVER_WIDE, files)
+    return specific_files or files
 
 
 def is_slice(files: Iterable[str]) -> bool:

@@ -157,8 +157,11 @@ def _numbered(devices: Sequence[DeviceInstance]) -> Iterator[DeviceInstance]:
 def _mark_duplicates(devices: Iterable[DeviceInstance]) -> list[DeviceInstance]:
     marked: list[DeviceInstance] = []
     for device in devices:
-        offered = (other for other in marked if not other.withdrawal_reason)
-        original = next((other.source for other in offered if other.identity.overlaps(device.identity)), "")
+        original = ""
+        for earlier_device in marked:
+            if not earlier_device.withdrawal_reason and earlier_device.identity.overlaps(device.identity):
+                original = earlier_device.source
+                break
         marked.append(msgspec.structs.replace(device, duplicate_of=original))
     return marked
 
@@ -169,11 +172,13 @@ def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
     NVIDIA's Kubernetes operator writes up to four kinds, one of which treats all GPUs as one device. The kind that
     distinguishes the most devices is used.
     """
-    singles = {name: kind.individual_devices() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
+    devices_by_kind = {name: kind.individual_devices() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
     chosen: list[str] = []
     seen: set[str] = set()
-    for name in sorted(singles, key=lambda kind_name: (-len(singles[kind_name]), len(kind_name), kind_name)):
-        files = [file for device in singles[name] for file in kinds[name].devices[device].devices]
+    for name in sorted(
+        devices_by_kind, key=lambda kind_name: (-len(devices_by_kind[kind_name]), len(kind_name), kind_name)
+    ):
+        files = [file for device in devices_by_kind[name] for file in kinds[name].devices[device].devices]
         numbers = {file.rule.rpartition(" ")[0] for file in files}
         if not numbers & seen:
             chosen.append(name)
@@ -230,9 +235,9 @@ def _unified_memory(edits: Edits) -> Edits:
 
     CUDA finds no GPU without this file, except on Tegra, which has /dev/nvmap instead.
     """
-    known = {*edits.device_paths, *(device.target for device in edits.devices)}
+    device_paths = {*edits.device_paths, *(device.target for device in edits.devices)}
     controls = named("nvidiactl", edits.device_paths)
-    if not controls or named("nvidia-uvm|nvmap", known):
+    if not controls or named("nvidia-uvm|nvmap", device_paths):
         return Edits()
     path = os.path.join(os.path.dirname(min(controls)), "nvidia-uvm")
     device = device_file(path, "/dev/nvidia-uvm")
@@ -245,7 +250,9 @@ def _describe_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> tu
     The edits include the driver if a CDI spec describes the device.
     """
     files = {path: device_file(path) for path in paths}
-    own = Edits(tuple(filter(None, files.values())), missing=tuple(path for path in paths if files[path] is None))
+    configured_edits = Edits(
+        tuple(filter(None, files.values())), missing=tuple(path for path in paths if files[path] is None)
+    )
     described = [
         (len(kind.devices[device].devices), len(name), kind, device)
         for name, kind in kinds.items()
@@ -253,11 +260,12 @@ def _describe_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> tu
         if _is_listed(kind.files[device], paths)
     ]
     if not described:
-        return own + _companions(paths[0]), []
+        return configured_edits + _companions(paths[0]), []
+    # Prefer the entry with the fewest device files, and then the kind with the shortest name.
     _, _, kind, device = min(described, key=lambda match: match[:2])
-    driver = kind.edits_of(device)
-    unlisted = tuple(file for file in own.devices if str(file.path) not in driver.device_paths)
-    return driver + Edits(unlisted, missing=own.missing), kind.names_of(device)
+    cdi_edits = kind.edits_of(device)
+    unlisted = tuple(file for file in configured_edits.devices if str(file.path) not in cdi_edits.device_paths)
+    return cdi_edits + Edits(unlisted, missing=configured_edits.missing), kind.names_of(device)
 
 
 def _companions(path: str) -> Edits:

@@ -66,10 +66,10 @@ class DevicePool:
         The next write stores the result. Until then, a restarted agent derives it again.
         """
         files = frozenset(paths)
-        for name, held in self._owned[holder].items():
+        for name, identities in self._owned[holder].items():
             matches = [device.identity for device in self.instances.get(name, ()) if device.is_within(files)]
             # A device that is not offered now must count as assigned when it returns.
-            absent = [DeviceIdentity(identity.source, files=files) for identity in held[len(matches) :]]
+            absent = [DeviceIdentity(identity.source, files=files) for identity in identities[len(matches) :]]
             self._owned[holder][name] = matches + absent
         self.unverified.discard(holder)
 
@@ -125,13 +125,15 @@ class DevicePool:
         chosen: list[DeviceInstance] = []
         for resource, count in requested.items():
             if resource.startswith(f"{name}/"):
-                devices = [device for device in free if device.type == resource.partition("/")[2]][:count]
+                _, _, device_type = resource.partition("/")
+                devices = [device for device in free if device.type == device_type][:count]
                 _require(len(devices) == count, resource, count)
                 chosen += devices
-        rest = [device for device in free if device not in chosen]
-        free_by_type = Counter(device.type for device in rest)
-        rest.sort(key=lambda device: -free_by_type[device.type])  # prefer the type with the most free devices
-        chosen += rest[: requested[name] - len(chosen)]
+        remaining_devices = [device for device in free if device not in chosen]
+        free_by_type = Counter(device.type for device in remaining_devices)
+        # Prefer the type with the most free devices.
+        remaining_devices.sort(key=lambda device: -free_by_type[device.type])
+        chosen += remaining_devices[: requested[name] - len(chosen)]
         _require(len(chosen) >= requested[name], name, requested[name])
         return [device.identity for device in free if device in chosen]
 

@@ -44,7 +44,7 @@ def gpu_facts(source: str, names: Sequence[str], files: frozenset[str], all_file
     vendor = driver.vendor or next((vendor for vendor in PCI_VENDORS.values() if vendor in source), "")
     uuid = next((name for name in names if re.fullmatch(UUID, name)), "")
     if is_slice(files):
-        return GpuFacts(uuid, None, vendor, SLICE_TYPE)
+        return GpuFacts(uuid, index=None, vendor=vendor, type=SLICE_TYPE)
     matches = (re.fullmatch(r"(?:gpu)?([0-9]{1,6})", name) for name in names)
     indexes = (int(match[1]) for match in matches if match)
     return GpuFacts(driver.uuid or uuid, next(indexes, driver.index), vendor, driver.type)

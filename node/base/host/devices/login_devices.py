@@ -22,12 +22,14 @@ def rules_without(withheld: Iterable[Device]) -> tuple[str, ...]:
     denied = {device.rule.rpartition(" ")[0] for device in withheld}
     if not denied:
         return EVERY_DEVICE
-    mixed = {device.partition(":")[0] for device in denied}
-    whole = (f"{driver}:*" for driver in _drivers(Path("/proc/devices")) if driver not in mixed)
-    single = (
-        device for device in _device_files(Path("/dev")) if device.partition(":")[0] in mixed and device not in denied
+    restricted_drivers = {device.partition(":")[0] for device in denied}
+    allowed_drivers = (f"{driver}:*" for driver in _drivers(Path("/proc/devices")) if driver not in restricted_drivers)
+    allowed_devices = (
+        device
+        for device in _device_files(Path("/dev"))
+        if device.partition(":")[0] in restricted_drivers and device not in denied
     )
-    return tuple(f"{device} rwm" for device in sorted({*whole, *single}))
+    return tuple(f"{device} rwm" for device in sorted({*allowed_drivers, *allowed_devices}))
 
 
 def _drivers(table: Path) -> Iterator[str]:

@@ -46,7 +46,9 @@ def _accessible_devices(path: Path, user: HostUser) -> Iterator[Device]:
 def access_of(status: os.stat_result, uid: int, groups: Iterable[int]) -> str:
     """Return "r", "w", "rw" or "", according to the file's mode."""
     if status.st_uid == uid:
-        shift = 6
+        bits = {"r": stat.S_IRUSR, "w": stat.S_IWUSR}
+    elif status.st_gid in groups:
+        bits = {"r": stat.S_IRGRP, "w": stat.S_IWGRP}
     else:
-        shift = 3 if status.st_gid in groups else 0
-    return "".join(name for name, bit in (("r", stat.S_IROTH), ("w", stat.S_IWOTH)) if status.st_mode & bit << shift)
+        bits = {"r": stat.S_IROTH, "w": stat.S_IWOTH}
+    return "".join(letter for letter, bit in bits.items() if status.st_mode & bit)

@@ -26,7 +26,7 @@ _ATTRIBUTES = struct.Struct("=5I8x")
 _PROJECT_INHERIT = 0x200
 """The flag that makes new files below a directory inherit its project."""
 _QUOTACTL_FD = 443
-_SET_PROJECTS_QUOTA = 0x800008 << 8 | 2
+_SET_PROJECTS_QUOTA = 0x800008 << 8 | 2  # QCMD(Q_SETQUOTA, PRJQUOTA)
 _BLOCK_BYTES = 1024
 _BLOCKS_ARE_SET = 1
 _PROJECT_ID_BASE = 1 << 31
@@ -60,8 +60,12 @@ def rename_in_place(directory: Path, name: str) -> None:
             raise
         with _opened(directory.parent) as parent, _opened(directory) as descriptor:
             _, _, _, project, _ = _attributes(parent)
-            flags, extent, extents, _, copied = _attributes(descriptor)
-            fcntl.ioctl(descriptor, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags, extent, extents, project, copied))
+            flags, extent_size, extent_count, _, cow_extent_size = _attributes(descriptor)
+            fcntl.ioctl(
+                descriptor,
+                _SET_ATTRIBUTES,
+                _ATTRIBUTES.pack(flags, extent_size, extent_count, project, cow_extent_size),
+            )
         directory.rename(directory.with_name(name))
 
 
@@ -96,10 +100,11 @@ def _set_project_quota(descriptor: int, inode: int, bytes_max: int) -> bool:
 
     Files that already exist below the directory do not count towards the quota.
     """
-    project = _PROJECT_ID_BASE | inode & (_PROJECT_ID_BASE - 1)
-    flags, extent, extents, _, copied = _attributes(descriptor)
-    attributes = _ATTRIBUTES.pack(flags | _PROJECT_INHERIT, extent, extents, project, copied)
+    project = _PROJECT_ID_BASE + inode % _PROJECT_ID_BASE
+    flags, extent_size, extent_count, _, cow_extent_size = _attributes(descriptor)
+    attributes = _ATTRIBUTES.pack(flags | _PROJECT_INHERIT, extent_size, extent_count, project, cow_extent_size)
     fcntl.ioctl(descriptor, _SET_ATTRIBUTES, attributes)
+    # A `struct if_dqblk` with only the hard limit on blocks.
     quota = struct.pack("=8QI4x", bytes_max // _BLOCK_BYTES, 0, 0, 0, 0, 0, 0, 0, _BLOCKS_ARE_SET)
     if _libc.syscall(_QUOTACTL_FD, descriptor, _SET_PROJECTS_QUOTA, ctypes.c_uint(project), quota):
         raise OSError(ctypes.get_errno(), "quotactl_fd")

@@ -104,9 +104,9 @@ def attach_tree(source: int, label: str, target: Path, attributes: int) -> None:
 def remote_mounts_with(paths: Iterable[str]) -> set[str]:
     """Return the network file systems and autofs directories that contain one of the paths."""
     mounts = _outermost(mount_calls.mount_types(), PRIVATE_DIRECTORIES)
-    remote = [path for path, kind in mounts if remote_mounts.is_remote(kind) and kind != LXCFS]
-    named = [path for path in remote if all(map(SAFE_NAME.fullmatch, path[1:].split("/")))]
-    return {mount for path in paths for mount in named if _is_in(path, (mount,))}
+    remote_paths = [path for path, kind in mounts if remote_mounts.is_remote(kind) and kind != LXCFS]
+    safe_paths = [path for path in remote_paths if all(map(SAFE_NAME.fullmatch, path[1:].split("/")))]
+    return {mount for path in paths for mount in safe_paths if _is_in(path, (mount,))}
 
 
 def top_level_entries() -> tuple[list[str], dict[str, str]]:

@@ -71,7 +71,9 @@ class IdMapping(msgspec.Struct, frozen=True):
 
     def renumbered(self, ids: tuple[int, int], stored: tuple[int, int]) -> IdMapping:
         """Return the mapping for a disk that stores the (uid, gid) `ids` as `stored`."""
-        return IdMapping(_renumber(self.users, ids[0], stored[0]), _renumber(self.groups, ids[1], stored[1]))
+        uid, gid = ids
+        stored_uid, stored_gid = stored
+        return IdMapping(_renumber(self.users, uid, stored_uid), _renumber(self.groups, gid, stored_gid))
 
 
 def range_mapping(first_id: int, width: int, users: Iterable[int] = (), groups: Iterable[int] = ()) -> IdMapping:
@@ -103,9 +105,15 @@ def _runs(ids: list[int], avoided: int) -> list[tuple[int, int]]:
     If the ids need more ranges, the smallest gaps are closed, and those between system groups last. Mapping a group
     does not make a process a member of it, and a host user's job has no capability to change its groups.
     """
+
+    def importance(gap: tuple[int, int]) -> tuple[bool, bool, int]:
+        low, high = gap
+        return low < avoided < high, low <= SYSTEM_ID_MAX, high - low
+
     gaps = [(low, high) for low, high in pairwise(ids) if high - low > 1]
-    gaps.sort(key=lambda gap: (gap[0] < avoided < gap[1], gap[0] <= SYSTEM_ID_MAX, gap[1] - gap[0]), reverse=True)
-    bounds = sorted([*ids[:1], *(bound for gap in gaps[: RUNS_MAX - 1] for bound in gap), *ids[-1:]])
+    gaps.sort(key=importance, reverse=True)
+    gap_bounds = [bound for gap in gaps[: RUNS_MAX - 1] for bound in gap]
+    bounds = sorted([*ids[:1], *gap_bounds, *ids[-1:]])
     return list(zip(bounds[::2], bounds[1::2], strict=True))
 
 
@@ -117,13 +125,13 @@ def _renumber(maps: tuple[IdMap, ...], id: int, stored: int) -> tuple[IdMap, ...
 
 def _without(maps: Iterable[IdMap], id: int) -> Iterator[IdMap]:
     for id_map in maps:
-        before = id - id_map.on_disk
-        if not 0 <= before < id_map.count:
+        offset = id - id_map.on_disk
+        if not 0 <= offset < id_map.count:
             yield id_map
             continue
         parts = (
-            IdMap(id_map.on_disk, id_map.on_host, before),
-            IdMap(id + 1, id_map.on_host + before + 1, id_map.count - before - 1),
+            IdMap(id_map.on_disk, id_map.on_host, offset),
+            IdMap(id + 1, id_map.on_host + offset + 1, id_map.count - offset - 1),
         )
         yield from (part for part in parts if part.count)
 
@@ -137,10 +145,11 @@ def _shift_on_disk(maps: Iterable[IdMap], first_id: int, count: int) -> tuple[Id
 
 
 def _on_host(maps: Iterable[IdMap], id: int) -> int:
-    ids = (
-        id_map.on_host + id - id_map.on_disk for id_map in maps if id_map.on_disk <= id < id_map.on_disk + id_map.count
-    )
-    return next(ids, NOBODY)
+    for id_map in maps:
+        offset = id - id_map.on_disk
+        if 0 <= offset < id_map.count:
+            return id_map.on_host + offset
+    return NOBODY
 
 
 class IdMaps:
@@ -175,7 +184,8 @@ class IdMaps:
 
     def _evict(self, count: int) -> None:
         while len(self._cache) > count:
-            os.close(self._cache.popitem(last=False)[1])
+            _ids, descriptor = self._cache.popitem(last=False)
+            os.close(descriptor)
 
 
 class IdmappedMounts:
@@ -259,7 +269,7 @@ def _user_namespace(ids: IdMapping) -> int:
         ["unshare", "--user", "--", "sh", "-c", "echo; read line"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as helper:
         assert helper.stdout is not None, "stdout is a pipe"
-        helper.stdout.readline()
+        helper.stdout.readline()  # Wait until the helper is in its namespace.
         try:
             write_maps(helper.pid, ids)
             return os.open(f"/proc/{helper.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)

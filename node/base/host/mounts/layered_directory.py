@@ -28,11 +28,15 @@ def mount_layers(directory: Path, layers: Sequence[Path]) -> Path:
     for name in (MERGED, _KERNEL):
         (directory / name).mkdir(exist_ok=True)
     with ExitStack() as stack:
+
+        def descriptor_path(path: Path) -> str:
+            descriptor = stack.enter_context(closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)))
+            return f"/proc/self/fd/{descriptor}"
+
         # The options must fit in one page, and paths can contain separators. Descriptors avoid both problems.
-        upper, work, *lowers = (
-            f"/proc/self/fd/{stack.enter_context(closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)))}"
-            for path in (directory / UPPER, directory / _KERNEL, *reversed(layers))
-        )
+        upper = descriptor_path(directory / UPPER)
+        work = descriptor_path(directory / _KERNEL)
+        lowers = [descriptor_path(layer) for layer in reversed(layers)]
         # Without redirect_dir, a task could not rename a directory of a layer.
         options = f"lowerdir={':'.join(lowers)},upperdir={upper},workdir={work},redirect_dir=on,index=off"
         mount_calls.mount("overlay", directory / MERGED, f"{options},volatile")

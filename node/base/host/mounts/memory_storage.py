@@ -20,11 +20,15 @@ def is_in_memory(directory: Path, table: bytes | None = None) -> bool:
     """
     mounts = list_mounts(table)
     mount = _mount_of(os.path.realpath(directory), mounts)
-    if mount is not None and mount.kind == "overlay" and (upper := _UPPER_DIRECTORY.search(mount.options)):
-        mount = _mount_of(upper[1], mounts)
-    return mount is not None and (mount.kind in MEMORY_FILE_SYSTEMS or bool(_MEMORY_DEVICE.fullmatch(mount.source)))
+    if mount is not None and mount.kind == "overlay":
+        upper_directory = _UPPER_DIRECTORY.search(mount.options)
+        if upper_directory:
+            mount = _mount_of(upper_directory[1], mounts)
+    if mount is None:
+        return False
+    return mount.kind in MEMORY_FILE_SYSTEMS or bool(_MEMORY_DEVICE.fullmatch(mount.source))
 
 
 def _mount_of(path: str, mounts: list[Mount]) -> Mount | None:
-    above = [mount for mount in reversed(mounts) if Path(path).is_relative_to(mount.point)]
-    return max(above, key=lambda mount: len(mount.point), default=None)
+    enclosing_mounts = [mount for mount in reversed(mounts) if Path(path).is_relative_to(mount.point)]
+    return max(enclosing_mounts, key=lambda mount: len(mount.point), default=None)

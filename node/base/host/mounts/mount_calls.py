@@ -75,9 +75,9 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
         if descriptor >= 0:
             return descriptor
         # EAGAIN means that a concurrent rename prevented the kernel from verifying the path.
-        number = ctypes.get_errno()
-        if number != errno.EAGAIN:
-            raise OSError(number, os.strerror(number), path)
+        error_number = ctypes.get_errno()
+        if error_number != errno.EAGAIN:
+            raise OSError(error_number, os.strerror(error_number), path)
 
 
 def is_cached(path: str) -> bool:
@@ -102,13 +102,13 @@ def attach(
     Nothing propagates from the new mount to its source. By default, the copy of a shared mount is a peer of the
     original, so unmounting the copy's submounts would unmount the host's. systemd makes every mount shared.
     """
-    depth = _AT_EMPTY_PATH | (_AT_RECURSIVE if recursive else 0)
-    open_flags = depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
+    at_flags = _AT_EMPTY_PATH | (_AT_RECURSIVE if recursive else 0)
+    open_flags = at_flags | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
     with closing_fd(_checked("open", label, _OPEN_TREE, source, b"", open_flags)) as tree:
         flags = attributes | (IDMAP if namespace else 0)
         propagation = _MS_SLAVE if recursive and not attributes & RDONLY else _MS_PRIVATE
         packed = _mount_attr(flags, propagation, namespace)
-        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", depth, packed, _MOUNT_ATTR_BYTES)
+        _checked("idmap", label, _MOUNT_SETATTR, tree, b"", at_flags, packed, _MOUNT_ATTR_BYTES)
         _checked("attach", label, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
@@ -117,7 +117,7 @@ def require_idmap(directory: Path, namespace: int) -> None:
     label = str(directory)
     flags = _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC
     with closing_fd(_checked("open", label, _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), flags)) as tree:
-        packed = _mount_attr(IDMAP, 0, namespace)
+        packed = _mount_attr(attributes=IDMAP, namespace=namespace)
         _checked("idmap", label, _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, packed, _MOUNT_ATTR_BYTES)
 
 
@@ -129,7 +129,7 @@ def isolate(directory: Path) -> None:
     with closing_fd(os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as source:
         attach(source, str(directory), directory, 0)
     # A mount below a shared parent becomes shared when it is attached, so its type can be set only afterwards.
-    unbindable = _mount_attr(0, _MS_UNBINDABLE, 0)
+    unbindable = _mount_attr(propagation=_MS_UNBINDABLE)
     path = os.fsencode(directory)
     _checked("isolate", str(directory), _MOUNT_SETATTR, _AT_FDCWD, path, 0, unbindable, _MOUNT_ATTR_BYTES)
 
@@ -144,7 +144,7 @@ def allow_execution(target: Path) -> None:
 @cache
 def has_mount_setattr() -> bool:
     """Return whether this kernel has mount_setattr(2), which was added in Linux 5.12."""
-    packed = _mount_attr(0, 0, 0)
+    packed = _mount_attr()
     result = _syscall(_MOUNT_SETATTR, -1, b"", _AT_EMPTY_PATH, packed, _MOUNT_ATTR_BYTES)
     return result >= 0 or ctypes.get_errno() != errno.ENOSYS
 
@@ -153,16 +153,16 @@ def detach(target: Path) -> None:
     """Lazily unmount everything at `target`. Processes that use a mount keep it. Raises MountError on failure."""
     path = os.fsencode(target)
     flags = _AT_RECURSIVE | _AT_SYMLINK_NOFOLLOW | _AT_NO_AUTOMOUNT
-    private = _mount_attr(0, _MS_PRIVATE, 0)
+    private = _mount_attr(propagation=_MS_PRIVATE)
     while True:  # an automounter stacks its file system on its own mount
         # An earlier agent may have staged peers of the host's mounts. This call fails if `target` is not a mount point,
         # and umount2 reports every error that matters.
         _syscall(_MOUNT_SETATTR, _AT_FDCWD, path, flags, private, _MOUNT_ATTR_BYTES)
         if _libc.umount2(path, _MNT_DETACH | _UMOUNT_NOFOLLOW) != 0:
             break
-    number = ctypes.get_errno()
-    if number not in (errno.EINVAL, errno.ENOENT):  # not mounted
-        raise MountError(f"cannot unmount {target}: {os.strerror(number)}")
+    error_number = ctypes.get_errno()
+    if error_number not in (errno.EINVAL, errno.ENOENT):  # not mounted
+        raise MountError(f"cannot unmount {target}: {os.strerror(error_number)}")
 
 
 def mount(kind: str, target: Path, options: str = "") -> None:
@@ -172,7 +172,8 @@ def mount(kind: str, target: Path, options: str = "") -> None:
         raise MountError(f"cannot mount {kind} at {target}: {os.strerror(ctypes.get_errno())}")
 
 
-def _mount_attr(attributes: int, propagation: int, namespace: int) -> ctypes.Array[ctypes.c_char]:
+def _mount_attr(attributes: int = 0, propagation: int = 0, namespace: int = 0) -> ctypes.Array[ctypes.c_char]:
+    """Return a `struct mount_attr`. Its second field, the attributes to clear, is empty."""
     return ctypes.create_string_buffer(struct.pack("QQQQ", attributes, 0, propagation, namespace), _MOUNT_ATTR_BYTES)
 
 

@@ -59,20 +59,21 @@ def make_points(root: VolumeRoot, owner: str, directory: str, points: Mapping[st
     Tasks can write to the volume concurrently, so each step starts from a descriptor and never follows a symlink.
     Raises HostError on failure.
     """
-    if root.name == PERSONAL_VOLUMES_ROOT:
-        for path, is_directory in points.items():
-            names = path.strip("/").split("/")
-            try:
-                with ExitStack() as opened:
-                    parent = opened.enter_context(closing_fd(open_directory(root, owner, directory)))
-                    for depth, name in enumerate(names, 1):
-                        parent = opened.enter_context(
-                            closing_fd(_ensure_mount_point(parent, name, is_directory or depth < len(names)))
-                        )
-            except OSError as error:
-                raise MountPointError(
-                    f"Cannot create mount point {path[1:]} in volume {directory}: {error.strerror}."
-                ) from None
+    if root.name != PERSONAL_VOLUMES_ROOT:
+        return
+    for path, is_directory in points.items():
+        names = path.strip("/").split("/")
+        try:
+            with ExitStack() as descriptors:
+                parent = descriptors.enter_context(closing_fd(open_directory(root, owner, directory)))
+                for depth, name in enumerate(names, 1):
+                    is_ancestor = depth < len(names)
+                    point = _ensure_mount_point(parent, name, is_directory or is_ancestor)
+                    parent = descriptors.enter_context(closing_fd(point))
+        except OSError as error:
+            raise MountPointError(
+                f"Cannot create mount point {path[1:]} in volume {directory}: {error.strerror}."
+            ) from None
 
 
 def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:

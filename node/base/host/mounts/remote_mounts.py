@@ -49,8 +49,8 @@ def may_block(path: str, mounts: Mapping[str, str]) -> bool:
 
     The root file system counts as local, because nothing works without it.
     """
-    parts = PurePosixPath(path)
-    prefixes = (str(prefix) for prefix in (*reversed(parts.parents), parts) if prefix.name)
+    full_path = PurePosixPath(path)
+    prefixes = (str(prefix) for prefix in (*reversed(full_path.parents), full_path) if prefix.name)
     return any(is_remote(mounts.get(prefix, "")) or os.path.islink(prefix) for prefix in prefixes)
 
 

@@ -44,9 +44,8 @@ class SecretFiles:
         directory.chmod(0o755)  # override the umask
         os.chown(directory, first_id, first_id)
         for name, content in contents.items():
-            with closing_fd(
-                os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
-            ) as descriptor:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+            with closing_fd(os.open(directory / name, flags, MODE)) as descriptor:
                 os.write(descriptor, content)
                 os.fchown(descriptor, owners[name], groups.get(name, owners[name]))
                 os.fchmod(descriptor, modes.get(name, MODE))

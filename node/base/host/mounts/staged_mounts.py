@@ -67,7 +67,9 @@ class StagedMounts:
         """
         with closing_fd(open_directory(root, owner, directory)) as descriptor:
             mount_point = self._new_mount_point(container)
-            return self._attach_volume(descriptor, root, mount_point, True, ids, mount_calls.NOSYMFOLLOW)
+            return self._attach_volume(
+                descriptor, root, mount_point, writable=True, ids=ids, attributes=mount_calls.NOSYMFOLLOW
+            )
 
     def volume_file(
         self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping | None
@@ -127,14 +129,16 @@ class StagedMounts:
         mount_point = self._new_mount_point(container)
         layout: tuple[str, ...] = ()
         if include is not None:
-            included_bytes, files = (int(_run("du", "-s", unit, str(include)).split()[0]) for unit in DU_UNITS)
+            included_bytes, file_count = (int(_run("du", "-s", unit, str(include)).split()[0]) for unit in DU_UNITS)
             # Request mkfs.ext4's usual number of inodes, plus those of the included files.
-            layout = ("-N", str(files + size_bytes // (4096 if size_bytes < 512 << 20 else 16_384)))
+            bytes_per_inode = 4096 if size_bytes < 512 << 20 else 16_384
+            layout = ("-N", str(file_count + size_bytes // bytes_per_inode))
             layout += ("-b", "4096")  # With smaller blocks, small files would take less space than `du` has measured.
-            size_bytes += included_bytes + included_bytes // OVERHEAD_DIVISOR + files * INODE_BYTES
+            size_bytes += included_bytes + included_bytes // OVERHEAD_DIVISOR + file_count * INODE_BYTES
         with image.open("xb") as file:
             _resize(file, size_bytes)
-        options = f"root_owner={owner[0]}:{owner[1]},nodiscard,lazy_itable_init=1"
+        uid, gid = owner
+        options = f"root_owner={uid}:{gid},nodiscard,lazy_itable_init=1"
         # Metadata checksums allow the inode tables to stay unwritten, which saves 1.6 GiB per 100 GiB.
         features = "metadata_csum,^has_journal,^resize_inode"
         _run("mkfs.ext4", "-q", "-F", "-m", "0", "-O", features, "-E", options, *layout, str(image))

@@ -126,9 +126,9 @@ class VolumeRoot(msgspec.Struct, frozen=True):
 
     def mapping_error(self) -> str | None:
         """Return why no container can mount a directory of this root, or None. This call blocks and needs root."""
-        below = os.path.join(self.path.resolve(), "")
+        path_prefix = os.path.join(self.path.resolve(), "")
         mounts = mount_types()
-        if mounts.get(str(self.path)) == "autofs" or any(point.startswith(below) for point in mounts):
+        if mounts.get(str(self.path)) == "autofs" or any(point.startswith(path_prefix) for point in mounts):
             return None  # Its directories may be on other file systems.
         try:
             return idmap_error(self.path)
@@ -163,15 +163,16 @@ def _read_root(name: str, text: str) -> VolumeRoot:
     if not NAME.fullmatch(name):
         raise InvalidConfig(field, name, "Use a name of 1 to 32 lowercase letters, digits, underscores or hyphens.")
     path, _, rest = text.partition(":")
-    flags = dict.fromkeys(("rw", "create", "by-owner"), False)
     options: dict[str, str] = {}
     if rest:
         for option in rest.split(","):
             key, equals, value = option.partition("=")
-            if (key in flags) == bool(equals) or (equals and key not in ("owners", "ids", "owner-at")):
+            valid_keys = ("owners", "ids", "owner-at") if equals else ("rw", "create", "by-owner")
+            if key not in valid_keys:
                 raise InvalidConfig(field, text, EXPECTED)
             options[key] = value
-    if not path.startswith("/") or ".." in path.split("/") or ("owners" in options and not all(_owners(options))):
+    has_empty_owner = "owners" in options and not all(_owners(options))
+    if not path.startswith("/") or ".." in path.split("/") or has_empty_owner:
         raise InvalidConfig(field, text, EXPECTED)
     owner_at = options.get("owner-at", "0")
     if not owner_at.isdecimal() or int(owner_at) > PARTS_MAX or (int(owner_at) and "by-owner" in options):
@@ -202,11 +203,13 @@ def _owners(options: Mapping[str, str]) -> list[str]:
 
 def _read_ids(field: str, text: str) -> tuple[int, int]:
     match = IDS.fullmatch(text)
-    first = int(match[1]) if match else -1
-    last = int(match[2]) if match and match[2] else first
-    if not (match and first <= last <= ID_MAX and last - first < IDS_MAX):
-        raise InvalidConfig(field, text, f"Use ids=FIRST[-LAST] with at most {IDS_MAX} ids.")
-    return first, last
+    if match:
+        first_text, last_text = match.groups()
+        first = int(first_text)
+        last = int(last_text or first_text)
+        if first <= last <= ID_MAX and last - first < IDS_MAX:
+            return first, last
+    raise InvalidConfig(field, text, f"Use ids=FIRST[-LAST] with at most {IDS_MAX} ids.")
 
 
 def _is_private(path: Path) -> bool:

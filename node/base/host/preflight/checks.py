@@ -89,11 +89,16 @@ def _programs(host: HostView) -> Iterator[Finding]:
             meaning="containers cannot start without this program",
             fix=fix,
         )
-    compiler = host.can_compile()
+    has_compiler = host.can_compile()
     fix = _install(host, "gcc", "libc6-dev")
     meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
     yield finding(
-        name="C compiler", state=_presence(compiler), passed=compiler, severity=Severity.ERROR, meaning=meaning, fix=fix
+        name="C compiler",
+        state=_presence(has_compiler),
+        passed=has_compiler,
+        severity=Severity.ERROR,
+        meaning=meaning,
+        fix=fix,
     )
     if host.has_program("lxc-execute"):
         yield _lxc(host)
@@ -111,7 +116,8 @@ def _privileges(privileges: Privileges) -> Iterator[Finding]:
 
 def _lxc(host: HostView) -> Finding:
     version = host.lxc_version()
-    error = lxc_release.incompatibility(version, v1=_layout(host)[0].startswith("v1"))
+    layout, _controllers = _layout(host)
+    error = lxc_release.incompatibility(version, v1=layout.startswith("v1"))
     problem, fix = error or ("", "")
     return finding(
         name="LXC", state=version or "unknown", passed=error is None, severity=Severity.ERROR, meaning=problem, fix=fix
@@ -142,21 +148,21 @@ def _kernel(host: HostView) -> Iterator[Finding]:
             fix=fix,
         )
     registered = "\toverlay" in f"\t{host.text('/proc/filesystems') or ''}".replace("nodev", "")
-    overlay = registered or host.has_module("overlay")
+    has_overlay = registered or host.has_module("overlay")
     meaning = "containers need it to share images"
     fix = "use a kernel with CONFIG_OVERLAY_FS"
     yield finding(
         name="overlay file system",
-        state=_presence(overlay),
-        passed=overlay,
+        state=_presence(has_overlay),
+        passed=has_overlay,
         severity=Severity.ERROR,
         meaning=meaning,
         fix=fix,
     )
-    if overlay and not host.privileges.can_isolate:
+    if has_overlay and not host.privileges.can_isolate:
         for name in ("image layers", "image directories"):
             yield Finding(name, Severity.NOTE, "not checked", host.privileges.restriction, host.privileges.fix)
-    elif overlay and host.can_probe:
+    elif has_overlay and host.can_probe:
         layers = _layers(host)
         yield layers
         if layers.severity is not Severity.ERROR:
@@ -255,10 +261,12 @@ def _layout(host: HostView) -> tuple[str, set[str]]:
         return "v2", set(unified.split())
     names = {"memory", "cpu", "pids", "cpuset", "hugetlb", "blkio"}
     controllers = {name for name in names if host.exists(f"/sys/fs/cgroup/{name}/tasks")}
-    controllers |= {"io"} if "blkio" in controllers else set()
+    if "blkio" in controllers:
+        controllers.add("io")  # its name on v2
     hybrid_suffix = " and v2" if host.exists("/sys/fs/cgroup/unified") else ""
     v2_controllers = (host.text("/sys/fs/cgroup/unified/cgroup.controllers") or "").split()
-    return (f"v1{hybrid_suffix}" if controllers else "none"), controllers | set(v2_controllers)
+    layout = f"v1{hybrid_suffix}" if controllers else "none"
+    return layout, controllers | set(v2_controllers)
 
 
 def _confinement(host: HostView) -> Iterator[Finding]:
@@ -376,12 +384,12 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
         yield finding(
             name, state=_presence(present), passed=present, severity=Severity.WARNING, meaning=meaning, fix=fix
         )
-    loops = host.exists("/dev/loop-control")
+    has_loop_devices = host.exists("/dev/loop-control")
     meaning = "jobs that request scratch space are rejected"
     yield finding(
         name="loop devices",
-        state=_presence(loops),
-        passed=loops,
+        state=_presence(has_loop_devices),
+        passed=has_loop_devices,
         severity=Severity.WARNING,
         meaning=meaning,
         fix="modprobe loop",
@@ -403,33 +411,33 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
 
 
 def _disk(host: HostView) -> Iterator[Finding]:
-    free = host.free_bytes(host.data_directory)
+    free_bytes = host.free_bytes(host.data_directory)
     meaning = "images, container files and logs need disk space, and a node with a full disk rejects jobs"
-    state = f"{free / (1 << 30):.1f}G free for {host.data_directory}"
+    state = f"{free_bytes / (1 << 30):.1f}G free for {host.data_directory}"
     fix = "free some space, or set node.data_dir (and host.socket) to a larger disk"
     yield finding(
         name="disk space",
         state=state,
-        passed=free >= DISK_FREE_BYTES_MIN,
+        passed=free_bytes >= DISK_FREE_BYTES_MIN,
         severity=Severity.WARNING,
         meaning=meaning,
         fix=fix,
     )
-    files = host.free_inodes(host.data_directory)
+    free_inodes = host.free_inodes(host.data_directory)
     meaning = (
         "each image needs thousands of inodes and each container about twenty, so inodes can run out before space does"
     )
-    state = "not counted" if files is None else f"{files} free for {host.data_directory}"
-    enough = files is None or files >= FREE_FILES_MIN
+    state = "not counted" if free_inodes is None else f"{free_inodes} free for {host.data_directory}"
+    enough = free_inodes is None or free_inodes >= FREE_FILES_MIN
     yield finding(name="inodes", state=state, passed=enough, severity=Severity.WARNING, meaning=meaning, fix=fix)
-    closed = host.untraversable_parent(host.data_directory)
+    untraversable_directory = host.untraversable_parent(host.data_directory)
     meaning = "container users are unprivileged on this host and must traverse this directory to reach their files"
-    state = f"{closed} is not traversable" if closed else "traversable"
-    fix = f"chmod o+x {closed}, or set node.data_dir (and host.socket) to another directory"
+    state = f"{untraversable_directory} is not traversable" if untraversable_directory else "traversable"
+    fix = f"chmod o+x {untraversable_directory}, or set node.data_dir (and host.socket) to another directory"
     yield finding(
         name="data directory access",
         state=state,
-        passed=closed is None,
+        passed=untraversable_directory is None,
         severity=Severity.ERROR,
         meaning=meaning,
         fix=fix,
@@ -442,24 +450,24 @@ def _disk(host: HostView) -> Iterator[Finding]:
 
 
 def _memory(host: HostView) -> Iterator[Finding]:
-    swap = len((host.text("/proc/swaps") or "").splitlines()) > 1
+    has_swap = len((host.text("/proc/swaps") or "").splitlines()) > 1
     accounted = host.exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes") or _layout(host)[0] == "v2"
     meaning = "containers can use unlimited swap, because the kernel does not account for it"
     fix = "add swapaccount=1 to the kernel command line, or run swapoff -a"
     yield finding(
         name="swap",
-        state="yes" if swap else "none",
-        passed=not swap or accounted,
+        state="yes" if has_swap else "none",
+        passed=not has_swap or accounted,
         severity=Severity.WARNING,
         meaning=meaning,
         fix=fix,
     )
-    pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
+    has_pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
         name="pressure (PSI)",
-        state=_presence(pressure),
-        passed=pressure,
+        state=_presence(has_pressure),
+        passed=has_pressure,
         severity=Severity.NOTE,
         meaning=meaning,
         fix="add psi=1 to the kernel command line",

@@ -57,22 +57,22 @@ class _DenyChain(NamedTuple):
 
 
 def check_firewall(host: HostView) -> Iterator[Finding]:
-    closed = [*_deny_chains(host.ruleset()), *_legacy_deny_chains(host.legacy_ruleset())]
+    deny_chains = [*_deny_chains(host.ruleset()), *_legacy_deny_chains(host.legacy_ruleset())]
     for hook in _HOOKS:
-        yield _containers(host, hook, [chain for chain in closed if chain.hook == hook])
+        yield _containers(host, hook, [chain for chain in deny_chains if chain.hook == hook])
     if host.nodes_network:
-        blocking = [deny for deny in closed if deny.hook == "input" and not _allows_nodes(host, deny)]
+        blocking = [deny for deny in deny_chains if deny.hook == "input" and not _allows_nodes(host, deny)]
         yield _nodes_finding(host, blocking)
 
 
-def _containers(host: HostView, hook: str, closed: list[_DenyChain]) -> Finding:
+def _containers(host: HostView, hook: str, deny_chains: list[_DenyChain]) -> Finding:
     """Check one hook for the containers' traffic, and for published ports that are forwarded to other nodes."""
     name = f"firewall, {hook}"
     bridge = host.bridge
-    chains = [deny_chain.chain for deny_chain in closed if not _allows_bridge(bridge, deny_chain)]
+    chains = [deny_chain.chain for deny_chain in deny_chains if not _allows_bridge(bridge, deny_chain)]
     forwarding = []
     if hook == "forward":
-        forwarding = [deny_chain.chain for deny_chain in closed if not _ACCEPTS_FORWARDED.search(deny_chain.rules)]
+        forwarding = [deny_chain.chain for deny_chain in deny_chains if not _ACCEPTS_FORWARDED.search(deny_chain.rules)]
     fixes = [_fix(host, hook, chains), *dict.fromkeys(_accept_forwarded(host, chain) for chain in forwarding)]
     fix = " && ".join(filter(None, fixes))
     if chains:
@@ -99,7 +99,7 @@ def _accept_forwarded(host: HostView, chain: str) -> str:
     return f"nft insert rule {chain} meta mark {FORWARDED_MARK} accept"
 
 
-def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
+def _nodes_finding(host: HostView, deny_chains: list[_DenyChain]) -> Finding:
     """Check the chains that admit other nodes only at certain ports."""
     name = "firewall, nodes"
     network = host.nodes_network
@@ -108,7 +108,7 @@ def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
     blocking: dict[str, None] = {}
     meaning = _PORTS_BLOCKED
     for protocol, ports in (("tcp", gossip), ("udp", gossip), *host.other_ports):
-        for deny in closed:
+        for deny in deny_chains:
             if not _open_ports(deny, protocol).issuperset(ports):
                 numbers = f"{ports[0]}-{ports[-1]}" if len(ports) > 1 else str(ports[0])
                 missing[f"{numbers}/{protocol}"] = None
@@ -121,10 +121,10 @@ def _nodes_finding(host: HostView, closed: list[_DenyChain]) -> Finding:
     return Finding(name, Severity.WARNING, state, meaning, _fix(host, "nodes", list(blocking)))
 
 
-def _open_ports(closed: _DenyChain, protocol: str) -> set[int]:
+def _open_ports(deny_chain: _DenyChain, protocol: str) -> set[int]:
     """Return the destination ports that a chain's rules accept. A rule that names no protocol counts for both."""
     ports: set[int] = set()
-    for rule in closed.rules.splitlines():
+    for rule in deny_chain.rules.splitlines():
         protocols = re.findall(r"\b(?:tcp|udp)\b", rule)
         match = _PORT_RULE.search(rule)
         if match and (protocol in protocols or not protocols):
@@ -147,11 +147,11 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
     The agent's own rules still restrict what containers can reach on the host (see node/network/rules.py).
     """
     bridge = host.bridge
-    nodes = traffic == "nodes"
+    is_node_traffic = traffic == "nodes"
     if chain.startswith("inet firewalld "):
         family = "ipv6" if ":" in host.nodes_network else "ipv4"
         rule = f'rule family="{family}" source address="{host.nodes_network}" accept'
-        if nodes:
+        if is_node_traffic:
             yield f"firewall-cmd --permanent --add-rich-rule='{rule}'"
         else:
             yield _firewalld_zone_command(bridge)
@@ -162,7 +162,7 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
         command = "ufw route allow" if traffic == "forward" else "ufw allow"
         yield from (f"{command} {match}" for match in matches)
     elif chain.startswith(_LEGACY):
-        if nodes:
+        if is_node_traffic:
             matches = [f"-s {host.nodes_network}"]
         elif traffic == "forward":
             matches = [f"-i {bridge}", f"-o {bridge}"]
@@ -171,7 +171,7 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
         yield from (f"{_LEGACY} -I {chain.split()[1]} {match} -j ACCEPT" for match in matches)
     else:
         family = "ip6" if ":" in host.nodes_network else "ip"
-        if nodes:
+        if is_node_traffic:
             matches = [f"{family} saddr {host.nodes_network}"]
         elif traffic == "forward":
             matches = [f"iifname {bridge}", f"oifname {bridge}"]
@@ -199,9 +199,13 @@ def _deny_chains(ruleset: str) -> Iterator[_DenyChain]:
             continue
         chains = dict(_CHAIN.findall(text))
         for name, rules in chains.items():
-            hook = _HOOK.search(rules)
-            if hook and (hook[2] == "drop" or _DROP_ALL.fullmatch(rules.splitlines()[-1].strip())):
-                yield _DenyChain(f"{family} {table} {name}", hook[1], _all_rules(name, chains))
+            match = _HOOK.search(rules)
+            if match is None:
+                continue
+            hook, policy = match.groups()
+            last_rule = rules.splitlines()[-1].strip()
+            if policy == "drop" or _DROP_ALL.fullmatch(last_rule):
+                yield _DenyChain(f"{family} {table} {name}", hook, _all_rules(name, chains))
 
 
 def _all_rules(name: str, chains: Mapping[str, str]) -> str:
@@ -224,24 +228,24 @@ def _legacy_deny_chains(ruleset: str) -> Iterator[_DenyChain]:
                 yield _DenyChain(f"{_LEGACY} {hook.upper()}", hook, rules)
 
 
-def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
+def _allows_bridge(bridge: str, deny_chain: _DenyChain) -> bool:
     """Return whether a rule allows the traffic of containers on the bridge."""
-    if closed.chain.startswith(_LEGACY):
+    if deny_chain.chain.startswith(_LEGACY):
         # The rule for the bridge may be in a separate chain that this chain jumps to.
         to_host = rf"^-A INPUT .*-i {bridge} |-i {bridge} .*--dport 53 "
-        pattern = to_host if closed.hook == "input" else f"-o {bridge} "
-        return re.search(pattern, closed.rules, re.MULTILINE) is not None
-    if closed.hook == "forward" and "firewalld" not in closed.chain:
-        return f'oifname "{bridge}"' in closed.rules or _DOCKER_CHAIN in closed.rules
-    return f'iifname "{bridge}"' in closed.rules
+        pattern = to_host if deny_chain.hook == "input" else f"-o {bridge} "
+        return re.search(pattern, deny_chain.rules, re.MULTILINE) is not None
+    if deny_chain.hook == "forward" and "firewalld" not in deny_chain.chain:
+        return f'oifname "{bridge}"' in deny_chain.rules or _DOCKER_CHAIN in deny_chain.rules
+    return f'iifname "{bridge}"' in deny_chain.rules
 
 
-def _allows_nodes(host: HostView, closed: _DenyChain) -> bool:
+def _allows_nodes(host: HostView, deny_chain: _DenyChain) -> bool:
     """Return whether a rule allows all traffic from other nodes, by source network or interface."""
-    if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTER})? {_ACCEPTS}', closed.rules):
+    if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTER})? {_ACCEPTS}', deny_chain.rules):
         return True
     network = ip_network(host.nodes_network)
-    allowed = re.findall(rf"(?:saddr|-s) ([0-9a-f.:/]+)(?: {_COUNTER})? {_ACCEPTS}", closed.rules)
+    allowed = re.findall(rf"(?:saddr|-s) ([0-9a-f.:/]+)(?: {_COUNTER})? {_ACCEPTS}", deny_chain.rules)
     return any(
         allowed_network.overlaps(network) and allowed_network.prefixlen <= network.prefixlen
         for allowed_network in map(ip_network, allowed)

@@ -67,25 +67,21 @@ class HostView:
         return (self.root / path.lstrip("/")).exists()
 
     def is_mount(self, path: str) -> bool:
-        mounts = self.text("/proc/self/mounts") or ""
-        return any(line.split(" ")[1:2] == [path] for line in mounts.splitlines())
+        return path in self._mount_points()
+
+    def _mount_points(self) -> list[str]:
+        lines = (self.text("/proc/self/mounts") or "").splitlines()
+        return [line.split(" ")[1] for line in lines if " " in line]
 
     def masked_kernel_path(self) -> str:
         """Return a path in /proc or /sys that is hidden by another mount, or "" if there is none.
 
         Linux lets a user namespace mount these file systems only if they are fully visible somewhere.
         """
-        mount_points = (
-            line.split(" ")[1] for line in (self.text("/proc/self/mounts") or "").splitlines() if " " in line
-        )
-        return next(
-            (
-                mount_point
-                for mount_point in mount_points
-                if mount_point.startswith(KERNEL_PATH_PREFIXES) and "binfmt_misc" not in mount_point
-            ),
-            "",
-        )
+        for mount_point in self._mount_points():
+            if mount_point.startswith(KERNEL_PATH_PREFIXES) and "binfmt_misc" not in mount_point:
+                return mount_point
+        return ""
 
     def has_program(self, program: str) -> bool:
         """Return whether a program is installed. /usr/sbin and /sbin are searched even if they are not in the PATH."""
@@ -133,8 +129,8 @@ class HostView:
             for directory in (nearest_existing, *nearest_existing.parents)
             if directory.is_relative_to(self.root) and directory != self.root
         ]
-        closed = [parent for parent in parents if not parent.stat().st_mode & stat.S_IXOTH]
-        return f"/{closed[-1].relative_to(self.root)}" if closed else None
+        untraversable_parents = [parent for parent in parents if not parent.stat().st_mode & stat.S_IXOTH]
+        return f"/{untraversable_parents[-1].relative_to(self.root)}" if untraversable_parents else None
 
     def ruleset(self) -> str:
         """Return the output of `nft list ruleset`, or "" if it is unavailable or the host is simulated."""
@@ -175,9 +171,14 @@ class HostView:
         return status.f_favail if status.f_files else None
 
     def mount_options(self, path: str) -> frozenset[str]:
-        mounts = [line.split(" ") for line in (self.text("/proc/self/mounts") or "").splitlines()]
-        above = [(len(fields[1]), fields[3]) for fields in mounts if len(fields) > 3 and _contains(fields[1], path)]
-        return frozenset(max(above, default=(0, ""))[1].split(","))
+        """Return the options of the innermost mount that contains a path."""
+        enclosing_mounts = []
+        for line in (self.text("/proc/self/mounts") or "").splitlines():
+            match line.split(" "):
+                case [_source, mount_point, _kind, options, *_] if _contains(mount_point, path):
+                    enclosing_mounts.append((len(mount_point), options))
+        _length, options = max(enclosing_mounts, default=(0, ""))
+        return frozenset(options.split(","))
 
     def nearest_existing(self, path: str) -> Path:
         """Return the path if it exists, and otherwise its nearest existing ancestor."""

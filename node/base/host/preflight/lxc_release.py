@@ -32,7 +32,9 @@ def incompatibility(version: str, *, v1: bool) -> tuple[str, str] | None:
     `v1` is whether the host has cgroup v1 controllers.
     """
     match = re.match(r"(\d+)\.(\d+)", version)
-    numbers = tuple(map(int, match.groups())) if match else OLDEST
+    if match is None:
+        return None
+    numbers = tuple(map(int, match.groups()))
     if numbers < OLDEST:
         return f"LXC {version} does not support choosing a container's cgroups", "install LXC 5.0 or newer"
     if numbers >= WITHOUT_V1 and v1:
