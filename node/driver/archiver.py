@@ -85,9 +85,9 @@ class Archiver:
         while batch := self._machine.jobs_to_archive(time.time(), self._retention.keep_s):
             archived = JobsArchived([(finished.job.record, finished.usage) for finished in batch])
             # A result that the ledger has not stored could still be replaced by another one.
-            blocker = await self._driver.wait_durable()
-            if blocker is not None:
-                raise blocker
+            write_error = await self._driver.wait_durable()
+            if write_error is not None:
+                raise write_error
             await self._write(batch)
             await self._driver.request(archived)
             await self._merge(self._machine.node)
@@ -115,7 +115,8 @@ class Archiver:
         for finished in jobs:
             by_number[home_number(finished.job.id)].append(finished)
         for group in by_number.values():
-            await self._publish(await trio.to_thread.run_sync(segment_file.build, group, time.time()))
+            content = await trio.to_thread.run_sync(segment_file.build, group, time.time())
+            await self._publish(content)
 
     async def _merge(self, home: str) -> None:
         by_number: defaultdict[int, list[Segment]] = defaultdict(list)
@@ -123,10 +124,11 @@ class Archiver:
             if segment.home == home and segment.digest in self._segments.local:
                 by_number[home_number(segment.first_id)].append(segment)
         for segments in by_number.values():
-            if run := plan_merge(segments, self._retention):
-                paths = [await self._segments.fetch(segment.digest) for segment in run]
-                content = await trio.to_thread.run_sync(segment_file.merge, paths, home, run[-1].written_unix_s)
-                await self._publish(content, run)
+            to_merge = plan_merge(segments, self._retention)
+            if to_merge:
+                paths = [await self._segments.fetch(segment.digest) for segment in to_merge]
+                content = await trio.to_thread.run_sync(segment_file.merge, paths, home, to_merge[-1].written_unix_s)
+                await self._publish(content, to_merge)
 
     async def _publish(self, content: bytes, replaced: Sequence[Segment] = ()) -> None:
         """Add a segment to the archive. This waits for as long as too few hosts can store it."""
@@ -160,8 +162,8 @@ class Archiver:
         if self._machine.leader == node:
             homes |= set(self._catalogue.homes()).difference(self._hosts.homes())
         for home in sorted(homes):
-            own = [segment for segment in self._catalogue.segments() if segment.home == home]
-            for segment in plan_expiry(own, self._retention, time.time()):
+            home_segments = [segment for segment in self._catalogue.segments() if segment.home == home]
+            for segment in plan_expiry(home_segments, self._retention, time.time()):
                 await self._catalogue.expire(segment)
                 log.info("archived jobs have expired", home=home, jobs=segment.jobs)
         await self._settle_unlisted_files()
@@ -180,5 +182,6 @@ class Archiver:
                 await self._catalogue.add(await self._segments.describe(digest))
 
     async def _verify_one(self) -> None:
-        if digests := self._segments.needed():
+        digests = self._segments.needed()
+        if digests:
             await self._segments.verify(random.choice(digests))

@@ -54,22 +54,26 @@ class ClusterObjects:
         first_key = next(iter(requests), None)
 
         def decide(key: str) -> Record | None:
-            if key == first_key:
+            if key == first_key:  # One call proposes the records for all keys.
                 self._propose(requests, changes)
             return changes[key].record
 
-        own = [Change(key, partial(decide, key), reads_kind=True) for key in requests]
+        scheduler_changes = [Change(key, partial(decide, key), reads_kind=True) for key in requests]
         try:
             # On a full disk, the ledger's reserve can still make the scheduler's changes durable.
-            await self._store.commit(*own, *others, frees_space=not others)
+            await self._store.commit(*scheduler_changes, *others, frees_space=not others)
         finally:
             for key, change in changes.items():
                 if self._changes.get(key) is change:
                     del self._changes[key]
         answers = [self._apply(change).answer for change in changes.values()]
-        blocker = await self._driver.wait_durable()
-        if blocker is not None and not self._store.has_quorum_writes and await self._store.cache.save():
-            raise OutcomeUnknown(f"{blocker} The change is in effect, but is lost if this agent stops too soon.")
+        write_error = await self._driver.wait_durable()
+        if write_error is not None and not self._store.has_quorum_writes:
+            save_error = await self._store.cache.save()
+            if save_error:
+                raise OutcomeUnknown(
+                    f"{write_error} The change is in effect, but is lost if this agent stops too soon."
+                )
         return answers
 
     def _propose(self, requests: Mapping[str, Callable[[], Event]], changes: Mapping[str, _Change]) -> None:

@@ -77,6 +77,7 @@ class DependencyService:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(files.renew_forever, self.needed_archives)
             if rotation is not None:
+                # The lambda looks the event up each time, because `_reencrypt_forever` replaces it.
                 rotation.subscribe(lambda: self._keys_changed.set())
                 nursery.start_soon(self._reencrypt_forever)
 
@@ -96,7 +97,8 @@ class DependencyService:
         controlled = [workload for workload in with_files if workload.is_controlled_here]
         inputs = await self._dependents.artifacts(self._labels(controlled, DataKind.INPUT))
         needed: dict[str, list[str]] = {}
-        for archive in sorted(set(self._labels(controlled, DataKind.UPLOAD)).union(*inputs.values())):
+        uploads = set(self._labels(controlled, DataKind.UPLOAD))
+        for archive in sorted(uploads.union(*inputs.values())):
             owner, _, digest = archive.rpartition("/")
             needed.setdefault(owner, []).append(digest)
         return needed
@@ -140,7 +142,10 @@ class DependencyService:
         async with self._reencrypting:
             replacements = await self._replacements()
             remaining = iter(replacements.items())
-            while (batch := dict(islice(remaining, REPLACEMENTS_PER_COMMIT))) or self._unconfirmed:
+            while True:
+                batch = dict(islice(remaining, REPLACEMENTS_PER_COMMIT))
+                if not batch and not self._unconfirmed:
+                    break
                 self._unconfirmed = True
                 await self._driver.request(ReencryptSecrets(batch))
                 self._unconfirmed = False
@@ -156,13 +161,15 @@ class DependencyService:
         """Return a new ciphertext for each one that is not encrypted with the primary key."""
         if self._ring is None or (len(self._ring.keys) == 1 and not self._ring.removed):
             return {}
-        every = self._machine.workloads(finished=True)
-        files = {file.sealed: (workload.owner, file) for workload in every for file in encrypted_files(workload.spec)}
+        files = {}
+        for workload in self._machine.workloads(finished=True):
+            for file in encrypted_files(workload.spec):
+                files[file.sealed] = (workload.owner, file)
         replacements = {}
-        for old, (owner, file) in files.items():
-            new = self._secrets.reencrypt(owner, file)
-            if new is not None:
-                replacements[old] = new
+        for old_ciphertext, (owner, file) in files.items():
+            new_ciphertext = self._secrets.reencrypt(owner, file)
+            if new_ciphertext is not None:
+                replacements[old_ciphertext] = new_ciphertext
             await trio.lowlevel.checkpoint()
         return replacements
 

@@ -77,10 +77,10 @@ class DiskSpace:
 
     def _shortage(self) -> str:
         space = self._statvfs(self._directory)
-        free = space.f_bavail * space.f_frsize
-        if free < self._reserve_bytes:
+        free_bytes = space.f_bavail * space.f_frsize
+        if free_bytes < self._reserve_bytes:
             reserve_text = f"resources.reserve_disk_bytes reserves {self._reserve_bytes}"
-            return f"{free} bytes free in {self._directory}, {reserve_text}"
+            return f"{free_bytes} bytes free in {self._directory}, {reserve_text}"
         if space.f_files and space.f_favail < INODES_MIN:  # some file systems do not count inodes
             return f"{space.f_favail} inodes free in {self._directory}, {INODES_MIN} required"
         return ""

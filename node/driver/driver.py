@@ -149,7 +149,10 @@ class SchedulerDriver:
                 log.warning("rejected a message from a node", sender=sender, why=str(error))
                 return None
             replies = [self.received(sender, message) for message in messages]
-            return next((reply for reply in reversed(replies) if reply is not None), None)
+            for reply in reversed(replies):
+                if reply is not None:
+                    return reply
+            return None
         has_reply = any(isinstance(action, Send) and action.to == sender for action in outcome.actions)
         replied = trio.Event() if has_reply else None
         self.enqueue(outcome, done=replied)
@@ -162,9 +165,11 @@ class SchedulerDriver:
         unreachable. The request then has no effect, and submitted jobs are withdrawn and never run. Raises
         OutcomeUnknown if any other decision was made but cannot be written, because a failover would discard it.
         """
-        if self.change_objects is not None and (key := object_key(event)):
-            (answer,) = await self.change_objects({key: lambda: event}, ())
-            return answer
+        if self.change_objects is not None:
+            key = object_key(event)
+            if key:
+                (answer,) = await self.change_objects({key: lambda: event}, ())
+                return answer
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
         write_error = self._write_error()
         if isinstance(write_error, LedgerUnreachable):
@@ -224,19 +229,19 @@ class SchedulerDriver:
 
         A repeated submission with the same key fails too, so that it does not return the IDs of withdrawn jobs.
         """
-        created = frozenset(
+        created_ids = frozenset(
             int(change.key)
             for change in submission.outcome.changes
             if isinstance(change, Put) and change.table == JOBS and int(change.key) in submission.job_ids
         )
         for pending in self._submissions.values():
-            if pending is submission or not created.isdisjoint(pending.job_ids):
+            if pending is submission or not created_ids.isdisjoint(pending.job_ids):
                 pending.refusal = type(error)(str(error))
-        if created:
-            self._withdrawn |= created
-            outcome = self._handle(WithdrawJobs(tuple(sorted(created))))
+        if created_ids:
+            self._withdrawn |= created_ids
+            outcome = self._handle(WithdrawJobs(tuple(sorted(created_ids))))
             withdrawal = self.enqueue(outcome)
-            withdrawal.withdrawn = created
+            withdrawal.withdrawn = created_ids
 
     def enqueue(self, outcome: Outcome, done: trio.Event | None = None) -> _PendingOutcome:
         """Queue an outcome of the scheduler, including that of a restore, to be committed and carried out."""

@@ -26,6 +26,8 @@ IDLE_S = 600.0
 ANNOUNCE_S = 1.0
 """How long a submission waits for the other nodes to learn that its home is busy."""
 CLOCK_SKEW_S = 60.0
+WARM_UP_CHECKS = 4
+"""The number of checks after the agent's start by which every home has written its own record."""
 
 
 class HomeActivity:
@@ -37,7 +39,7 @@ class HomeActivity:
         self._table = Table(store, BUSY_UNTIL)
         self._changed_s = trio.current_time()
         self._checks = 0
-        """The checks since the agent started. By the fourth, every home has written its own."""
+        """The number of checks since the agent started."""
         self._is_announced = False
         self._announcing = trio.Lock()
 
@@ -65,10 +67,10 @@ class HomeActivity:
 
     def _check(self) -> None:
         self._checks += 1
-        stored = self._table.get(self._node)
-        if self._machine.has_unfinished_jobs() or (self._machine.has_jobs() and stored is None):
+        busy_until_unix_s = self._table.get(self._node)
+        if self._machine.has_unfinished_jobs() or (self._machine.has_jobs() and busy_until_unix_s is None):
             self.on_job_changed()
-        elif stored == inf and trio.current_time() - self._changed_s >= IDLE_S:
+        elif busy_until_unix_s == inf and trio.current_time() - self._changed_s >= IDLE_S:
             self._table.offer_soon(self._node, time.time())
 
     def homes_for(self, job_filter: JobFilter, nodes: Collection[str], alive: Collection[str]) -> set[str]:
@@ -76,10 +78,10 @@ class HomeActivity:
 
         A node that is not `alive` may have failed before it could publish its record.
         """
-        if len(nodes) <= NODES_CALLED_MAX or self._checks < 4:
+        if len(nodes) <= NODES_CALLED_MAX or self._checks < WARM_UP_CHECKS:
             return set(nodes)
-        is_unfinished = bool(job_filter.states) and not any(state.final for state in job_filter.states)
-        if is_unfinished:
+        selects_only_unfinished = bool(job_filter.states) and not any(state.final for state in job_filter.states)
+        if selects_only_unfinished:
             since_unix_s = inf
         else:
             since_unix_s = max(job_filter.since_unix_s, job_filter.active_since_unix_s)

@@ -78,16 +78,14 @@ class HomeRegistry:
         if old is None or old.unix_s < home.unix_s:
             self._homes[key] = home
         if len(self._homes) > HOMES_MAX:
-            del self._homes[min(self._homes, key=lambda home_key: self._homes[home_key].unix_s)]
+            oldest_key = min(self._homes, key=lambda home_key: self._homes[home_key].unix_s)
+            del self._homes[oldest_key]
             self.complete = False
 
     def numbers(self, me: str) -> list[int]:
         """Return the node numbers that nodes other than `me` have or had, the least recently seen first."""
-        return [
-            home.number
-            for home in sorted(self._homes.values(), key=lambda registered: registered.unix_s)
-            if home.name != me
-        ]
+        oldest_first = sorted(self._homes.values(), key=lambda home: home.unix_s)
+        return [home.number for home in oldest_first if home.name != me]
 
     def names(self) -> list[str]:
         """Return the names of the home nodes, the most recently seen first."""
@@ -98,10 +96,10 @@ class HomeRegistry:
 
         The timeline (span of job IDs) with the ID `except_timeline` is ignored.
         """
-        names = (
-            home.name for home in self._homes.values() if home.number == number and home.timeline != except_timeline
-        )
-        return next(names, "")
+        for home in self._homes.values():
+            if home.number == number and home.timeline != except_timeline:
+                return home.name
+        return ""
 
     def timelines(self, name: str) -> frozenset[str]:
         return frozenset(home.timeline for home in self._homes.values() if home.name == name and home.timeline)

@@ -135,12 +135,12 @@ class HomeService:
         match event:
             case SubmitJob() | SubmitJobs():
                 jobs = (event,) if isinstance(event, SubmitJob) else event.jobs
-                needed = _dependency_ids(job.spec for job in jobs)
-                await self.recall(needed)
+                dependency_ids = _dependency_ids(job.spec for job in jobs)
+                await self.recall(dependency_ids)
                 await self._check_submission_limits(jobs)
                 if any(job.spec.files.personal_volumes for job in jobs):
                     await self._provide_job_volumes(event)
-                await self.recall(needed)  # More jobs may have been archived meanwhile.
+                await self.recall(dependency_ids)  # More jobs may have been archived meanwhile.
             case SetSchedule() if event.schedule.spec.files.personal_volumes:
                 self._driver.dry_run(msgspec.structs.replace(event, test=True))
                 await self._provide_volumes(event.schedule.owner, event.schedule.spec, dry_run=event.test)
@@ -238,7 +238,7 @@ class HomeService:
         Each job's idempotency key is `key` plus its index. Raises the same errors as `submit`, with the index before
         the field name, as in `[3].cpu`. `needs` has each job's `SubmitJob.needs`.
         """
-        self._require_space_for(owner, _key_of(key, 0))
+        self._require_space_for(owner, _key_of(key, index=0))
         unix_s = time.time()
         jobs: list[SubmitJob] = []
         for index, spec in enumerate(specs):
@@ -265,14 +265,18 @@ class HomeService:
 
     def has_rerun(self, owner: str, key: str) -> bool:
         """Return whether a list of jobs was submitted with this idempotency key."""
-        return self.machine.has_submission(owner, _key_of(key, 0))
+        return self.machine.has_submission(owner, _key_of(key, index=0))
 
     async def submitted_with(self, owner: str, key: str) -> list[int]:
         """Return the IDs of the list of jobs that was submitted with an idempotency key, once they are durable."""
-        specs: list[Step] = []
-        while (job_id := self.machine.submitted_job(owner, _key_of(key, len(specs)))) is not None:
-            specs.append(Step((await self.find(job_id)).spec))
-        return await self.resubmit(owner, specs, key) if specs else []
+        steps: list[Step] = []
+        while True:
+            job_id = self.machine.submitted_job(owner, _key_of(key, index=len(steps)))
+            if job_id is None:
+                break
+            job = await self.find(job_id)
+            steps.append(Step(job.spec))
+        return await self.resubmit(owner, steps, key) if steps else []
 
     async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:
         """Create or update a schedule. If `test` is true, only validate it.
@@ -371,8 +375,10 @@ class HomeService:
         return self.machine.quota_headroom(draws)
 
     async def _forecast_resolved(self, owner: str, spec: JobSpec) -> Forecast:
-        if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
-            at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
+        planned_volumes = await self._provide_volumes(owner, spec, dry_run=True)
+        volume_nodes = set(planned_volumes.values())
+        if volume_nodes:
+            at_volumes = Constraint(NODE, Operator.IN, tuple(volume_nodes))
             spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
         if self._volumes is not None:
             missing = await self._volumes.describe_missing(owner, spec)
@@ -399,17 +405,15 @@ class HomeService:
         return self.machine.warnings(owner, self._with_user_volumes(spec), trio.current_time())
 
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
-        volumes = self._volumes if spec.files.volumes else None
-        if volumes is None:
+        if self._volumes is None or not spec.files.volumes:
             return spec
-        return implied.with_root_volume(volumes.resolve_names(self.machine, spec))
+        return implied.with_root_volume(self._volumes.resolve_names(self.machine, spec))
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         """Return a warning for each subdirectory that a job mounts and its user volume does not have."""
-        volumes = self._volumes if spec.files.volumes else None
-        if volumes is None:
+        if self._volumes is None or not spec.files.volumes:
             return []
-        return await volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
+        return await self._volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
 
     async def with_image_volumes(
         self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int
@@ -420,30 +424,30 @@ class HomeService:
         """
         warnings = []
         spec = implied.without_image_volumes(spec)
-        stored = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
+        stored_paths = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
         try:
             paths = await self._images.volumes(spec.image_digest)
         except (ImageError, OSError) as error:
-            paths = list(stored)
+            paths = list(stored_paths)
             if former is not None:
                 paths += former.deploy.image_volumes
             warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
-        private: list[str] = []
+        per_instance_paths: list[str] = []
         risks: list[Risk] = []
         for path in implied.unmounted(spec, paths):
             extended = implied.with_image_volume(spec, path)
-            lost = f"the files in the image's VOLUME {path} are lost when an instance restarts"
+            loss_warning = f"the files in the image's VOLUME {path} are lost when an instance restarts"
             if extended is None:
-                warnings.append(f"{lost}: no volume can be mounted there")
+                warnings.append(f"{loss_warning}: no volume can be mounted there")
                 continue
-            if path in stored:
+            if path in stored_paths:
                 spec = extended
                 continue
             if replicas > 1 or spec.deploy.is_global:
-                private.append(path)
+                per_instance_paths.append(path)
                 danger = f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}"
             elif reason := await self._volume_refusal(owner, extended):
-                danger = f"{lost}: {reason}"
+                danger = f"{loss_warning}: {reason}"
             else:
                 spec = extended
                 warnings.append(
@@ -455,7 +459,7 @@ class HomeService:
                 warnings.append(danger)
             else:
                 risks.append(implied.loss_risk(spec, path, danger))
-        return implied.with_instance_volumes(spec, private), warnings, risks
+        return implied.with_instance_volumes(spec, per_instance_paths), warnings, risks
 
     async def _volume_refusal(self, owner: str, spec: JobSpec) -> str:
         """Return why a spec's last volume cannot be created, or "" if it can be or exists."""
@@ -510,9 +514,11 @@ class HomeService:
         await self.recall(_dependency_ids([change.spec]))
         job_id = change.job_id
         revision = await self.request(change)
-        while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
+        while True:
+            status = self.machine.update_status(job_id)
+            if status.done or status.revision != revision:
+                return status
             await self._wait_for_change(job_id)
-        return view
 
     async def wait(self, job_id: int, wait_s: float) -> None:
         """Wait until a job has finished, for at most `wait_s`. Raises UnknownJob if it does not exist."""
@@ -541,7 +547,8 @@ class HomeService:
         resolved = self.machine.find_job(job_id)
         if resolved is None:
             raise UnknownJob(f"Job {job_id} not found.")
-        return resolved[0]
+        job, _ = resolved
+        return job
 
     def recall_soon(self) -> None:
         self._recall_wanted.set()
@@ -575,8 +582,10 @@ class HomeService:
         if spec.image:
             digests = await self._images.digest_of(spec.image, owner)
             life = spec.life
-            if not life.stop_signal and (stop_signal := self._images.stop_signal(digests)):
-                life = msgspec.structs.replace(life, stop_signal=stop_signal)
+            if not life.stop_signal:
+                stop_signal = self._images.stop_signal(digests)
+                if stop_signal:
+                    life = msgspec.structs.replace(life, stop_signal=stop_signal)
             return msgspec.structs.replace(spec, image_digest=digests, life=life)
         if self._image_required:
             raise InvalidValue("image", "", "This cluster runs jobs in containers. Specify an image, such as busybox.")

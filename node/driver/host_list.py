@@ -112,7 +112,8 @@ class HostList:
 
     def names(self) -> list[str]:
         """Return the hosts that have not been removed, including those that are off."""
-        return sorted({*dict(self._table.items()), *self._ever_seen()} - self._removed.keys())
+        recorded_names = {name for name, _ in self._table.items()}
+        return sorted(recorded_names.union(self._ever_seen()) - self._removed.keys())
 
     def unfit_for_storage(self) -> set[str]:
         """Return the diskless hosts, which must not hold an etcd member or a counted copy of data.
@@ -210,23 +211,24 @@ class HostList:
     async def keep_recorded(self, machine: Scheduler, api_address: str, emit: EventSink) -> None:
         """Correct wrong records until cancelled. A failover agent must not call this, because it has no host."""
         recorder = HostRecorder(machine.node, random.uniform(0.0, STAGGER_S_MAX))
-        sighting = partial(_sighting, self._gossip, machine, api_address)
+        sighting_of = partial(_sighting, self._gossip, machine, api_address)
         self._gossip.subscribe(self._wake, lambda _: None)
         while True:
             changed = self._changed
             for name in self._removed:  # Gossip can report a host as failed after its removal.
                 self._gossip.remove(name, has_stopped=True)
-            seen = {}
+            sightings = {}
             for node in machine.nodes():
-                if last_seen := sighting(node.name):
-                    seen[node.name] = last_seen
+                last_seen = sighting_of(node.name)
+                if last_seen:
+                    sightings[node.name] = last_seen
             try:
-                for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), seen):
-                    await self._correct(name, sighting, emit, announce=len(seen) <= ANNOUNCE_HOSTS_MAX)
+                for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), sightings):
+                    await self._correct(name, sighting_of, emit, announce=len(sightings) <= ANNOUNCE_HOSTS_MAX)
             except NodeError as error:
                 log.info("cannot update the record of the cluster's hosts; retrying", why=str(error))
                 await trio.sleep(RETRY_S)
-            await trio.sleep(PAUSE_S + PAUSE_S_PER_HOST * len(seen))
+            await trio.sleep(PAUSE_S + PAUSE_S_PER_HOST * len(sightings))
             with trio.move_on_at(min(recorder.next_due_s(), trio.current_time() + CHECK_INTERVAL_S)):
                 await changed.wait()
 

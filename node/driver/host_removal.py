@@ -72,7 +72,10 @@ class HostRemoval:
         while True:
             await trio.sleep(DEPENDENCY_POLL_S)
             for name, host in list(self._hosts.removed().items()):
-                if not host.has_work and (requests := self._machine.unanswered_watches(host.number)):
+                if host.has_work:
+                    continue
+                requests = self._machine.unanswered_watches(host.number)
+                if requests:
                     try:
                         self._driver.post(RemovedHomeStatuses(await self._statuses(name, requests)))
                     except (LedgerError, SegmentUnavailable, trio.TooSlowError) as error:

@@ -35,8 +35,10 @@ class Homes:
 
     def status(self, name: str) -> HomeStatus:
         state = self._gossip.state(name)
-        if not state and (node := self._machine.node_status(name)) is not None:
-            state = _remembered_state(node)
+        if not state:
+            node = self._machine.node_status(name)
+            if node is not None:
+                state = _remembered_state(node)
         return HomeStatus(state, self._records.holder(name))
 
     def states(self) -> dict[str, str]:
@@ -44,17 +46,17 @@ class Homes:
 
         A removed host's home is omitted unless its ledger still has work or an agent holds it.
         """
-        known = {node.name: _remembered_state(node) for node in self._machine.nodes()}
-        known.update(self._gossip.states())
+        states = {node.name: _remembered_state(node) for node in self._machine.nodes()}
+        states.update(self._gossip.states())
         for name, host in self._records.removed().items():
             if host.has_work:
-                known.setdefault(name, "left")
-            elif known.get(name) not in REACHABLE_STATES:
-                known.pop(name, None)
-        return known
+                states.setdefault(name, "left")
+            elif states.get(name) not in REACHABLE_STATES:
+                states.pop(name, None)
+        return states
 
     def others(self) -> Others:
-        return _divided(self._name, self.states().items())
+        return _split_by_reachability(self._name, self.states().items())
 
 
 class Hosts:
@@ -77,7 +79,7 @@ class Hosts:
 
     def others(self) -> Others:
         states = ((name, host.state) for name, host in self.statuses().items() if not host.is_removed)
-        return _divided(self._name, states)
+        return _split_by_reachability(self._name, states)
 
     def copy_goal(self) -> Goal:
         """Return the hosts on which copies of content count, and those of them that are being drained."""
@@ -87,8 +89,8 @@ class Hosts:
         return Goal(hosts - self.records.unfit_for_storage(), leaving)
 
 
-def _divided(own_name: str, states: Iterable[tuple[str, str]]) -> Others:
-    others = Others([], [])
+def _split_by_reachability(own_name: str, states: Iterable[tuple[str, str]]) -> Others:
+    others = Others(reachable=[], unreachable=[])
     for name, state in states:
         if name != own_name:
             group = others.reachable if state in REACHABLE_STATES else others.unreachable

@@ -90,7 +90,8 @@ class LoadHistory:
         for node in self._machine.nodes():
             if node.state is Membership.ALIVE and node.report is not None:
                 counters = by_node.setdefault(node.name, self._counters_of(node.name))
-                load = self._load(node, counters, self._counters.get(node.name, counters))
+                previous_counters = self._counters.get(node.name, counters)
+                load = self._load(node, counters, previous_counters)
                 cluster += load
                 if node.name == self._machine.node:
                     self.local.add(unix_s, load)
@@ -99,7 +100,7 @@ class LoadHistory:
 
     def _load(self, node: NodeStatus, counters: LoadCounters, before: LoadCounters) -> LoadSample:
         report = node.report
-        leads = node.name == self._machine.leader
+        is_leader = node.name == self._machine.leader
         assert report is not None
         if counters.ended < before.ended:  # its agent has restarted
             before = LoadCounters()
@@ -112,8 +113,8 @@ class LoadHistory:
             permitted_memory_bytes=report.permitted.memory_bytes,
             committed_memory_bytes=report.committed.memory_bytes,
             used_memory_bytes=report.used.memory_bytes,
-            waiting=counters.waiting if leads else 0,
-            oldest_wait_s=counters.oldest_wait_s if leads else 0,
+            waiting=counters.waiting if is_leader else 0,
+            oldest_wait_s=counters.oldest_wait_s if is_leader else 0,
             ended=counters.ended - before.ended,
             failed=counters.failed - before.failed,
         )

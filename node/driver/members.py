@@ -110,17 +110,16 @@ class Members:
 
         The node is recognized by its timelines (spans of job IDs), which stay with its data directory.
         """
-        if name in self._up:
+        if name in self._up or name == self._me:
             return name
-        timelines_by_node = {
-            self._me: self._timelines,
-            **{other: announcement.timelines for other, announcement in self._up.items()},
-        }
-        timeline_ids = self.homes.timelines(name) if name not in timelines_by_node else ()
-        return next(
-            (now for now, known in timelines_by_node.items() if any(timeline.id in timeline_ids for timeline in known)),
-            name,
-        )
+        timelines_by_node = {self._me: self._timelines}
+        for node, announcement in self._up.items():
+            timelines_by_node[node] = announcement.timelines
+        timeline_ids = self.homes.timelines(name)
+        for node, timelines in timelines_by_node.items():
+            if any(timeline.id in timeline_ids for timeline in timelines):
+                return node
+        return name
 
     # --- This node's number
 
@@ -135,16 +134,16 @@ class Members:
         This is for a node without stored state, which announces that fact. If no node has stored state, the cluster is
         new.
         """
-        self.publish(0, boot_epoch, settled=False)
+        self.publish(number=0, boot_epoch=boot_epoch, settled=False)
         with trio.move_on_after(timeout_s):
             await self._discovered.wait()
             while not all(member.name in self._announcements for member in self._others()):
                 await self._changed.wait()
         others = [member.name for member in self._others()]
-        older = [name for name in others if name not in self._claimants]
-        if others and not older:
+        established_peers = [name for name in others if name not in self._claimants]
+        if others and not established_peers:
             self.homes.complete = True
-        for name in older[:REGISTRY_SOURCES_MAX]:
+        for name in established_peers[:REGISTRY_SOURCES_MAX]:
             await self.fetch_homes(name)
         return self.homes.complete
 
@@ -165,10 +164,10 @@ class Members:
         claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
         claimed_s = trio.current_time()
         while True:
-            former = list(self.homes.numbers(self._me))
+            used_numbers = list(self.homes.numbers(self._me))
             if excluded:
-                former.append(excluded)
-            number = choose_number(claim, self._claims(), former)
+                used_numbers.append(excluded)
+            number = choose_number(claim, self._claims(), used_numbers)
             if number != claim.number:
                 claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
                 claimed_s = trio.current_time()
@@ -192,8 +191,8 @@ class Members:
         That is twice the time that a rumour needs to reach all nodes, which is about one probe interval per doubling of
         the cluster.
         """
-        others = sum(member.name != self._me for member in self._gossip.members())
-        return 2 * probe_interval_s * (1 + others.bit_length()) if others else 0.0
+        peer_count = sum(member.name != self._me for member in self._gossip.members())
+        return 2 * probe_interval_s * (1 + peer_count.bit_length()) if peer_count else 0.0
 
     def publish(self, number: int, boot_epoch: int, *, settled: bool) -> None:
         self._number = number if settled else None
@@ -278,7 +277,10 @@ class Members:
             await self.remove_host(name)
 
     def _post_state(self, name: str, key: str, value: bytes | None) -> None:
-        if name != self._me and self._post and (event := to_gossip_event(name, key, value)) is not None:
+        if name == self._me or not self._post:
+            return
+        event = to_gossip_event(name, key, value)
+        if event is not None:
             self._post(event)
 
     def _apply_announcement(self, name: str, value: bytes | None) -> None:
@@ -327,8 +329,10 @@ class Members:
         name = member.name
         if name == self._me or self._post is None:
             return
-        if name not in self._announcements and ANNOUNCEMENT_KEY in (state := self._gossip.state_of(name)):
-            self._apply_announcement(name, state[ANNOUNCEMENT_KEY])
+        if name not in self._announcements:
+            state = self._gossip.state_of(name)
+            if ANNOUNCEMENT_KEY in state:
+                self._apply_announcement(name, state[ANNOUNCEMENT_KEY])
         absence = to_member_event(name, member.state.name, None)
         if absence is None:
             self._mark_up(member)

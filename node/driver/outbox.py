@@ -161,9 +161,9 @@ class Outbox:
         try:
             return await self._peers.call(to, METHOD, batch, timeout_s)
         finally:
-            timeout_s = SLOW_FACTOR * (trio.current_time() - began_s)
-            if timeout_s > DELIVER_TIMEOUT_S:
-                self._long_timeouts_s[to] = min(timeout_s, DELIVER_TIMEOUT_MAX_S)
+            next_timeout_s = SLOW_FACTOR * (trio.current_time() - began_s)
+            if next_timeout_s > DELIVER_TIMEOUT_S:
+                self._long_timeouts_s[to] = min(next_timeout_s, DELIVER_TIMEOUT_MAX_S)
 
     def _receive(self, sender: str, messages: Sequence[bytes]) -> trio.Event | None:
         return self._received(sender, *messages) if messages else None

@@ -111,13 +111,14 @@ class RecordedHomes:
         has_read.set()
         if rows is None:
             return None
-        driver = SchedulerDriver(await load_scheduler(self._config, home, rows), None)
+        machine = await load_scheduler(self._config, home, rows)
+        driver = SchedulerDriver(machine, ledger=None)
         return HomeService(driver, self._images, JobSecrets(None), image_required=False, archive=self._archive)
 
 
 async def load_scheduler(config: SchedulerConfig, home: str, rows: Content) -> Scheduler:
     """Return a scheduler that holds the jobs of a ledger, for queries only."""
-    machine = Scheduler(config, home, node_number(rows), 1, 0)
+    machine = Scheduler(config, home, node_number(rows), boot_epoch=1, seed=0)
     await trio.to_thread.run_sync(_restore, machine, rows, trio.current_time())
     return machine
 

@@ -89,11 +89,11 @@ class ServiceControl:
         spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=True)
         key = service_key(owner, name)
         former = self.spec_of(key)
-        count = replicas or 1
+        replica_count = replicas or 1
         if not replicas and former is not None:
             service = self.show(key).service
-            count = service.replicas or service.stopped_replicas
-        spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, count)
+            replica_count = service.replicas or service.stopped_replicas
+        spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, replica_count)
         check_risks(*risks, *image_change_risks(former, spec))
         event = DeployService(
             owner=owner,
@@ -178,26 +178,25 @@ class ServiceControl:
     def check_ports(self, spec: JobSpec, *, operator: bool) -> None:
         """Check that the ports may be published. A published port is taken on every node, even from other programs."""
         publish = spec.networking.publish
-        if publish and self._ports is None:
+        if not publish:
+            return
+        if self._ports is None:
             expected = (
                 "Publishing ports requires container networking, which this node does not have. "
                 "Run `fofoca node check` on the host to find out why."
             )
             raise InvalidValue("networking.publish", publish[0].port, expected)
         # The agent itself listens on the services' ports on loopback. The scheduler checks which service owns those.
-        if publish:
-            busy = listening_ports(self._gateways) - self.machine.published_ports()
-        else:
-            busy = frozenset()
+        busy_ports = listening_ports(self._gateways) - self.machine.published_ports()
         for published in publish:
             port = published.host_port or published.port
             protocol = published.protocol.value
-            if port in self._closed or (protocol, port) in busy:
+            if port in self._closed or (protocol, port) in busy_ports:
                 expected = (
                     f"A node already uses this port. Publish another one, such as {port + 8000}:{published.port}."
                 )
                 raise InvalidValue("networking.publish", f"{port}/{protocol}", expected + ingress_hint(spec, published))
-            if self._ports is not None and port not in self._ports and not operator:
+            if port not in self._ports and not operator:
                 allowed_text = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
                 hint = ingress_hint(spec, published)
                 raise NotPermitted(f"Only operators may publish port {port} on every node. {allowed_text}{hint}")

@@ -90,10 +90,13 @@ class TaskHistory:
         self._sampled_s = now_s
         previous, self._running = self._running, {}
         for name, usage in self._containers().items():
-            if series := previous.pop(name, None):
+            series = previous.pop(name, None)
+            if series:
                 series.add(elapsed_s, usage)
-            elif (series := self._finished.pop(name, None)) and series.latest:  # One of its samples had failed.
-                series.add(max(elapsed_s, time.time() - series.latest.end_unix_s), usage)
+            else:
+                series = self._finished.pop(name, None)
+                if series and series.latest:  # It only seemed finished, because one of its samples had failed.
+                    series.add(max(elapsed_s, time.time() - series.latest.end_unix_s), usage)
             self._running[name] = series or _Series(time.time(), usage)
         self._finished.update((name, series) for name, series in previous.items() if series.latest)
         while len(self._finished) > FINISHED_MAX:

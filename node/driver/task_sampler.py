@@ -67,12 +67,12 @@ class TaskSampler:
         self.history.sample(now_s)
 
 
-def _task_use(name: str, before: Usage, now: Usage, elapsed_s: float) -> TaskUse:
-    cpu_milli = max(0, now.cpu_ns - before.cpu_ns) / elapsed_s / 1e6
+def _task_use(name: str, before: Usage, after: Usage, elapsed_s: float) -> TaskUse:
+    cpu_milli = max(0, after.cpu_ns - before.cpu_ns) / elapsed_s / 1e6
     waited_milli = None
-    if now.waited_ns is not None and before.waited_ns is not None:
-        waited_milli = max(0, now.waited_ns - before.waited_ns) / elapsed_s / 1e6
+    if after.waited_ns is not None and before.waited_ns is not None:
+        waited_milli = max(0, after.waited_ns - before.waited_ns) / elapsed_s / 1e6
     # The kernel's statistics can lag, so that new cache briefly appears as used. The supervisor's peak excludes it.
-    resident_bytes = min(now.memory_bytes, now.peak_bytes or now.memory_bytes)
-    memory_bytes = resident_bytes + now.swapped_bytes
-    return TaskUse(AllocationId.parse(name), cpu_milli, waited_milli, memory_bytes, now.peak_bytes)
+    resident_bytes = min(after.memory_bytes, after.peak_bytes or after.memory_bytes)
+    memory_bytes = resident_bytes + after.swapped_bytes
+    return TaskUse(AllocationId.parse(name), cpu_milli, waited_milli, memory_bytes, after.peak_bytes)

@@ -21,7 +21,7 @@ class Span(NamedTuple):
     steps: int
 
 
-SPANS = {"hours": Span(60, 180), "day": Span(900, 96), "week": Span(3600, 168)}
+SPANS = {"hours": Span(step_s=60, steps=180), "day": Span(step_s=900, steps=96), "week": Span(step_s=3600, steps=168)}
 
 
 class LoadSample(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -65,10 +65,11 @@ class Trend:
 
     def __init__(self, saved: Mapping[str, Sequence[bytes]] | None = None) -> None:
         """Restore a trend from `saved`, the output of `dump`. Raises MsgspecError if that is damaged."""
-        self._steps = {name: deque((saved or {}).get(name, ()), span.steps) for name, span in SPANS.items()}
+        saved = saved or {}
+        self._steps = {name: deque(saved.get(name, ()), maxlen=span.steps) for name, span in SPANS.items()}
         for steps in self._steps.values():
             for step in steps:
-                _decode(step)
+                _decode(step)  # only to detect damage
 
     def dump(self) -> dict[str, list[bytes]]:
         return {name: list(steps) for name, steps in self._steps.items()}
@@ -80,12 +81,15 @@ class Trend:
         """
         for name, span in SPANS.items():
             steps = self._steps[name]
-            now = TrendStep(int(unix_s // span.step_s))
-            while steps and (last := _decode(steps[-1])).number >= now.number:
+            current = TrendStep(int(unix_s // span.step_s))
+            while steps:
+                last = _decode(steps[-1])
+                if last.number < current.number:
+                    break
                 steps.pop()
-                if last.number == now.number:
-                    now = last
-            steps.append(_encode(TrendStep(now.number, now.samples + 1, now.sum + load)))
+                if last.number == current.number:
+                    current = last
+            steps.append(_encode(TrendStep(current.number, current.samples + 1, current.sum + load)))
 
     def steps(self, span: str, unix_s: float) -> list[TrendStep]:
         """Return the load history for the period named `span` that ends at `unix_s`, as one entry per time step.

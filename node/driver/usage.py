@@ -63,7 +63,7 @@ class UsageMeter:
         check_fault: Callable[[], str] = lambda: "",
         period_s: float = PERIOD_S,
         dynamic_labels: Callable[[], Mapping[str, str]] = dict,
-        startup_fault: Callable[[], str] = str,
+        startup_fault: Callable[[], str] = lambda: "",
         *,
         has_all_cores: bool = True,
     ) -> None:
@@ -114,8 +114,8 @@ class UsageMeter:
         used = Resources(self._recent_cpu.update(now_s, total.cpu_ns), total.memory_bytes)
         free_bytes = max(0, self._inventory.allocatable.memory_bytes - total.memory_bytes)
         if self._host is not None:
-            host = self._host.sample()
-            used = host if self._has_all_cores else Resources(used.cpu_milli, host.memory_bytes)
+            host_used = self._host.sample()
+            used = host_used if self._has_all_cores else Resources(used.cpu_milli, host_used.memory_bytes)
             free_bytes = min(free_bytes, available_bytes())
         tasks = self._tasks.sample(now_s)
         tasks_total = None

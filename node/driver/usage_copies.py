@@ -35,9 +35,11 @@ def without_copies_of(ledgers: Iterable[Content], records: Sequence[Record]) -> 
 
     A restored ledger has new timelines, so these copies would count in addition to it.
     """
-    included = {timeline.id for rows in ledgers for timeline in stored_timelines(rows)}
-    copies = {record.key for record, day in decodable(USAGE_DAYS, records) if not included.isdisjoint(day.timelines)}
-    return [record for record in records if record.key not in copies]
+    timeline_ids = {timeline.id for rows in ledgers for timeline in stored_timelines(rows)}
+    copy_keys = {
+        record.key for record, day in decodable(USAGE_DAYS, records) if not timeline_ids.isdisjoint(day.timelines)
+    }
+    return [record for record in records if record.key not in copy_keys]
 
 
 class UsageCopies:
@@ -65,7 +67,8 @@ class UsageCopies:
         """Send the latest totals to the other nodes before this agent stops."""
         await self._copy_changes()
         records = (self._store.cache.replica.get(f"{KIND}/{key}") for key in self._latest_keys)
-        if latest := [record for record in records if record is not None]:
+        latest = [record for record in records if record is not None]
+        if latest:
             await self._store.offer(latest)
 
     async def copy_ledger(self, rows: Content) -> None:

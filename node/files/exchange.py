@@ -123,10 +123,11 @@ class FileExchange:
         """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
         owners = {owner}
         if not owner:
-            owners = set[str]().union(*(await call_all([self._peers.name, *self._alive()], self._owners)).values())
+            owners_by_node = await call_all([self._peers.name, *self._alive()], self._owners)
+            owners = set[str]().union(*owners_by_node.values())
         pairs = set[tuple[str, str]]()
         for file_owner in owners:
-            located = await self.locate(file_owner, None)
+            located = await self.locate(file_owner, digests=None)
             counted = (counted_holders(nodes, diskless) for nodes in located.values())
             pairs.update((file_owner, nodes[0]) for nodes in counted if len(nodes) == 1)
         return sorted(pairs)
@@ -157,14 +158,19 @@ class FileExchange:
         """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""
         size_bytes = self.store.size(owner, digest)
         nodes = [self._peers.name]
-        if size_bytes is None and (nodes := preferred_hosts(f"{owner}/{digest}", self._alive())[:1]):
-            copy = (await self._query(nodes[0], _Query(owner, [digest]))).get(digest)
+        if size_bytes is None:  # Try the preferred holder before querying all nodes.
+            nodes = preferred_hosts(f"{owner}/{digest}", self._alive())[:1]
+            copy = await self._copy_on(nodes[0], owner, digest) if nodes else None
             size_bytes = copy.size_bytes if copy is not None else None
         if size_bytes is None:
             copies = await self._copies_of(owner, digest)
             size_bytes = max(stored_copy.size_bytes for stored_copy in copies.values())
             nodes = list(copies)
         return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
+
+    async def _copy_on(self, node: str, owner: str, digest: str) -> StoredCopy | None:
+        copies = await self._query(node, _Query(owner, [digest]))
+        return copies.get(digest)
 
     async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:
         copies = (await self.locate(owner, [digest])).get(digest, {})
@@ -197,7 +203,8 @@ class FileExchange:
             else:
                 failures[node] += 1
                 exhausted = [name for name, count in failures.items() if count >= READ_ATTEMPTS]
-                node = min(await self._copies_of(owner, digest, exhausted), key=lambda name: failures[name])
+                copies = await self._copies_of(owner, digest, excluded=exhausted)
+                node = min(copies, key=lambda name: failures[name])
 
     async def fetch(self, owner: str, digest: str) -> Path:
         """Return the local path of an archive, fetching it if necessary, and postpone its expiry.
@@ -221,11 +228,13 @@ class FileExchange:
 
     async def _transfer(self, owner: str, digest: str, source: str, fetch: _Fetch) -> None:
         try:
-            if source and (copy := (await self._query(source, _Query(owner, [digest]))).get(digest)):
+            copy = await self._copy_on(source, owner, digest) if source else None
+            if copy is not None:
                 await self.store.add(owner, self._stream(owner, digest, copy.size_bytes, source), digest)
                 self.store.shorten(owner, digest, copy.expires_unix_s)
             else:
-                await self.store.add(owner, (await self.open(owner, digest))[1], digest)
+                _, chunks = await self.open(owner, digest)
+                await self.store.add(owner, chunks, digest)
         except NodeError as error:
             fetch.error = error
         except Exception as error:  # a failed transfer must not stop the agent

@@ -58,7 +58,8 @@ class LayerCache:
             return False
         if self._is_supported is None:
             self._root.mkdir(mode=0o700, exist_ok=True)
-            if reason := await trio.to_thread.run_sync(unsupported_reason, self._root):
+            reason = await trio.to_thread.run_sync(unsupported_reason, self._root)
+            if reason:
                 log.info("each task gets its own copy of its uploads", why=reason)
             self._is_supported = not reason
         return self._is_supported
@@ -76,7 +77,8 @@ class LayerCache:
         path = self._root / f"{key.digest.removeprefix(DIGEST_PREFIX)}.{os.urandom(4).hex()}"
         try:
             await extract(path)
-            return _Layer(path, sum((await usage_by_directory(path, depth=0)).values()))
+            sizes = await usage_by_directory(path, depth=0)
+            return _Layer(path, sum(sizes.values()))
         except BaseException:
             await _delete(path)
             raise
@@ -95,17 +97,18 @@ class LayerCache:
     async def _trim(self) -> None:
         if not (self._layers or self._inherited):
             return
-        used = {digest for digests in self._users.values() for digest in digests}
-        unused = {path for path in self._inherited if DIGEST_PREFIX + path.stem not in used}
-        self._inherited -= unused
+        used_digests = {digest for digests in self._users.values() for digest in digests}
+        paths_to_delete = {path for path in self._inherited if DIGEST_PREFIX + path.stem not in used_digests}
+        self._inherited -= paths_to_delete
         excess_bytes = sum(layer.size_bytes for layer in self._layers.values()) - self._bytes_max
         is_disk_low = not self._store.has_space()
-        for key in [layer for layer in self._layers if layer.digest not in used]:
+        unused_keys = [key for key in self._layers if key.digest not in used_digests]
+        for key in unused_keys:
             if excess_bytes > 0 or is_disk_low or self._store.size(key.owner, key.digest) is None:
                 layer = self._layers.pop(key)
                 excess_bytes -= layer.size_bytes
-                unused.add(layer.path)
-        for path in unused:
+                paths_to_delete.add(layer.path)
+        for path in paths_to_delete:
             await _delete(path)
 
 

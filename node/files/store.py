@@ -61,7 +61,8 @@ class FileStore:
         for path in root.glob(f"{_OWNER_PREFIX}*/*"):
             digest = DIGEST_PREFIX + path.name
             if DIGEST.fullmatch(digest):
-                self._register(unquote(path.parent.name.removeprefix(_OWNER_PREFIX)), digest, path.stat().st_size)
+                owner = unquote(path.parent.name.removeprefix(_OWNER_PREFIX))
+                self._register(owner, digest, path.stat().st_size)
 
     def has_space(self) -> bool:
         """Return whether the disk has enough free space for new data."""
@@ -137,7 +138,7 @@ class FileStore:
                     size_bytes += len(chunk)
                     self._charged[owner] += len(chunk)
                     self._check_quota(owner)
-                    if size_bytes % SPACE_CHECK_BYTES < len(chunk):
+                    if size_bytes % SPACE_CHECK_BYTES < len(chunk):  # true once per SPACE_CHECK_BYTES
                         self._require_space()
                     await trio.to_thread.run_sync(_append, file, checksum.update, chunk)
                 digest = DIGEST_PREFIX + checksum.hexdigest()

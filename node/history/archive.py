@@ -52,7 +52,7 @@ class JobArchive:
         ordered: list[Match] = []
         for segment in sorted(candidates, key=lambda segment: _first_position(segment, query)):
             if len(ordered) == limit and _position(ordered[-1].entry, query) < _first_position(segment, query):
-                break
+                break  # The result is full, and all remaining segments sort after it.
             narrowed = replace(query, jobs=replace(query.jobs, ids=_ids_within(segment, query.jobs.ids)))
             try:
                 entries = await self.segments.select(segment.digest, narrowed)
@@ -75,43 +75,47 @@ class JobArchive:
         for match in matches:
             if match not in jobs:
                 blocks[match.segment.digest, match.entry.block].append(match)
-        for (digest, number), wanted in blocks.items():
-            jobs |= await trio.to_thread.run_sync(_decode, await self.segments.read(digest, number), wanted)
+        for (digest, block_number), block_matches in blocks.items():
+            block = await self.segments.read(digest, block_number)
+            jobs |= await trio.to_thread.run_sync(_decode, block, block_matches)
         self._cache |= {match: job for match, job in jobs.items() if match.entry.tasks >= CACHED_TASKS_MIN}
         self._cache = dict(list(self._cache.items())[-CACHED_JOBS_MAX:])
         return [jobs[match] for match in matches]
 
     async def get(self, id_: int) -> FinishedJob | None:
         """Return a job, or the array that has an element with this ID."""
-        jobs = await self.load(await self.search(Query(JobFilter(ids=frozenset({id_})))))
+        matches = await self.search(Query(JobFilter(ids=frozenset({id_}))))
+        jobs = await self.load(matches)
         return jobs[0] if jobs else None
 
     async def recall(self, home: Queries, ids: Collection[int], post: Callable[[JobsRecalled], object]) -> None:
         """Give a home the archived jobs among `ids`. `post` must pass the event to its scheduler at once."""
         while True:
-            wanted, generation = home.jobs_to_recall(ids)
-            if not wanted:
+            wanted_ids, generation = home.jobs_to_recall(ids)
+            if not wanted_ids:
                 return
-            jobs = await self._by_ids(wanted)
-            if len(jobs) < len(wanted):  # A wrong result would be final, and this node's catalogue may be behind.
+            jobs = await self._by_ids(wanted_ids)
+            if len(jobs) < len(wanted_ids):  # A wrong result would be final, and this node's catalogue may be behind.
                 if not await self.catalogue.store.refresh():
                     raise SegmentUnavailable
-                jobs = await self._by_ids(wanted)
-            post(JobsRecalled(wanted, [*jobs, *await self._reruns_of(jobs)], generation))
+                jobs = await self._by_ids(wanted_ids)
+            post(JobsRecalled(wanted_ids, [*jobs, *await self._reruns_of(jobs)], generation))
 
     async def relatives(self, job: Job) -> list[Job]:
         """Return the archived jobs that a rerun of a job must consider (see `scheduler/home/workflows.py`)."""
-        owned = Query(JobFilter(owner=job.record.owner), number=home_number(job.id))
+        owner_query = Query(JobFilter(owner=job.record.owner), number=home_number(job.id))
         if job.spec.workflow:
             runs = [job, *await self._by_ids({job.record.first_run} - {job.id})]
             since_unix_s = min(run.record.submitted_unix_s for run in runs) - UNLINKED_RERUN_S
-            recent = replace(owned.jobs, since_unix_s=since_unix_s)
-            return await self._jobs(replace(owned, jobs=recent, workflow=job.spec.workflow))
+            recent = replace(owner_query.jobs, since_unix_s=since_unix_s)
+            return await self._jobs(replace(owner_query, jobs=recent, workflow=job.spec.workflow))
         if job.state is State.SUCCEEDED:
             return []
-        blocked = await self._jobs(replace(owned, unmet=True, from_id=job.record.first_run))
-        needed = await self._by_ids({dependency.job for other in blocked for dependency in other.spec.queueing.after})
-        return [*blocked, *needed, *await self._reruns_of([job, *blocked])]
+        blocked = await self._jobs(replace(owner_query, unmet=True, from_id=job.record.first_run))
+        dependencies = await self._by_ids(
+            {dependency.job for other in blocked for dependency in other.spec.queueing.after}
+        )
+        return [*blocked, *dependencies, *await self._reruns_of([job, *blocked])]
 
     async def _by_ids(self, ids: Collection[int]) -> list[Job]:
         if not ids:
@@ -143,20 +147,21 @@ def _ids_within(segment: Segment, ids: Iterable[int]) -> frozenset[int]:
 
 
 def _may_match(segment: Segment, query: Query) -> bool:
-    wanted = query.jobs
-    if wanted.after is not None:
-        if wanted.newest_first and segment.first_submitted_unix_s > wanted.after[0]:
+    job_filter = query.jobs
+    if job_filter.after is not None:
+        cursor_unix_s, _ = job_filter.after
+        if job_filter.newest_first and segment.first_submitted_unix_s > cursor_unix_s:
             return False
-        if not wanted.newest_first and segment.last_submitted_unix_s < wanted.after[0]:
+        if not job_filter.newest_first and segment.last_submitted_unix_s < cursor_unix_s:
             return False
     return (
-        segment.last_ended_unix_s >= wanted.active_since_unix_s
-        and segment.last_submitted_unix_s >= wanted.since_unix_s
-        and (not wanted.until_unix_s or segment.first_submitted_unix_s <= wanted.until_unix_s)
+        segment.last_ended_unix_s >= job_filter.active_since_unix_s
+        and segment.last_submitted_unix_s >= job_filter.since_unix_s
+        and (not job_filter.until_unix_s or segment.first_submitted_unix_s <= job_filter.until_unix_s)
         and segment.last_id >= query.from_id
         and query.home in ("", segment.home)
         and query.number in (0, home_number(segment.first_id))
-        and (not wanted.ids or bool(_ids_within(segment, wanted.ids)))
+        and (not job_filter.ids or bool(_ids_within(segment, job_filter.ids)))
     )
 
 

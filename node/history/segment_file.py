@@ -165,7 +165,7 @@ def merge(paths: Iterable[Path], home: str, unix_s: float) -> bytes:
             with closing(_open(path)) as source:
                 database.executemany(_INSERT_BLOCK, source.execute("SELECT data FROM blocks ORDER BY number"))
                 rows = source.execute("SELECT * FROM jobs")
-                database.executemany(_INSERT_JOB, ((*row[:-1], row[-1] + offset) for row in rows))
+                database.executemany(_INSERT_JOB, ((*columns, block + offset) for *columns, block in rows))
         return _serialize(database)
 
 
@@ -180,18 +180,19 @@ def describe(path: Path) -> Segment:
 
 def select(path: Path, query: Query) -> list[Entry]:
     """Return the matching entries in the query's order, up to its limit."""
-    wanted = query.jobs
+    job_filter = query.jobs
     conditions = _conditions(query)
-    order = "submitted DESC, id DESC" if wanted.newest_first else "submitted, id"
+    order = "submitted DESC, id DESC" if job_filter.newest_first else "submitted, id"
     if query.order is Order.ID:
         order = "id"
     with closing(_open(path)) as database:
-        if wanted.ids:
-            conditions["id IN (SELECT value FROM json_each(?))"] = (json.dumps(_resolve(database, wanted.ids)),)
+        if job_filter.ids:
+            conditions["id IN (SELECT value FROM json_each(?))"] = (json.dumps(_resolve(database, job_filter.ids)),)
         where = " AND ".join(conditions) or "1"
         statement = f"SELECT submitted, id, tasks, block FROM jobs WHERE {where} ORDER BY {order} LIMIT ?"  # noqa: S608
         values = [value for group in conditions.values() for value in group]
-        return [Entry(*row) for row in database.execute(statement, (*values, wanted.limit or -1))]
+        limit = job_filter.limit or -1  # In SQLite, a negative limit means no limit.
+        return [Entry(*row) for row in database.execute(statement, (*values, limit))]
 
 
 def read_piece(path: Path, block: int | None, offset: int) -> bytes:
@@ -214,26 +215,27 @@ def unpack(home: str, compressed: bytes, ids: Iterable[int]) -> list[FinishedJob
 
 def _conditions(query: Query) -> dict[str, Sequence[object]]:
     """Return the SQL conditions of a query, each with the values of its parameters."""
-    wanted = query.jobs
+    job_filter = query.jobs
     values = {
-        "owner = ?": wanted.owner,
-        "name = ?": wanted.name,
-        "service = ?": wanted.service,
-        "submitted >= ?": wanted.since_unix_s,
-        "submitted <= ?": wanted.until_unix_s,
-        "ended >= ?": wanted.active_since_unix_s,
+        "owner = ?": job_filter.owner,
+        "name = ?": job_filter.name,
+        "service = ?": job_filter.service,
+        "submitted >= ?": job_filter.since_unix_s,
+        "submitted <= ?": job_filter.until_unix_s,
+        "ended >= ?": job_filter.active_since_unix_s,
         "id >= ?": query.from_id,
         "workflow = ?": query.workflow,
         "unmet = ?": query.unmet,
     }
     conditions: dict[str, Sequence[object]] = {text: (value,) for text, value in values.items() if value}
-    if wanted.states:
-        conditions["state IN (SELECT value FROM json_each(?))"] = (json.dumps(list(wanted.states)),)
+    if job_filter.states:
+        conditions["state IN (SELECT value FROM json_each(?))"] = (json.dumps(list(job_filter.states)),)
     if query.first_runs:
         conditions["first_run IN (SELECT value FROM json_each(?))"] = (json.dumps(query.first_runs),)
-    if wanted.after is not None:
-        cursor = (wanted.after[0], max(0, min(wanted.after[1], _ID_MAX)))
-        after_cursor = "(submitted, id) < (?, ?)" if wanted.newest_first else "(submitted, id) > (?, ?)"
+    if job_filter.after is not None:
+        cursor_unix_s, cursor_id = job_filter.after
+        cursor = (cursor_unix_s, max(0, min(cursor_id, _ID_MAX)))
+        after_cursor = "(submitted, id) < (?, ?)" if job_filter.newest_first else "(submitted, id) > (?, ?)"
         conditions[after_cursor] = cursor
     return conditions
 
@@ -243,8 +245,11 @@ def _resolve(database: sqlite3.Connection, ids: Iterable[int]) -> list[int]:
     jobs = []
     for id_ in ids:
         row = database.execute("SELECT id, last_id FROM jobs WHERE id <= ? ORDER BY id DESC LIMIT 1", (id_,)).fetchone()
-        if row is not None and id_ <= row[1]:
-            jobs.append(row[0])
+        if row is None:
+            continue
+        job_id, last_element_id = row
+        if id_ <= last_element_id:
+            jobs.append(job_id)
     return jobs
 
 

@@ -111,8 +111,9 @@ class Segments:
         tried: set[str] = set()
         has_located = trio.current_time() - self._missed_s.get(digest, -inf) < LOCATED_S
         while True:
-            node = next((node for node in self._known_holders(digest) if node not in tried), None)
-            if node is not None:
+            untried = [node for node in self._known_holders(digest) if node not in tried]
+            if untried:
+                node = untried[0]
                 tried.add(node)
                 try:
                     return await self._peers.call(node, method, request, READ_TIMEOUT_S)
@@ -126,6 +127,7 @@ class Segments:
                 has_located = True
 
     def _known_holders(self, digest: str) -> list[str]:
+        """Return the nodes that store a segment. Those whose read has recently failed come last."""
         nodes = [self._peers.name] if digest in self.local else []
         nodes += (node for node in self._alive() if digest in self._remote.get(node, ()))
         return sorted(nodes, key=lambda node: trio.current_time() - self._failed_s.get(node, -inf) < SUSPECT_S)
@@ -167,7 +169,8 @@ class Segments:
         holders = await self.holders([segment.digest for segment in segments])
         jobs: Counter[int] = Counter()
         for segment in segments:
-            jobs[len(counted_holders(holders[segment.digest], diskless))] += segment.jobs
+            copy_count = len(counted_holders(holders[segment.digest], diskless))
+            jobs[copy_count] += segment.jobs
         return jobs
 
     async def copy(self, item: str, host: str) -> None:
@@ -264,8 +267,8 @@ class Segments:
         raise NotFound("This node has no intact copy of the segment.")
 
     async def _on_list(self, _sender: str, _request: None) -> list[str]:
-        known = sorted(self.local)
-        return await trio.to_thread.run_sync(lambda: [name for name in known if (self._directory / name).exists()])
+        digests = sorted(self.local)
+        return await trio.to_thread.run_sync(lambda: [name for name in digests if (self._directory / name).exists()])
 
     async def _on_select(self, _sender: str, request: tuple[str, Query]) -> list[Entry]:
         digest, query = request

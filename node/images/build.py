@@ -158,10 +158,10 @@ def _sources(suite: str, mirror: str | None) -> list[str]:
     """Return the package sources: the configured mirror, or else the host's APT sources if they include the suite."""
     if mirror:
         return [mirror]
-    word = re.compile(rf"(?m)^(?!#).*\b{re.escape(suite)}\b")
+    suite_outside_comments = re.compile(rf"(?m)^(?!#).*\b{re.escape(suite)}\b")
     for path in HOST_SOURCES:
         with suppress(OSError):
-            if word.search(path.read_text(errors="replace")):
+            if suite_outside_comments.search(path.read_text(errors="replace")):
                 return [str(path)]
     return []
 

@@ -33,14 +33,14 @@ def build_busybox_rootfs(dest: Path) -> None:
     Raises HostError if this host has no static busybox or if `dest` exists.
     """
     busybox = _find_static_busybox()
-    listed = subprocess.run([busybox, "--list-full"], check=True, capture_output=True, text=True, timeout=10)
+    listing = subprocess.run([busybox, "--list-full"], check=True, capture_output=True, text=True, timeout=10)
     try:
         dest.mkdir(parents=True)
     except FileExistsError:
         raise HostError(f"{dest} already exists. Choose a new directory for the busybox image.") from None
     _make_directories(dest)
     _copy_program(busybox, dest / "bin/busybox")
-    for command in listed.stdout.split():
+    for command in listing.stdout.split():
         _link_command(dest, command)
     # The bundled busybox gives the same image on every host, whether or not the host has LXC.
     if busybox in BUSYBOX_PATHS and INIT_LXC_PATH.exists():
@@ -65,15 +65,19 @@ def _is_static(path: Path) -> bool:
     content = path.read_bytes()
     if content[:4] != b"\x7fELF":
         return False
+    # The offsets are those of EI_DATA, EI_CLASS, e_phoff, e_phentsize and e_phnum in elf(5).
     byte_order = "<" if content[5] == 1 else ">"
     if content[4] == 2:  # 64 bits
-        (table,) = struct.unpack_from(byte_order + "Q", content, 32)
+        (table_offset,) = struct.unpack_from(byte_order + "Q", content, 32)
         entry_bytes, count = struct.unpack_from(byte_order + "HH", content, 54)
     else:
-        (table,) = struct.unpack_from(byte_order + "I", content, 28)
+        (table_offset,) = struct.unpack_from(byte_order + "I", content, 28)
         entry_bytes, count = struct.unpack_from(byte_order + "HH", content, 42)
-    kinds = (struct.unpack_from(byte_order + "I", content, table + index * entry_bytes)[0] for index in range(count))
-    return _PROGRAM_INTERPRETER not in kinds
+    for index in range(count):
+        (segment_type,) = struct.unpack_from(byte_order + "I", content, table_offset + index * entry_bytes)
+        if segment_type == _PROGRAM_INTERPRETER:
+            return False
+    return True
 
 
 def _make_directories(dest: Path) -> None:

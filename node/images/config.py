@@ -46,7 +46,8 @@ class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
 
     def with_health(self, check: Health | None) -> ImageConfig:
         """Return the configuration with this health check, and without a variable that would be read back as one."""
-        return replace(self, env=tuple(variable for variable in self.env if variable[0] != HEALTHCHECK), health=check)
+        env = tuple((name, value) for name, value in self.env if name != HEALTHCHECK)
+        return replace(self, env=env, health=check)
 
     def __bool__(self) -> bool:
         return self != EMPTY
@@ -60,7 +61,8 @@ def to_stored(config: ImageConfig) -> ImageConfig:
     """Return a configuration in the form that files and digests have."""
     if config.health is None:
         return config
-    return replace(config, env=(*config.env, (HEALTHCHECK, msgspec.json.encode(config.health).decode())), health=None)
+    encoded_check = msgspec.json.encode(config.health).decode()
+    return replace(config, env=(*config.env, (HEALTHCHECK, encoded_check)), health=None)
 
 
 def from_stored(config: ImageConfig) -> ImageConfig:

@@ -224,7 +224,8 @@ def clear_incoming(incoming: Path) -> None:
 def clear_old_pulls(pulls: Path, keep_count: int, current: Path) -> None:
     """Remove the leftovers of interrupted pulls, except for `current` and the newest `keep_count` others."""
     directories = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
-    for path in [path for path in directories if path != current][keep_count:]:
+    other_pulls = [path for path in directories if path != current]
+    for path in other_pulls[keep_count:]:
         shutil.rmtree(path, ignore_errors=True)
 
 
@@ -256,4 +257,7 @@ def _wrap_os_errors(failure: str) -> Iterator[None]:
 
 def _mount_below(directory: Path) -> str | None:
     prefix = str(directory.resolve()) + "/"
-    return next((mount_point for mount_point in list_mount_points() if mount_point.startswith(prefix)), None)
+    for mount_point in list_mount_points():
+        if mount_point.startswith(prefix):
+            return mount_point
+    return None

@@ -53,7 +53,8 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
         try:
             await download(target, open_stream(offset), bytes_max)
         except (FetchInterrupted, OSError) as error:
-            previous_offset, offset = offset, await trio.to_thread.run_sync(_size_bytes, target)
+            previous_offset = offset
+            offset = await trio.to_thread.run_sync(_size_bytes, target)
             attempt = attempt + 1 if offset == previous_offset else 1
             if attempt == ATTEMPTS_MAX:
                 raise FetchInterrupted(f"The transfer was interrupted {attempt} times: {error}") from error
@@ -104,25 +105,25 @@ class SharedFetches:
             fetch.finished.set()
 
     async def _fetch(self, key: str, open_stream: OpenStream, store: StoreArchive) -> None:
-        partial = self._partial(key)
+        partial_file = self._partial(key)
         await trio.to_thread.run_sync(self._prune_partial_files)
         try:
-            await download_resuming(partial, open_stream, self._bytes_max)
-            await store(partial)
+            await download_resuming(partial_file, open_stream, self._bytes_max)
+            await store(partial_file)
         except ArchiveError:
             # Wrong content or a full disk leaves nothing to resume. After a cancellation the file is still usable.
-            await trio.to_thread.run_sync(partial.unlink, True)
+            await trio.to_thread.run_sync(lambda: partial_file.unlink(missing_ok=True))
             raise
-        await trio.to_thread.run_sync(partial.unlink)
+        await trio.to_thread.run_sync(partial_file.unlink)
 
     def _partial(self, key: str) -> Path:
         return self._directory / f"{key}.part"
 
     def _prune_partial_files(self) -> None:
         """Delete the oldest inactive partial downloads in excess of `PARTIAL_FILES_MAX`."""
-        waiting = [path for path in self._directory.glob("*.part") if path.stem not in self._fetches]
-        waiting.sort(key=lambda path: path.stat().st_mtime)
-        for path in waiting[: max(0, len(waiting) - PARTIAL_FILES_MAX)]:
+        inactive_files = [path for path in self._directory.glob("*.part") if path.stem not in self._fetches]
+        inactive_files.sort(key=lambda path: path.stat().st_mtime)
+        for path in inactive_files[: max(0, len(inactive_files) - PARTIAL_FILES_MAX)]:
             path.unlink()
 
 

@@ -147,19 +147,19 @@ class ImageExchange:
                 raise UnknownImage(reference, "No reachable node has this image.")
             return reference
         try:
-            written, pinned = split_pin(reference)
-            name = parse_image_name(written)
-            own = owned_name(name, owner) if owner else name
+            name_text, pinned = split_pin(reference)
+            name = parse_image_name(name_text)
+            private_name = owned_name(name, owner) if owner else name
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
         if pinned:
             return await self._resolve_pinned(reference, name, pinned)
-        if not (self._names.find(str(own)) or self._names.find(str(name))):
+        if not (self._names.find(str(private_name)) or self._names.find(str(name))):
             await self._names.store.refresh()
-        known = self._names.find(str(own)) or self._names.find(str(name))
-        if known is not None and not known.registry_digest:
-            return known.digest
-        return await self._resolve_at_registry(name, known)
+        entry = self._names.find(str(private_name)) or self._names.find(str(name))
+        if entry is not None and not entry.registry_digest:
+            return entry.digest
+        return await self._resolve_at_registry(name, entry)
 
     async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
         """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
@@ -167,33 +167,36 @@ class ImageExchange:
             return digest
         if self.pulls is None or not self.pulls.is_allowed(name.name):
             raise UnknownImage(reference, self._not_allowed_message(name))
-        if ":" in reference.partition("@")[0].rpartition("/")[2]:
+        has_tag = ":" in reference.partition("@")[0].rpartition("/")[2]
+        if has_tag:
             return f"{name}@{digest}"
         return f"{name.name}@{digest}"
 
     async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
         """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
-        last = f"{name}@{known.registry_digest}" if known is not None else ""
+        last_pin = f"{name}@{known.registry_digest}" if known is not None else ""
         if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
-            if last:
-                return last
+            if last_pin:
+                return last_pin
             raise UnknownImage(str(name), self._not_allowed_message(name))
         try:
             return await self.pulls.pin(name.name, name.tag)
         except RegistryRefused as error:
             raise UnknownImage(str(name), str(error)) from None
         except FetchInterrupted as error:
-            if not last:
+            if not last_pin:
                 raise
             log.warning("registry is unreachable, using the last known image", why=str(error))
-            return last
+            return last_pin
 
     def _not_allowed_message(self, name: ImageName) -> str:
         host = origin_of(name.name).host
         hint = f"To allow it, an operator can run `fofoca registry allow {host}`.{lab_hints.sealed_hint()}"
-        shared = (image.name for image in self._names.entries() if image.digest and not image.name.startswith(REGISTRY))
+        public_names = (
+            image.name for image in self._names.entries() if image.digest and not image.name.startswith(REGISTRY)
+        )
         # A common tag such as `latest` would make unrelated names look similar.
-        similar = (other for other in shared if did_you_mean(name.name, [other.rpartition(":")[0]]))
+        similar = (other for other in public_names if did_you_mean(name.name, [other.rpartition(":")[0]]))
         suggestion = did_you_mean(str(name), similar)
         return (
             f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
@@ -202,16 +205,22 @@ class ImageExchange:
 
     def stop_signal(self, digests: str) -> str:
         """Return the stop signal of the topmost image in a stack that is known to define one, or ""."""
-        return next(filter(None, map(self._names.stop_signal, split_stack(digests))), "")
+        for digest in split_stack(digests):
+            stop_signal = self._names.stop_signal(digest)
+            if stop_signal:
+                return stop_signal
+        return ""
 
     async def volumes(self, digests: str) -> list[str]:
         """Return the `VOLUME` paths of a stack's images. Raises ImageError or OSError if a registry is unreachable."""
+        if not digests:
+            return []
         paths: list[str] = []
-        if digests:
-            for digest in split_stack(digests):
-                paths += (
-                    await self.pulls.volumes(digest) if "@" in digest and self.pulls else self._names.volumes(digest)
-                )
+        for digest in split_stack(digests):
+            if "@" in digest and self.pulls:
+                paths += await self.pulls.volumes(digest)
+            else:
+                paths += self._names.volumes(digest)
         return sorted(set(paths))
 
     # --- API operations
@@ -261,10 +270,10 @@ class ImageExchange:
 
     async def pin(self, reference: str) -> str:
         """Return NAME[:TAG]@DIGEST for `pull`. Unlike `digest_of`, this never falls back to a stored image."""
-        written, digest = split_pin(reference)
-        name = parse_image_name(written)
-        known = self._names.find(str(name))
-        if known is not None and not known.registry_digest and not name.name.startswith(REGISTRY) and not digest:
+        name_text, digest = split_pin(reference)
+        name = parse_image_name(name_text)
+        entry = self._names.find(str(name))
+        if entry is not None and not entry.registry_digest and not name.name.startswith(REGISTRY) and not digest:
             raise Conflict(
                 f"Cannot pull {name}: an imported image has this name. Remove it with `fofoca image rm {name}`."
             )
@@ -283,7 +292,8 @@ class ImageExchange:
         if image is None:
             raise ImageError(f"Image {pinned} was removed while it was being pulled. Try again.")
         name, registry_digest = split_pin(pinned)
-        if ":" not in name.rpartition("/")[2]:
+        has_tag = ":" in name.rpartition("/")[2]
+        if not has_tag:
             return _with_name(image, "")
         await self._name_pulled(image, name, registry_digest)  # The content may have been pulled under another tag.
         return _with_name(image, name)
@@ -320,7 +330,8 @@ class ImageExchange:
         digest = self._names.digest(reference)
         if digest and len(self._names.by_digest()[digest]) == 1:
             dependents = (await self.garbage_collector.dependents(digest)).merged()
-            if containers := [dependent for dependent in dependents if dependent.startswith(f"{CONTAINER} ")]:
+            containers = [dependent for dependent in dependents if dependent.startswith(f"{CONTAINER} ")]
+            if containers:
                 raise Conflict(
                     f"Cannot remove image {reference}: a system container is based on it. Delete "
                     f"{abbreviate_list(containers, 5)} first."
@@ -329,7 +340,7 @@ class ImageExchange:
             await self._remove_local_name(reference)
         elif digest is None:
             raise NotFound(f"Image {reference} not found.", code=UnknownImage.error_code)
-        await self._publish_name(reference, "", 0)
+        await self._publish_name(reference, digest="", size_bytes=0)
         await self._remove_unnamed(reference, digest)
 
     async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
@@ -398,7 +409,7 @@ class ImageExchange:
 
         The caller must release each image. If ImageError is raised, no image remains acquired.
         """
-        held = []
+        acquired_digests = []
         with ExitStack() as undo:
             for image in images:
                 digest = await self.ensure_content(image)
@@ -406,9 +417,9 @@ class ImageExchange:
                     digest = await self.ensure_content(image)
                 self.store.acquire(digest, user)
                 undo.callback(self.store.release, digest, user)
-                held.append(digest)
+                acquired_digests.append(digest)
             undo.pop_all()
-        return tuple(held)
+        return tuple(acquired_digests)
 
     def fetch_progress(self, digest: str, name: str) -> str:
         if "@" in digest:
@@ -444,10 +455,11 @@ class ImageExchange:
     def stack(self, digests: Sequence[str]) -> ImageStack:
         """Return the root file systems of locally stored images, with the topmost non-empty run configuration."""
         configs = [self.store.metadata(digest).config for digest in digests]
+        stop_signals = [self.store.metadata(digest).stop_signal for digest in digests]
         return ImageStack(
-            tuple(self.store.rootfs(digest) for digest in digests),
-            next((config for config in configs if config), EMPTY),
-            next(filter(None, (self.store.metadata(digest).stop_signal for digest in digests)), ""),
+            roots=tuple(self.store.rootfs(digest) for digest in digests),
+            config=next(filter(None, configs), EMPTY),
+            stop_signal=next(filter(None, stop_signals), ""),
         )
 
     def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
@@ -466,9 +478,11 @@ class ImageExchange:
         return await self._holders_among(self._alive(), digest, lasting=lasting)
 
     async def _holders_among(self, nodes: Sequence[str], digest: str, *, lasting: bool = False) -> dict[str, int]:
+        query = LASTING + digest if lasting else digest
+
         async def query_size(node: str) -> int | None:
             with suppress(PeerError, Busy):
-                return await self._peers.call(node, HAS, LASTING * lasting + digest, CALL_TIMEOUT_S)
+                return await self._peers.call(node, HAS, query, CALL_TIMEOUT_S)
             return None
 
         sizes = await call_all(nodes, query_size)
@@ -567,10 +581,12 @@ class ImageExchange:
 
 
 def _with_name(image: Image, name: str) -> Image:
-    named = parse_image_name(name) if name else None
-    return replace(image, name=named.name if named else "", tag=named.tag if named else "")
+    if not name:
+        return replace(image, name="", tag="")
+    parsed = parse_image_name(name)
+    return replace(image, name=parsed.name, tag=parsed.tag)
 
 
 def _incoming_image(digest: str, received_bytes: int, total_bytes: int) -> Image:
     percent = min(99, 100 * received_bytes // total_bytes) if total_bytes else 0
-    return Image("", "", digest, total_bytes, 0, percent=percent)
+    return Image(name="", tag="", digest=digest, size_bytes=total_bytes, imported_unix_s=0, percent=percent)

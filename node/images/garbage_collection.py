@@ -61,10 +61,11 @@ class ImageGarbageCollector:
     async def dependents(self, digest: str) -> Findings:
         """Return the workloads that need an image. They refer to its digest, even if its name has been reassigned."""
         if self._store.resolve(digest) is not None:
-            pulled = self._store.metadata(digest).pulled
+            pull_keys = self._store.metadata(digest).pulled
         else:
-            pulled = ()
-        return await self._dependents.of(DataKind.IMAGE, digest, *(origin.partition(" ")[0] for origin in pulled))
+            pull_keys = ()
+        registry_digests = [key.partition(" ")[0] for key in pull_keys]  # A key is "DIGEST PLATFORM".
+        return await self._dependents.of(DataKind.IMAGE, digest, *registry_digests)
 
     async def is_needed(self, digest: str) -> bool:
         """Return whether a workload needs an image, or might because a home node does not respond."""
@@ -99,16 +100,16 @@ class ImageGarbageCollector:
             return True
         if self._store.resolve(digest) is None or not self._store.metadata(digest).fetched:
             return False
-        other_copies = COPIES if keep_second_copy and await self.is_needed(digest) else 1
+        required_copies = COPIES if keep_second_copy and await self.is_needed(digest) else 1
         if dry_run:
-            return len(await self._holders(digest)) >= other_copies
+            return len(await self._holders(digest)) >= required_copies
         # The intent is recorded first. Otherwise the last two nodes could each rely on the other's copy.
         now_s = trio.current_time()
         self._removing_until_s = {
             image: until_s for image, until_s in self._removing_until_s.items() if until_s > now_s
         }
         self._removing_until_s[digest] = now_s + REMOVAL_S
-        has_enough = len(await self._holders(digest)) >= other_copies
+        has_enough = len(await self._holders(digest)) >= required_copies
         if not has_enough:
             self._removing_until_s.pop(digest, None)
         return has_enough

@@ -37,10 +37,11 @@ def _validated(entry: NamedImage) -> NamedImage | None:
         name = str(parse_image_name(entry.name))
     except ImageError:
         return None
-    digests = all(not digest or is_digest(digest) for digest in (entry.digest, entry.registry_digest))
-    known = digests and signal_name(entry.stop_signal) == entry.stop_signal
-    tagged = ":" in entry.name.rpartition("/")[2]
-    is_valid = tagged and known and 0 <= entry.version <= VERSION_MAX
+    has_valid_digests = all(not digest or is_digest(digest) for digest in (entry.digest, entry.registry_digest))
+    if not has_valid_digests or signal_name(entry.stop_signal) != entry.stop_signal:
+        return None
+    has_tag = ":" in entry.name.rpartition("/")[2]
+    is_valid = has_tag and 0 <= entry.version <= VERSION_MAX
     return msgspec.structs.replace(entry, name=name) if is_valid else None
 
 
@@ -74,11 +75,17 @@ class ImageNames(Table[NamedImage]):
 
     def stop_signal(self, digest: str) -> str:
         """Return the stop signal for a digest, or "" if the image defines none."""
-        return next((entry.stop_signal for entry in self._values.values() if entry.digest == digest), "")
+        for entry in self._values.values():
+            if entry.digest == digest:
+                return entry.stop_signal
+        return ""
 
     def volumes(self, digest: str) -> tuple[str, ...]:
         """Return the `VOLUME` paths for a digest."""
-        return next((image.volumes for image in self._values.values() if image.digest == digest and image.volumes), ())
+        for entry in self._values.values():
+            if entry.digest == digest and entry.volumes:
+                return entry.volumes
+        return ()
 
     def by_digest(self) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}
@@ -96,10 +103,10 @@ class ImageNames(Table[NamedImage]):
 
     def require_capacity(self, name: str) -> None:
         """Raise ImageError if adding `name` would exceed `NAMES_MAX`."""
-        if (
-            self.find(name) is None
-            and sum(not image.registry_digest for image in self.entries() if image.digest) >= NAMES_MAX
-        ):
+        if self.find(name) is not None:
+            return
+        imported_images = [image for image in self.entries() if image.digest and not image.registry_digest]
+        if len(imported_images) >= NAMES_MAX:
             raise ImageError(
                 f"Cannot add image {name}: the cluster has reached its limit of {NAMES_MAX} image names. "
                 "Remove some with `fofoca image rm`."

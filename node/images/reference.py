@@ -76,8 +76,10 @@ def parse_image_name(text: str) -> ImageName:
             "letters, digits or the characters '._/-', starting with a letter or digit. "
             "A registry port may precede a '/'. The name sha256 is reserved for digests."
         )
-    if hub := next((hub for hub in HUB_PREFIXES if name.startswith(hub)), ""):
-        name = name.removeprefix(hub).removeprefix("library/")
+    for prefix in HUB_PREFIXES:
+        if name.startswith(prefix):
+            name = name.removeprefix(prefix).removeprefix("library/")
+            break
     if colon and not _TAG.fullmatch(tag):
         raise ImageError(
             f"The image tag {tag!r} is not valid. Use 1 to 128 letters, digits or the characters '._-', not starting "
@@ -124,4 +126,5 @@ def check_reference(reference: str) -> None:
     """Raise ImageError unless `reference` is a name, a digest or a stack of these."""
     for part in split_stack(reference):
         if not is_digest(part):
-            parse_image_name(split_pin(part)[0])
+            name, _ = split_pin(part)
+            parse_image_name(name)

@@ -56,7 +56,7 @@ def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: C
             aliases[entry.target].append(entry.path)
     # Earlier releases stored file capabilities in another form.
     attempts_left = {entry: CANDIDATES_MAX for entry in entries if entry.size_bytes and not entry.capability}
-    held = os.fsencode(image / "candidate")
+    temporary_link = os.fsencode(image / "candidate")
     saved_bytes = 0
     for entry, candidate in files_of(stored):
         if not attempts_left.get(entry):
@@ -67,25 +67,27 @@ def link_identical_files(image: Path, stored: Sequence[Path], check_cancelled: C
         if any(path.startswith(UNSHARED_PREFIXES) for path in paths):
             continue
         try:
-            os.link(candidate, held, follow_symlinks=False)  # The stored image can be removed at any time.
+            os.link(candidate, temporary_link, follow_symlinks=False)  # The stored image can be removed at any time.
         except OSError:
             continue
-        if os.lstat(held).st_nlink + len(paths) <= LINKS_MAX and _are_identical(held, root + b"/" + entry.path):
+        link_count = os.lstat(temporary_link).st_nlink + len(paths)
+        if link_count <= LINKS_MAX and _are_identical(temporary_link, root + b"/" + entry.path):
             for path in paths:
-                _replace_by_link(root + b"/" + path, held)
+                _replace_by_link(root + b"/" + path, temporary_link)
             saved_bytes += entry.size_bytes
             attempts_left[entry] = 0
-        os.unlink(held)
+        os.unlink(temporary_link)
     return saved_bytes
+
+
+def _attributes(path: bytes) -> tuple[int, ...]:
+    status = os.lstat(path)
+    return status.st_mode, status.st_uid, status.st_gid, status.st_size, status.st_mtime_ns
 
 
 def _are_identical(stored: bytes, new: bytes) -> bool:
     """Compare two files byte by byte, so that a new import never inherits damage from a stored image."""
-    statuses = (os.lstat(stored), os.lstat(new))
-    if (
-        len({(status.st_mode, status.st_uid, status.st_gid, status.st_size, status.st_mtime_ns) for status in statuses})
-        > 1
-    ):
+    if _attributes(stored) != _attributes(new):
         return False
     try:
         with open(stored, "rb") as first, open(new, "rb") as second:

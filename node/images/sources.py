@@ -58,14 +58,15 @@ def from_root_tar(archive: Path, bounds: ArchiveLimits) -> Source:
 
 def from_archive(archive: Path, bounds: ArchiveLimits) -> Source:
     def fill(rootfs: Path, check_cancelled: CancelCheck) -> UnpackedImage:
-        files = rootfs.with_name("packed")
+        scratch_directory = rootfs.with_name("packed")
         try:
             with open_decompressed(archive, bounds, check_cancelled) as content:
-                archive_files = image_archive.collect(TarReader(content).members(), files, bounds)
-            if archive_files is not None and (plan := oci.read_image_plan(archive_files)) is not None:
+                archive_files = image_archive.collect(TarReader(content).members(), scratch_directory, bounds)
+            plan = None if archive_files is None else oci.read_image_plan(archive_files)
+            if plan is not None:
                 return _unpack_layers(plan, rootfs, bounds, check_cancelled)
         finally:
-            shutil.rmtree(files, ignore_errors=True)
+            shutil.rmtree(scratch_directory, ignore_errors=True)
         return _unpack_rootfs(archive, bounds, rootfs, check_cancelled)
 
     return fill

@@ -82,14 +82,14 @@ def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
     """Return the topmost entry at a resolved path. As in overlayfs, a file hides a directory in a lower image."""
     parts = path.split("/") if path else []
     for root in roots:
-        full = root
+        host_path = root
         for part in parts[:-1]:
-            full = full / part
-            if os.path.lexists(full) and not _is_directory(full):
+            host_path = host_path / part
+            if os.path.lexists(host_path) and not _is_directory(host_path):
                 return None
-        full = root.joinpath(*parts)
-        if os.path.lexists(full):
-            return full
+        host_path = root.joinpath(*parts)
+        if os.path.lexists(host_path):
+            return host_path
     return None
 
 
@@ -97,15 +97,15 @@ def merged_directories(roots: tuple[Path, ...], path: str) -> list[Path]:
     """Return the directories that a container sees merged at a resolved path, topmost first."""
     directories: list[Path] = []
     for root in roots:
-        full = str(root)
+        host_path = str(root)
         for part in path.strip("/").split("/"):
-            full = f"{full}/{part}"
-            if not os.path.lexists(full):
+            host_path = f"{host_path}/{part}"
+            if not os.path.lexists(host_path):
                 break
-            if not stat.S_ISDIR(os.lstat(full).st_mode):
+            if not stat.S_ISDIR(os.lstat(host_path).st_mode):
                 return directories
         else:
-            directories.append(Path(full))
+            directories.append(Path(host_path))
     return directories
 
 
@@ -122,7 +122,8 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
     entries = _table(roots, "/etc/passwd")
     entry = next((row for row in entries if name == row[0]), None)
     if entry is None and _NUMBER.fullmatch(name):
-        entry = next((row for row in entries if row[2:3] == [name]), [name, "", name, "0", "", "/"])
+        unlisted_user = [name, "", name, "0", "", "/"]  # a numeric user needs no entry, and gets group 0 and home /
+        entry = next((row for row in entries if row[2:3] == [name]), unlisted_user)
     if entry is None or len(entry) < 6:
         raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
     subject = f"User {wanted!r}"
@@ -137,18 +138,27 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
 
 
 def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:
-    listed = {entry[2] for entry in _table(roots, "/etc/group") if len(entry) > 3 and name in entry[3].split(",")}
-    groups = {int(group_id) for group_id in listed if _NUMBER.fullmatch(group_id)} - {gid}
+    groups = set()
+    for row in _table(roots, "/etc/group"):
+        if len(row) < 4:
+            continue
+        _, _, gid_text, members = row[:4]
+        if name in members.split(",") and _NUMBER.fullmatch(gid_text):
+            groups.add(int(gid_text))
+    groups.discard(gid)
     return tuple(sorted(group_id for group_id in groups if group_id <= CONTAINER_ID_MAX))[:GROUPS_MAX]
 
 
 def _group(roots: tuple[Path, ...], name: str) -> str:
     if _NUMBER.fullmatch(name):
         return name
-    entry = next((entry for entry in _table(roots, "/etc/group") if entry[0] == name and len(entry) > 2), None)
-    if entry is None:
-        raise ImageError(f"Group {name!r} not found in the image's /etc/group.")
-    return entry[2]
+    for row in _table(roots, "/etc/group"):
+        if len(row) < 3:
+            continue
+        group_name, _, gid_text = row[:3]
+        if group_name == name:
+            return gid_text
+    raise ImageError(f"Group {name!r} not found in the image's /etc/group.")
 
 
 def _id(subject: str, text: str) -> int:

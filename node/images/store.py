@@ -242,8 +242,10 @@ class ImageStore:
     # --- registry pulls
 
     def pulled(self, key: str) -> Image | None:
-        pulled = next((metadata for metadata in self._stored.values() if key in metadata.pulled), None)
-        return self._image(pulled) if pulled else None
+        for metadata in self._stored.values():
+            if key in metadata.pulled:
+                return self._image(metadata)
+        return None
 
     @property
     def pull_bytes_max(self) -> int:
@@ -260,7 +262,7 @@ class ImageStore:
     async def import_pulled(self, key: str, config: ArchiveFile, layers: Sequence[ArchiveFile]) -> Image:
         """Import a pulled image and delete its downloaded blobs. Raises ArchiveError on failure."""
         directory = self.pull_directory(key)
-        image = await self._import_source(sources.from_layers(config, layers, self._bounds), None, pulled=(key,))
+        image = await self._import_source(sources.from_layers(config, layers, self._bounds), name=None, pulled=(key,))
         await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
         await _run_in_thread_shielded(partial(disk_layout.clear_old_pulls, self._pulls, PARTIAL_PULLS_MAX, directory))
         return image
@@ -328,7 +330,7 @@ class ImageStore:
             )
         # Remove the image and its names from the index first, so that it cannot be acquired in the meantime.
         metadata = self._stored.pop(digest)
-        names = self._names
+        previous_names = self._names
         self._names = remaining
         self._exporting = None
         directory = self._directory / disk_layout.hex_of(digest)
@@ -337,7 +339,7 @@ class ImageStore:
             trash_path = await _run_in_thread_shielded(partial(disk_layout.unpublish, directory, self._incoming))
         except BaseException:
             self._stored[digest] = metadata
-            self._names = names
+            self._names = previous_names
             raise
         self._uses.forget(digest)
         self._notify_subscribers()
@@ -373,7 +375,7 @@ class ImageStore:
         image_name = parse_image_name(name) if name else None
 
         async def store(archive: Path) -> None:
-            await self._import_source(sources.from_root_tar(archive, self._bounds), None, expected_digest=digest)
+            await self._import_source(sources.from_root_tar(archive, self._bounds), name=None, expected_digest=digest)
 
         while parse_digest(digest) not in self._stored:
             async with self.space.reserve(size_bytes):
@@ -397,9 +399,11 @@ class ImageStore:
         """
         directory = self._new_path("image")
         fetched = expected_digest is not None
-        check = trio.from_thread.check_cancelled
-        others = self.recent_directories() if self._share_files else []
-        build = partial(disk_layout.build, directory, source, check, fetched=fetched, pulled=pulled, share_with=others)
+        check_cancelled = trio.from_thread.check_cancelled
+        share_with = self.recent_directories() if self._share_files else []
+        build = partial(
+            disk_layout.build, directory, source, check_cancelled, fetched=fetched, pulled=pulled, share_with=share_with
+        )
         saved_bytes = 0
         try:
             metadata, content, saved_bytes = await trio.to_thread.run_sync(build, limiter=self._builders)
@@ -410,7 +414,7 @@ class ImageStore:
                 is_new = metadata.digest not in self._stored
                 metadata = await self._publish(directory, metadata)
                 if is_new and self._saved_bytes is not None:
-                    self._saved_bytes = self._saved_bytes + saved_bytes
+                    self._saved_bytes += saved_bytes
                     saved_bytes = 0
                 await self._set_name(name, metadata.digest)
         finally:
@@ -462,9 +466,9 @@ class ImageStore:
                 self._names[parse_image_name(text)] = digest
 
     def _image(self, metadata: ImageMetadata, name: ImageName | None = None) -> Image:
-        label = (name.name, name.tag) if name else ("", "")
         return Image(
-            *label,
+            name=name.name if name else "",
+            tag=name.tag if name else "",
             digest=metadata.digest,
             size_bytes=metadata.size_bytes,
             imported_unix_s=metadata.imported_unix_s,

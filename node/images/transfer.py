@@ -84,17 +84,17 @@ class ImageTransfers:
             raise FetchInterrupted(str(error)) from error
 
     async def _find_local_files(self, holder: str, digest: str) -> list[_LocalFile]:
-        stored = self._store.recent_directories()
-        if not stored:
+        image_directories = self._store.recent_directories()
+        if not image_directories:
             return []
-        listed: list[tuple[RootfsEntry, int]] = []
+        remote_files: list[tuple[RootfsEntry, int]] = []
         try:
-            while page := await self._peers.call(holder, FILES_METHOD, (digest, len(listed)), READ_TIMEOUT_S):
-                listed += page
+            while page := await self._peers.call(holder, FILES_METHOD, (digest, len(remote_files)), READ_TIMEOUT_S):
+                remote_files += page
         except PeerRefused as error:  # Sharing files is only an optimization.
             log.info("fetching all files of an image", node=holder, why=str(error))
             return []
-        return await trio.to_thread.run_sync(_match_files, listed, stored)
+        return await trio.to_thread.run_sync(_match_files, remote_files, image_directories)
 
     async def _fetch_window(self, holder: str, read: _ReadRequest, local_files: Sequence[_LocalFile]) -> bytes:
         parts, contents = await trio.to_thread.run_sync(_read_parts, read, local_files) if local_files else ([], [])
@@ -123,19 +123,21 @@ class ImageTransfers:
         return bytes(data[:bytes_max])
 
 
-def _match_files(listed: Sequence[tuple[RootfsEntry, int]], stored: Sequence[Path]) -> list[_LocalFile]:
+def _match_files(
+    remote_files: Sequence[tuple[RootfsEntry, int]], image_directories: Sequence[Path]
+) -> list[_LocalFile]:
     """Choose a local file for each listed one, preferably with the same attributes. The result is in tar order."""
-    wanted = {(entry.path, entry.size_bytes): (entry, start) for entry, start in listed}
+    unmatched = {(entry.path, entry.size_bytes): (entry, start) for entry, start in remote_files}
     chosen: dict[int, _LocalFile] = {}
-    for local_entry, path in files_of(stored):
+    for local_entry, path in files_of(image_directories):
         key = (local_entry.path, local_entry.size_bytes)
-        if key not in wanted:
+        if key not in unmatched:
             continue
-        entry, start = wanted[key]
+        entry, start = unmatched[key]
         if entry == local_entry or start not in chosen:
             chosen[start] = _LocalFile(start, start + entry.size_bytes, path)
         if entry == local_entry:
-            del wanted[key]
+            del unmatched[key]
     return sorted(chosen.values())
 
 

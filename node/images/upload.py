@@ -24,7 +24,7 @@ from node.images.archive.decompress import ZSTD
 
 CHUNK_BYTES = 256 * 1024
 _DECOMPRESSORS: dict[bytes, Callable[[], Any]] = {
-    b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),
+    b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),  # 31 selects the gzip format
     b"BZh": bz2.BZ2Decompressor,
     b"\xfd7zXZ\x00": lzma.LZMADecompressor,
 }
@@ -39,12 +39,12 @@ def read(path: Path) -> Iterator[bytes]:
     """
     try:
         if path.is_dir():
-            os.listdir(path)
+            os.listdir(path)  # Fail now if the directory is unreadable.
             return _stream_directory(path)
         source = sys.stdin.buffer if str(path) == "-" else path.open("rb")
-        first = source.read(CHUNK_BYTES)  # a pipe can only be read once
-        _check_archive(path, first)
-        return _stream_file(first, source, path)
+        first_chunk = source.read(CHUNK_BYTES)  # a pipe can only be read once
+        _check_archive(path, first_chunk)
+        return _stream_file(first_chunk, source, path)
     except OSError as error:
         raise _invalid_path(path, f"Cannot read the directory or tar archive: {error.strerror or error}.") from None
 
@@ -53,29 +53,36 @@ def _invalid_path(path: Path, expected: str) -> InvalidValue:
     return InvalidValue("path", str(path), expected)
 
 
-def _check_archive(path: Path, first: bytes) -> None:
+def _check_archive(path: Path, first_chunk: bytes) -> None:
     """Raise InvalidValue if the file is clearly not a tar archive. The receiving node performs the full validation."""
-    if ZSTD.match(first):
+    if ZSTD.match(first_chunk):
         return
-    if first.startswith(b"hsqs"):
+    if first_chunk.startswith(b"hsqs"):
         raise _invalid_path(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
-    make = next((make for magic, make in _DECOMPRESSORS.items() if first.startswith(magic)), None)
+    new_decompressor = None
+    for magic, factory in _DECOMPRESSORS.items():
+        if first_chunk.startswith(magic):
+            new_decompressor = factory
+            break
     try:
-        head = make().decompress(first, tarfile.BLOCKSIZE) if make else first[: tarfile.BLOCKSIZE]
+        if new_decompressor:
+            head = new_decompressor().decompress(first_chunk, tarfile.BLOCKSIZE)
+        else:
+            head = first_chunk[: tarfile.BLOCKSIZE]
     except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
         raise _invalid_path(path, f"The archive is damaged: {error}.") from None
-    if make and len(head) < tarfile.BLOCKSIZE:
-        if len(first) < CHUNK_BYTES:
+    if new_decompressor and len(head) < tarfile.BLOCKSIZE:
+        if len(first_chunk) < CHUNK_BYTES:
             raise _invalid_path(path, "The archive is truncated.")
         return
     if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
         raise _invalid_path(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
 
 
-def _stream_file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
+def _stream_file(first_chunk: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
     try:
         with source:
-            yield first
+            yield first_chunk
             while chunk := source.read(CHUNK_BYTES):
                 yield chunk
     except OSError as error:

@@ -15,8 +15,10 @@ _PLAIN = re.compile(r"[a-z0-9][a-z0-9_-]*")
 
 def namespace(owner: str) -> str:
     """Return the prefix of a user's images. A name that an image name cannot contain is replaced by its hash."""
-    is_plain = _PLAIN.fullmatch(owner) is not None
-    return f"{REGISTRY}{owner if is_plain else 'user.' + hashlib.sha256(owner.encode()).hexdigest()[:32]}/"
+    if _PLAIN.fullmatch(owner):
+        return f"{REGISTRY}{owner}/"
+    owner_hash = hashlib.sha256(owner.encode()).hexdigest()[:32]
+    return f"{REGISTRY}user.{owner_hash}/"
 
 
 def is_foreign(name: str, owner: str) -> bool:

@@ -35,12 +35,12 @@ def bind_when_free(kind: socket.SocketKind, host: str, port: int) -> socket.sock
 
 def main(host: str, ports: list[int]) -> None:
     """Hold the ports until killed. The kernel accepts connections, but they never receive a response."""
-    held = []
+    sockets = []  # A socket without a reference would be closed.
     for port in ports:
-        held.append(bind_when_free(socket.SOCK_DGRAM, host, port))
+        sockets.append(bind_when_free(socket.SOCK_DGRAM, host, port))
         listening = bind_when_free(socket.SOCK_STREAM, host, port)
         listening.listen(1)
-        held.append(listening)
+        sockets.append(listening)
     signal.pause()
 
 

@@ -37,9 +37,9 @@ def remove_all() -> list[str]:
     """Remove the lab. Return one line for each item that could not be removed."""
     survivors = stop_processes(_lab_pids())
     kill_containers(layout.cgroup_root())
-    names = network.namespaces() if layout.is_root() else []
-    _kill_until_gone(lambda: set(_in_namespaces(names)), KILL_TIMEOUT_S)
-    for name in names:
+    namespaces = network.namespaces() if layout.is_root() else []
+    _kill_until_gone(lambda: set(_in_namespaces(namespaces)), KILL_TIMEOUT_S)
+    for name in namespaces:
         with contextlib.suppress(network.NetworkFailure):
             network.remove_namespace(name)
     remove_cgroups(layout.cgroup_root())
@@ -198,27 +198,28 @@ def descendants_of(roots: set[int]) -> set[int]:
         with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
             children_by_parent.setdefault(psutil.Process(pid).ppid(), []).append(pid)
     family = list(filter(_is_alive, roots))
-    for pid in family:
+    for pid in family:  # The loop also visits the children that it appends.
         family += children_by_parent.pop(pid, [])
     return set(filter(_is_alive, family))
 
 
 def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
-    wanted = set()
+    namespace_inodes = set()
     for name in names:
         with contextlib.suppress(OSError):
-            wanted.add((layout.NETNS_DIRECTORY / name).stat().st_ino)
-    if not wanted:
+            namespace_inodes.add((layout.NETNS_DIRECTORY / name).stat().st_ino)
+    if not namespace_inodes:
         return
     for pid in psutil.pids():
         with contextlib.suppress(OSError):
-            if Path(f"/proc/{pid}/ns/net").stat().st_ino in wanted and pid != os.getpid():
+            if Path(f"/proc/{pid}/ns/net").stat().st_ino in namespace_inodes and pid != os.getpid():
                 yield pid
 
 
 def _members(root: str) -> Iterator[int]:
     for directory in _cgroup_directories(root):
         with contextlib.suppress(OSError):
+            # A process outside this PID namespace is listed as 0.
             yield from (int(word) for word in (directory / "cgroup.procs").read_text().split() if word != "0")
 
 

@@ -74,14 +74,14 @@ def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
     The gossip port is also free for UDP, and the port after the etcd port is free too.
     """
     ports: list[tuple[int, int, int, int]] = []
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as sockets:
         while len(ports) < count:
-            gateway = held.enter_context(socket.socket())
-            api = held.enter_context(socket.socket())
-            gossip = held.enter_context(socket.socket())
-            datagrams = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            member = held.enter_context(socket.socket())
-            next_member = held.enter_context(socket.socket())
+            gateway = sockets.enter_context(socket.socket())
+            api = sockets.enter_context(socket.socket())
+            gossip = sockets.enter_context(socket.socket())
+            datagrams = sockets.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            member = sockets.enter_context(socket.socket())
+            next_member = sockets.enter_context(socket.socket())
             gateway.bind(("127.0.0.1", 0))
             api.bind(("127.0.0.1", 0))
             gossip.bind(("127.0.0.1", 0))
@@ -101,7 +101,8 @@ def write_hosts(nodes: Iterable[LabNode]) -> None:
         machine_hosts = Path("/etc/hosts").read_text(errors="replace")
     else:
         machine_hosts = "127.0.0.1 localhost\n"
-    path.write_text("".join([machine_hosts.rstrip("\n"), "\n", *(f"{node.host} {node.name}\n" for node in nodes)]))
+    node_entries = "".join(f"{node.host} {node.name}\n" for node in nodes)
+    path.write_text(machine_hosts.rstrip("\n") + "\n" + node_entries)
     path.chmod(0o644)
 
 
@@ -121,7 +122,8 @@ def write(
 ) -> None:
     """Write one agent's configuration file."""
     # In a large lab, the first three nodes could not serve all joins with their share of the CPU.
-    candidates = all_endpoints[max(0, node.number - JOINS_PER_SEED) // SEEDS_MAX :]
+    first_candidate = max(0, node.number - JOINS_PER_SEED) // SEEDS_MAX
+    candidates = all_endpoints[first_candidate:]
     seeds = [f"{other.host}:{other.gossip_port}" for other in candidates if other != endpoint][:SEEDS_MAX]
     sections: dict[str, dict[str, Any]] = {
         "node": {"name": node.name, "number": node.number, "address": endpoint.host, "data_dir": node.data},

@@ -80,7 +80,7 @@ def kill_agent(name: str) -> None:
     with locked():
         node = node_of(running(), name)
         require_on(node)
-        os.kill(node.keeper_pid, signal.SIGUSR2)
+        os.kill(node.keeper_pid, signal.SIGUSR2)  # makes the host process kill the agent
         deadline_s = time.monotonic() + KILL_TIMEOUT_S
         while agent_pid(node) and time.monotonic() < deadline_s:  # it cannot be restarted until it has exited
             time.sleep(POLL_S)
@@ -112,7 +112,7 @@ def start(name: str) -> bool:
         lab = running()
         node = node_of(lab, name)
         if state.is_on(node):
-            os.kill(node.keeper_pid, signal.SIGUSR1)
+            os.kill(node.keeper_pid, signal.SIGUSR1)  # makes the host process start the agent
         else:
             cleanup.stop_processes(cleanup.node_pids(name), name)
             if lab.isolated:
@@ -129,7 +129,10 @@ def cut(name: str, others: Sequence[str]) -> list[str]:
     with locked():
         lab = _isolated_lab()
         node = node_of(lab, name)
-        peers = [node_of(lab, other) for other in others] or [other for other in lab.nodes if other != node]
+        if others:
+            peers = [node_of(lab, peer_name) for peer_name in others]
+        else:
+            peers = [peer for peer in lab.nodes if peer != node]
         if node in peers:
             raise LabMisuse(f"Cannot cut {name} off from itself.")
         network.cut([(node.number, other.number) for other in peers])

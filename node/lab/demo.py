@@ -79,14 +79,14 @@ STEADY_JOBS = tuple(DemoJob(f"steady-{number}", 800, 400, COUNT) for number in (
 
 def run(runtime: str) -> None:
     """Run the tour. Raises LabFailure if a check fails."""
-    picture = os.environ.get("FOFOCA_DEMO_SVG")
-    console = Console(record=bool(picture), force_terminal=True if picture else None, width=92 if picture else None)
-    live = console.is_terminal and not picture
-    Tour(console, live, NEVER_S if picture else PRINT_INTERVAL_S).run(runtime)
-    if picture:
+    svg_path = os.environ.get("FOFOCA_DEMO_SVG")
+    console = Console(record=bool(svg_path), force_terminal=True if svg_path else None, width=92 if svg_path else None)
+    live = console.is_terminal and not svg_path
+    Tour(console, live, NEVER_S if svg_path else PRINT_INTERVAL_S).run(runtime)
+    if svg_path:
         # The default template loads an external font, but the image should be self-contained.
         template = re.sub(r"@font-face \{\{.*?\}\}", "", CONSOLE_SVG_FORMAT, flags=re.DOTALL)
-        console.save_svg(picture, title="make demo", code_format=template)
+        console.save_svg(svg_path, title="make demo", code_format=template)
 
 
 class Tour:
@@ -167,7 +167,7 @@ class Tour:
     def _lose_agent(self, lab: Lab, board: Board) -> None:
         name, victim = _find_remote_job(board)
         self._print_step(f"Kill the agent of {victim} with SIGKILL")
-        before = self._wait_for_count(board, name, 0)
+        count_before = self._wait_for_count(board, name, more_than=0)
         pids = counting_processes(lab, victim)
         control.kill_agent(victim)
         time.sleep(1.5)
@@ -176,26 +176,29 @@ class Tour:
         self._note(f"the agent is down, but counting continues in {_format_pids(pids)}")
         control.start(victim)
         status.wait_until_joined(lab, MOVE_TIMEOUT_S, lambda text: None)
-        after = self._wait_for_count(board, name, before)
+        count_after = self._wait_for_count(board, name, count_before)
         if counting_processes(lab, victim) != pids or board.task(name)["attempt"] != 1:
             raise LabFailure(f"The new agent disturbed the containers on {victim}.")
-        self._note(f"the new agent adopted the containers: {name} counted from {before} to {after} without a restart")
+        self._note(
+            f"the new agent adopted the containers: {name} counted from {count_before} to {count_after} "
+            "without a restart"
+        )
 
     def _lose_host(self, lab: Lab, board: Board) -> None:
         name, victim = _find_remote_job(board)
-        moving = [job_name for job_name in board.names() if board.task(job_name)["node"] == victim]
+        affected_jobs = [job_name for job_name in board.names() if board.task(job_name)["node"] == victim]
         self._print_step(f"Simulate a power failure on {victim}: link, agent and containers stop at once")
         control.kill_host(victim)
         self._show(
             board,
-            lambda: all(_runs_elsewhere(board.task(job_name), victim) for job_name in moving),
+            lambda: all(_runs_elsewhere(board.task(job_name), victim) for job_name in affected_jobs),
             MOVE_TIMEOUT_S,
             f"the tasks of {victim} to run elsewhere",
         )
-        for job_name in moving:
+        for job_name in affected_jobs:
             task = board.task(job_name)
             self._note(f"{job_name} restarted on {task['node']} as attempt {task['attempt']}")
-        self._wait_for_count(board, name, 0)
+        self._wait_for_count(board, name, more_than=0)
 
     def _verify_cleanup(self) -> None:
         leftovers = list(cleanup.leftovers())
@@ -269,7 +272,7 @@ def submit(lab: Lab, turn: int, name: str, body: dict[str, Any]) -> int:
 def counting_processes(lab: Lab, name: str) -> list[int]:
     """Return the PIDs, in this machine's namespace, of the counting shells on a node."""
     node = status.node_of(lab, name)
-    script = COUNT.encode()
+    script = COUNT.encode()  # the third word of `sh -c SCRIPT`
     return sorted(pid for pid in cleanup.descendants(node.keeper_pid) if script in cleanup.command_line(pid)[2:3])
 
 

@@ -21,6 +21,7 @@ from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 
 BAR_CELLS = 16
+TABLE_PADDING = (0, 0, 0, 3)  # top, right, bottom, left
 OUTPUT_SHOWN_MAX = 48
 STATE_STYLES = {
     "pending": "yellow",
@@ -119,7 +120,7 @@ class Board:
 
     def render(self) -> RenderableType:
         """Render the node table above the job table."""
-        return Padding(Group(self._node_table(), Text(), self._job_table()), (0, 0, 0, 3))
+        return Padding(Group(self._node_table(), Text(), self._job_table()), TABLE_PADDING)
 
     def results(self) -> RenderableType:
         """Render the jobs' output and exit codes."""
@@ -128,7 +129,7 @@ class Board:
             code = watched.task["exit_code"]
             style = "green" if code == 0 else "red"
             table.add_row(name, watched.task["node"], Text(str(code), style), _shortened(watched.output.strip()))
-        return Padding(table, (0, 0, 0, 3))
+        return Padding(table, TABLE_PADDING)
 
     def _output(self, watched: _WatchedJob) -> str:
         try:
@@ -174,16 +175,18 @@ def _table(columns: Sequence[str]) -> Table:
 
 
 def _bar(node: NodeDocument, resource: Literal["cpu_milli", "memory_bytes"]) -> Text:
-    whole = node["allocatable"].get(resource, 0)
-    if whole and node["state"] in REPORTING_STATES:
-        share = node["committed"].get(resource, 0) / whole
+    allocatable = node["allocatable"].get(resource, 0)
+    if allocatable and node["state"] in REPORTING_STATES:
+        share = node["committed"].get(resource, 0) / allocatable
     else:
         share = 0.0
     filled = round(min(share, 1.0) * BAR_CELLS)
     if share < 0.7:
         colour = "green"
+    elif share < 0.95:
+        colour = "yellow"
     else:
-        colour = "yellow" if share < 0.95 else "red"
+        colour = "red"
     return Text.assemble(("█" * filled, colour), ("░" * (BAR_CELLS - filled), "dim"), f" {share:4.0%}")
 
 

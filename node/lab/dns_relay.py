@@ -47,11 +47,11 @@ async def _serve(sockets: list[socket.socket]) -> None:
 
 
 def main() -> None:
-    machine = os.open("/proc/self/ns/net", os.O_RDONLY)
+    machine_namespace_fd = os.open("/proc/self/ns/net", os.O_RDONLY)
     enter_network(layout.fabric())
     sockets = open_sockets([layout.ROUTER_ADDRESS])
-    set_network(machine)
-    os.close(machine)
+    set_network(machine_namespace_fd)
+    os.close(machine_namespace_fd)
     if os.fork() == 0:
         detach()
         trio.run(_serve, sockets)

@@ -65,13 +65,15 @@ def _run_agent(barrier: int, command: list[str]) -> NoReturn:
     os.read(barrier, 1)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     sys.argv[1:] = command[INTERPRETER_WORDS:]
-    exit_with(lambda: runpy.run_module(command[INTERPRETER_WORDS - 1], run_name="__main__") and 0)
+    module = command[INTERPRETER_WORDS - 1]
+    exit_with(lambda: runpy.run_module(module, run_name="__main__"))
 
 
 def _start_host(command: list[str], barrier: tuple[int, int]) -> int:
-    os.close(barrier[1])
+    barrier_read_fd, barrier_write_fd = barrier
+    os.close(barrier_write_fd)
     _set_command_line(command)
-    return host_process.main(command[INTERPRETER_WORDS:], first_exec=partial(_run_agent, barrier[0]))
+    return host_process.main(command[INTERPRETER_WORDS:], first_exec=partial(_run_agent, barrier_read_fd))
 
 
 def main() -> int:
@@ -84,7 +86,8 @@ def main() -> int:
         pid = os.fork()
         if pid == 0:
             exit_with(partial(_start_host, command, barrier))
-        if os.waitpid(pid, 0)[1]:
+        _, status = os.waitpid(pid, 0)
+        if status != 0:
             return 1
     return 0
 

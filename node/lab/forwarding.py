@@ -146,7 +146,8 @@ class Forwarder:
                 inner = self._flows.get(client)
                 if inner is None or inner.fileno() < 0:
                     if len(self._flows) >= FLOWS_MAX:
-                        self._flows.pop(next(iter(self._flows))).close()
+                        oldest_client = next(iter(self._flows))
+                        self._flows.pop(oldest_client).close()
                     node, inner = await self._connect()
                     self._flows[client] = inner
                     nursery.start_soon(_return_datagrams, node, inner, outer, client)
@@ -163,10 +164,10 @@ async def _return_datagrams(
             await outer.sendto(data, client)
 
 
-async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
+async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection_scope: trio.CancelScope) -> None:
     try:
         async for data in source:
             await target.send_all(data)
         await target.send_eof()
     except CONNECTION_ERRORS:
-        both.cancel()
+        connection_scope.cancel()

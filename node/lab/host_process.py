@@ -101,16 +101,16 @@ def _set_up_mounts(directory: Path) -> None:
     creates new peer groups, so mount events propagate within the node and never to or from the machine.
     """
     set_node_identity(directory, MS_PRIVATE)
-    aside = directory / "cgroup"
-    aside.mkdir(exist_ok=True)
-    _mount("/sys/fs/cgroup", str(aside), None, MS_BIND | MS_REC)
+    saved_cgroups = directory / "cgroup"
+    saved_cgroups.mkdir(exist_ok=True)
+    _mount("/sys/fs/cgroup", str(saved_cgroups), None, MS_BIND | MS_REC)
     has_apparmor = os.path.isdir(f"{SECURITY}/apparmor")
     _mount("sysfs", "/sys", "sysfs", 0)
     if has_apparmor:  # The agent loads its containers' profiles through this file system.
         _mount_securityfs()
-    _mount(str(aside), "/sys/fs/cgroup", None, MS_BIND | MS_REC)
-    _check(_libc.umount2(str(aside).encode(), MNT_DETACH), "umount")
-    aside.rmdir()
+    _mount(str(saved_cgroups), "/sys/fs/cgroup", None, MS_BIND | MS_REC)
+    _check(_libc.umount2(str(saved_cgroups).encode(), MNT_DETACH), "umount")
+    saved_cgroups.rmdir()
     _mount("proc", "/proc", "proc", 0)
     _mount("none", "/", None, MS_REC | MS_SHARED)
 
@@ -155,7 +155,7 @@ class HostProcess:
         self._stop_by: float | None = None
         signal.set_wakeup_fd(wake_writer)
         for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGCHLD):
-            signal.signal(number, lambda *_: None)
+            signal.signal(number, lambda *_: None)  # `run` reads the signal's number from the wakeup pipe.
 
     def run(self, first_exec: Exec) -> None:
         self._start_agent(first_exec)
@@ -199,10 +199,13 @@ class HostProcess:
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):
-            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
-                if reaped[0] == self._agent_pid:
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if pid == 0:
+                    return
+                if pid == self._agent_pid:
                     self._agent_pid = 0
-                    self._note(f"the agent exited: {_describe_exit(reaped[1])}")
+                    self._note(f"the agent exited: {_describe_exit(status)}")
 
     def _note(self, text: str) -> None:
         self._log.write(f"host process: {text}\n".encode())
@@ -250,11 +253,11 @@ def main(arguments: list[str], first_exec: Exec = _exec) -> int:
         enter_network(netns)
         _check(_libc.unshare(CLONE_NEWPID), "unshare")
     # The child reports through this pipe if it cannot set up the namespaces.
-    ready, report = os.pipe()
+    error_read_fd, error_write_fd = os.pipe()
     pid = os.fork()
     if pid:
-        os.close(report)
-        error_output = b"".join(iter(lambda: os.read(ready, 4096), b""))
+        os.close(error_write_fd)
+        error_output = b"".join(iter(lambda: os.read(error_read_fd, 4096), b""))
         if error_output:
             sys.stderr.write(error_output.decode(errors="replace") + "\n")
             return 1
@@ -270,10 +273,10 @@ def main(arguments: list[str], first_exec: Exec = _exec) -> int:
         os.umask(0o022)
         host_process = HostProcess(command, log)
     except OSError as error:
-        os.write(report, str(error).encode())
+        os.write(error_write_fd, str(error).encode())
         os._exit(1)
-    os.close(ready)
-    os.close(report)
+    os.close(error_read_fd)
+    os.close(error_write_fd)
     detach()
     host_process.run(first_exec)
     return 0

@@ -58,7 +58,8 @@ def describe(plan: LabPlan, isolated: bool) -> tuple[Lab, list[configuration.Nod
                 loopback="" if isolated else endpoint.host,
             )
         )
-    return Lab(_runtime(plan, isolated), isolated, "", tuple(nodes), os.geteuid()), endpoints
+    lab = Lab(_runtime(plan, isolated), isolated, token="", nodes=tuple(nodes), owner_uid=os.geteuid())
+    return lab, endpoints
 
 
 def _runtime(plan: LabPlan, isolated: bool) -> str:
@@ -83,9 +84,9 @@ def start_relay(lab: Lab) -> Lab:
     """
     # `host_process_pids` matches the trailing slash.
     command = [*RUN_MODULE, "node.lab.relay", f"{layout.data_directory()}/", str(len(lab.nodes))]
-    done = _run_detached(command, cgroups.detect().hierarchies)
-    prefix = done.stdout.strip()
-    if done.returncode != 0 or not prefix:
+    result = _run_detached(command, cgroups.detect().hierarchies)
+    prefix = result.stdout.strip()
+    if result.returncode != 0 or not prefix:
         return lab
     return lab._replace(nodes=tuple(node._replace(loopback=f"{prefix}.{node.number}") for node in lab.nodes))
 
@@ -93,9 +94,9 @@ def start_relay(lab: Lab) -> Lab:
 def start_dns_relay() -> None:
     """Start the DNS forwarder of an online lab. Raises LabFailure."""
     command = [*RUN_MODULE, "node.lab.dns_relay", f"{layout.data_directory()}/"]
-    done = _run_detached(command, cgroups.detect().hierarchies)
-    if done.returncode != 0:
-        raise LabFailure("Cannot start the DNS relay, which --online needs. Its output is:", done.stderr.splitlines())
+    result = _run_detached(command, cgroups.detect().hierarchies)
+    if result.returncode != 0:
+        raise LabFailure("Cannot start the DNS relay, which --online needs. Its output is:", result.stderr.splitlines())
 
 
 def switch_on(node: LabNode) -> LabNode:
@@ -111,10 +112,10 @@ def switch_on_all(lab: Lab) -> Lab:
     padding = " " * max(len(os.fsencode(" ".join(command))) for command in commands)
     server_command = [*RUN_MODULE, "node.lab.fork_server", padding]
     hierarchies = cgroups.detect().hierarchies if lab.isolated else ()
-    done = _run_detached(server_command, hierarchies, json.dumps(commands), DETACH_TIMEOUT_S + len(commands))
-    if done.returncode != 0:
-        raise LabFailure(f"Cannot start the nodes: {done.stderr.strip()}")
-    pids = map(int, done.stdout.split())
+    result = _run_detached(server_command, hierarchies, json.dumps(commands), DETACH_TIMEOUT_S + len(commands))
+    if result.returncode != 0:
+        raise LabFailure(f"Cannot start the nodes: {result.stderr.strip()}")
+    pids = map(int, result.stdout.split())
     return lab._replace(nodes=tuple(map(_with_host_process, lab.nodes, pids)))
 
 
@@ -135,10 +136,10 @@ def _host_command(node: LabNode, command: list[str]) -> list[str]:
 def _start_host_process(node: LabNode, command: list[str]) -> int:
     host_command = _host_command(node, command)
     hierarchies = cgroups.detect().hierarchies if node.netns else ()
-    done = _run_detached(host_command, hierarchies)
-    if done.returncode != 0 or not done.stdout.strip().isdigit():
-        raise LabFailure(f"Cannot start {node.name}: {(done.stderr or done.stdout).strip()}")
-    return int(done.stdout)
+    result = _run_detached(host_command, hierarchies)
+    if result.returncode != 0 or not result.stdout.strip().isdigit():
+        raise LabFailure(f"Cannot start {node.name}: {(result.stderr or result.stdout).strip()}")
+    return int(result.stdout)
 
 
 def _run_detached(
@@ -177,4 +178,4 @@ def join_root_cgroups(groups: Iterable[cgroups.Hierarchy]) -> None:
     """
     for hierarchy in groups:
         with contextlib.suppress(OSError):  # on failure, the agent reports any resulting limitation
-            (hierarchy.mount / "cgroup.procs").write_text("0")
+            (hierarchy.mount / "cgroup.procs").write_text("0")  # 0 means the writing process

@@ -59,10 +59,10 @@ def make_node(number: int, node_count: int) -> None:
     """
     name = layout.namespace(layout.node_name(number))
     port = layout.fabric_port(number)
-    address = ""
+    address_option = ""
     neighbours = []
     if node_count > ARP_NODES_MAX:
-        address = f"address {_hardware_address(number)} "
+        address_option = f"address {_hardware_address(number)} "
         neighbours = [
             f"neigh add {layout.underlay_address(other)} lladdr {_hardware_address(other)} dev up0 nud permanent"
             for other in range(1, node_count + 1)
@@ -73,7 +73,7 @@ def make_node(number: int, node_count: int) -> None:
         name,
         [
             "link set lo up",
-            f"link add up0 {address}type veth peer name {port} netns {layout.fabric()}",
+            f"link add up0 {address_option}type veth peer name {port} netns {layout.fabric()}",
             f"addr add {layout.underlay_address(number)}/24 dev up0",
             "link set up0 up",
             *neighbours,
@@ -150,10 +150,11 @@ def _ip_batch(name: str, lines: list[str]) -> None:
 
 def _run(command: list[str], text: str = "") -> None:
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
         )
     except FileNotFoundError as error:
         raise NetworkFailure(f"{command[0]} is not installed. Install the iproute2 package.") from error
-    if done.returncode != 0:
-        raise NetworkFailure(f"{' '.join(command)}: {' '.join((done.stderr or done.stdout).split())}")
+    if result.returncode != 0:
+        output = " ".join((result.stderr or result.stdout).split())
+        raise NetworkFailure(f"{' '.join(command)}: {output}")

@@ -17,10 +17,12 @@ from node.network.netlink import DUMP, NETFILTER, attributes, query_netlink
 INGRESS_PORTS = (80, 443)
 _SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
-_LISTENING = 1 << 10
-_GET_TABLES = 10 << 8 | 1
-_GET_ELEMENTS = 10 << 8 | 13
+_LISTENING = 1 << 10  # the bit for the state TCP_LISTEN
+_NFTABLES = 10 << 8  # NFNL_SUBSYS_NFTABLES, in the high byte of a message type
+_GET_TABLES = _NFTABLES | 1
+_GET_ELEMENTS = _NFTABLES | 13
 _INET_TABLES = struct.pack("=BBH", 1, 0, 0)
+"""The four-byte `nfgenmsg` header for the inet family. Each response also starts with such a header."""
 _TABLE = 1
 _SET = 2
 _ELEMENTS = 3

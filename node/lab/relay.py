@@ -55,12 +55,12 @@ def bind(nodes: int) -> tuple[str, Listeners]:
 
 
 def _bind_all(prefix: str, nodes: int) -> Listeners:
-    with ExitStack() as taken:
+    with ExitStack() as undo:
         listeners: Listeners = {}
         for number in range(1, nodes + 1):
             for port in PORTS:
-                listeners[number, port] = taken.enter_context(_listen(f"{prefix}.{number}", Port(port)))
-        taken.pop_all()
+                listeners[number, port] = undo.enter_context(_listen(f"{prefix}.{number}", Port(port)))
+        undo.pop_all()
     return listeners
 
 
@@ -128,8 +128,8 @@ class PublishedPorts:
         return listener
 
     def _record(self) -> None:
-        shared = sorted(port for host, port in self._forwarders if host == SHARED)
-        addresses = {str(port): f"{self._prefix}.{SHARED}:{self._shared_numbers[port]}" for port in shared}
+        shared_ports = sorted(port for host, port in self._forwarders if host == SHARED)
+        addresses = {str(port): f"{self._prefix}.{SHARED}:{self._shared_numbers[port]}" for port in shared_ports}
         if addresses != self._recorded:
             state.store_relayed_ports(addresses)
             self._recorded = addresses

@@ -73,7 +73,8 @@ def load() -> Lab | None:
     """Return the current user's lab, or None if there is no readable record."""
     try:
         raw: dict[str, Any] = json.loads(path().read_bytes())
-        lab = Lab(**{**raw, "nodes": tuple(LabNode(**node) for node in raw["nodes"])})
+        nodes = tuple(LabNode(**node) for node in raw["nodes"])
+        lab = Lab(**{**raw, "nodes": nodes})
     except (OSError, ValueError, TypeError, KeyError):
         return None
     if not _keys_changed():
@@ -121,7 +122,10 @@ def start_ticks(pid: int) -> int:
     except OSError:
         return 0
     fields = stat.rpartition(")")[2].split()
-    return 0 if fields[0] in "ZX" else int(fields[19])
+    process_state = fields[0]
+    if process_state in "ZX":  # zombie or dead
+        return 0
+    return int(fields[19])  # starttime in proc(5)
 
 
 def is_on(node: LabNode) -> bool:

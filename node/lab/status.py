@@ -52,10 +52,10 @@ def require_on(node: LabNode) -> None:
 
 def first_on(lab: Lab) -> LabNode:
     """Return the first node that is powered on. Raises LabMisuse if there is none."""
-    node = next((node for node in lab.nodes if state.is_on(node)), None)
-    if node is None:
-        raise LabMisuse("All nodes are powered off. Start one with `fofoca lab start NODE`.")
-    return node
+    for node in lab.nodes:
+        if state.is_on(node):
+            return node
+    raise LabMisuse("All nodes are powered off. Start one with `fofoca lab start NODE`.")
 
 
 def agents(lab: Lab) -> Agents:
@@ -79,8 +79,11 @@ def view_of(lab: Lab, node: LabNode) -> list[NodeDocument] | None:
 
 def agent_pid(node: LabNode) -> int:
     """Return the agent's PID in this machine's namespace, or 0 if it is not running."""
-    wanted = os.fsencode(node.config)
-    return next((pid for pid in cleanup.children(node.keeper_pid) if wanted in cleanup.command_line(pid)), 0)
+    config_path = os.fsencode(node.config)
+    for pid in cleanup.children(node.keeper_pid):
+        if config_path in cleanup.command_line(pid):
+            return pid
+    return 0
 
 
 def last_log_lines(node: LabNode, count: int = LOG_LINES_SHOWN) -> list[str]:

@@ -16,10 +16,11 @@ SYSTEMD_DEFAULTS = {"NOFILE": "1024:524288", "MEMLOCK": "8388608", "STACK": "838
 
 def read(unit: Path = UNIT) -> dict[int, tuple[int, int]]:
     """Return the soft and the hard limit of each resource, by its number in the `resource` module."""
-    settings = {**SYSTEMD_DEFAULTS, **dict(re.findall(r"^Limit([A-Z]+)=(\S+)$", unit.read_text(), re.MULTILINE))}
+    unit_settings = dict(re.findall(r"^Limit([A-Z]+)=(\S+)$", unit.read_text(), re.MULTILINE))
+    settings = {**SYSTEMD_DEFAULTS, **unit_settings}
     limits = {}
     for name, setting in settings.items():
-        values = [_parse_limit(text) for text in setting.split(":")]
+        values = [_parse_limit(text) for text in setting.split(":")]  # SOFT:HARD, or one value for both
         limits[getattr(resource, f"RLIMIT_{name}")] = (values[0], values[-1])
     return limits
 

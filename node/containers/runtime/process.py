@@ -103,7 +103,8 @@ class _ProcessMeter(Meter):
     def _sample(self, name: str) -> Usage:
         tree = self._processes(name)
         samples = [_stat(pid) for pid in tree]
-        memory_bytes, cpu_ns = (sum(column) for column in zip(*samples, strict=True)) if samples else (0, 0)
+        memory_bytes = sum(resident_bytes for resident_bytes, _ in samples)
+        cpu_ns = sum(used_ns for _, used_ns in samples)
         return Usage(memory_bytes, cpu_ns, len(tree))
 
 
@@ -142,8 +143,9 @@ def _descendants(pid: int) -> list[int]:
     while pending and len(descendants) < TREE_MAX:
         parent = pending.pop()
         children = read_text_or_empty(Path(f"/proc/{parent}/task/{parent}/children")).split()
-        pending += (new := [int(child) for child in children])
-        descendants += new
+        child_pids = [int(child) for child in children]
+        pending += child_pids
+        descendants += child_pids
     return descendants
 
 
@@ -153,5 +155,6 @@ def _stat(pid: int) -> tuple[int, int]:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return (0, 0)
-    ticks = sum(int(field) for field in fields[11:15])
-    return int(fields[21]) * os.sysconf("SC_PAGESIZE"), ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+    ticks = sum(int(field) for field in fields[11:15])  # utime, stime, cutime and cstime in proc(5)
+    resident_pages = int(fields[21])
+    return resident_pages * os.sysconf("SC_PAGESIZE"), ticks * 1_000_000_000 // os.sysconf("SC_CLK_TCK")

@@ -31,7 +31,8 @@ def build() -> None:
     directory = compiler.PREBUILT_DIRECTORY
     built = {program: compiler.ensure_compiled(program, directory) for program in EXECUTABLES}
     built[PAM_MODULE] = compiler.ensure_compiled(PAM_MODULE, directory, Path.exists)
-    if lxc_execute := shutil.which("lxc-execute"):  # needed to test the library
+    lxc_execute = shutil.which("lxc-execute")
+    if lxc_execute:  # needed to test the library
         built[cgroup_joiner.LIBRARY] = cgroup_joiner.build(directory, lxc_execute)
     for program, binary in built.items():
         for existing in directory.glob(f"{program.name}-*"):
@@ -51,7 +52,8 @@ def check() -> int:
             program.command("cc", (*program.flag_sets[0], *WARNINGS, "-Werror"), Path(directory, program.name))
             for program in (*EXECUTABLES, cgroup_joiner.LIBRARY, PAM_MODULE)
         )
-        return max(subprocess.run(command, check=False).returncode != 0 for command in commands)
+        exit_codes = [subprocess.run(command, check=False).returncode for command in commands]
+    return 1 if any(exit_codes) else 0
 
 
 if __name__ == "__main__":

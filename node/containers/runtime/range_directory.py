@@ -59,7 +59,8 @@ class JournalEntry(NamedTuple):
 
     @property
     def exit(self) -> Exit:
-        return parse_exit({key: value for key, _, value in (line.partition(" ") for line in self.details.split("\t"))})
+        pairs = (line.partition(" ") for line in self.details.split("\t"))
+        return parse_exit({key: value for key, _, value in pairs})
 
 
 class RangeDirectory(ContainerDirectory):
@@ -75,7 +76,7 @@ class RangeDirectory(ContainerDirectory):
         """
         joined = ("\0".join((f"p{position}", *texts)) for position, texts in enumerate(tasks))
         records = [text.encode("utf-8", "surrogateescape") for text in joined]
-        self._task_bytes = max(map(len, records)) + 3
+        self._task_bytes = max(map(len, records)) + 3  # at least two NULs, and the dot
         if self._task_bytes > TASK_BYTES_MAX:
             raise SpecError(f"A task's own settings are longer than {TASK_BYTES_MAX} bytes in total.")
         self.create(spec)
@@ -106,13 +107,15 @@ class RangeDirectory(ContainerDirectory):
         if self._tasks < 0:
             return keep
         # `lseek` waits until any concurrent read by a worker has finished.
-        return max(keep, -(-os.lseek(self._tasks, 0, os.SEEK_CUR) // self._task_bytes))
+        taken_bytes = os.lseek(self._tasks, 0, os.SEEK_CUR)
+        taken_tasks = (taken_bytes + self._task_bytes - 1) // self._task_bytes  # rounded up
+        return max(keep, taken_tasks)
 
     def read_journal(self) -> list[JournalEntry]:
         """Return the journal entries written since the last call. Raises OSError on failure."""
         with open(f"{self.path}/journal", "rb", buffering=0) as journal:
-            new = os.pread(journal.fileno(), JOURNAL_BYTES_MAX, self._read_bytes)
-        complete = new[: new.rfind(b"\n") + 1]
+            unread = os.pread(journal.fileno(), JOURNAL_BYTES_MAX, self._read_bytes)
+        complete = unread[: unread.rfind(b"\n") + 1]
         self._read_bytes += len(complete)
         lines = _LINE.findall(complete.decode(errors="replace"))
         return [

@@ -183,8 +183,10 @@ class Runtime(ABC):
         self._index.add_running(spec.name)
         if await spawned.started():
             await self._check_started(spec, directory)
-        elif (exit_ := await self.wait(spec.name)).started_unix_s is None:
-            raise start_error_for(spec.name, exit_)
+        else:
+            exit_ = await self.wait(spec.name)
+            if exit_.started_unix_s is None:
+                raise start_error_for(spec.name, exit_)
         return spawned.pid
 
     def _supervise(self, spec: ContainerSpec, directory: ContainerDirectory) -> supervisor.SpawnedSupervisor:
@@ -292,7 +294,7 @@ class Runtime(ABC):
 
     def _forget(self, name: str) -> None:
         self._index.running.discard(name)
-        self._is_reaped(name)
+        self._is_reaped(name)  # called only to reap an exited supervisor
 
     def _is_reaped(self, name: str) -> bool:
         """Reap the container's supervisor if it is an exited child of this process.

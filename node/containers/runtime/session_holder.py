@@ -102,16 +102,16 @@ class SessionHolder:
 
     def run(self, path: str) -> None:
         while self.code == RUNNING or (time.monotonic() - self.last_request_s < LINGER_S and os.path.exists(path)):
-            ready = select.poll()
-            ready.register(self.listener, select.POLLIN)
+            poller = select.poll()
+            poller.register(self.listener, select.POLLIN)
             if self.code == RUNNING:
-                ready.register(self.sigchld_fd, select.POLLIN)
+                poller.register(self.sigchld_fd, select.POLLIN)
             for buffer in self.buffers:
                 if buffer.source is not None and len(buffer.data) < BUFFER_BYTES:
-                    ready.register(buffer.source, select.POLLIN)
+                    poller.register(buffer.source, select.POLLIN)
             if self.writing and self.input is not None:  # input is pending
-                ready.register(self.input, select.POLLOUT)
-            descriptors = {descriptor for descriptor, _ in ready.poll(self._poll_timeout_s() * 1000)}
+                poller.register(self.input, select.POLLOUT)
+            descriptors = {descriptor for descriptor, _ in poller.poll(self._poll_timeout_s() * 1000)}
             if self.sigchld_fd in descriptors:
                 self._reap_command()
             for buffer in self.buffers:
@@ -125,20 +125,20 @@ class SessionHolder:
 
     def _poll_timeout_s(self) -> float:
         now_s = time.monotonic()
-        until_s = [wait_until_s for _, wait_until_s in self.reading]
+        deadlines_s = [wait_until_s for _, wait_until_s in self.reading]
         if self.code != RUNNING:
-            until_s += [now_s + POLL_INTERVAL_S]
+            deadlines_s += [now_s + POLL_INTERVAL_S]
             if not self._is_drained() and not self._is_full():
-                until_s += [self.quiet_since_s + DRAIN_S]
-        return max(0.0, min(until_s, default=now_s + LINGER_S) - now_s) + 0.001
+                deadlines_s += [self.quiet_since_s + DRAIN_S]
+        return max(0.0, min(deadlines_s, default=now_s + LINGER_S) - now_s) + 0.001
 
     def _reap_command(self) -> None:
         os.read(self.sigchld_fd, 512)
-        ended, status = os.waitpid(self.pid, os.WNOHANG)
-        if not ended:  # it was only stopped or continued
+        exited_pid, status = os.waitpid(self.pid, os.WNOHANG)
+        if not exited_pid:  # it was only stopped or continued
             return
         code = os.waitstatus_to_exitcode(status)
-        self.code = code if code >= 0 else 128 - code
+        self.code = code if code >= 0 else 128 - code  # Signal n gives -n, which a shell reports as 128 + n.
         self.quiet_since_s = time.monotonic()
 
     def _is_drained(self) -> bool:
@@ -206,15 +206,18 @@ class SessionHolder:
         return bool(kind != END)
 
     def _queue_input(self, client: socket, offset: int, data: bytearray, *, ended: bool) -> None:
-        expected = self.input_offset + sum(len(chunk) for _, chunk, _ in self.writing)
-        fresh = memoryview(data)[expected - offset if offset <= expected else len(data) :]
-        self.writing.append((client, fresh, ended and offset + len(data) <= expected + len(fresh)))
+        expected_offset = self.input_offset + sum(len(chunk) for _, chunk, _ in self.writing)
+        # Skip the bytes that have already arrived. A chunk that follows a gap is skipped entirely.
+        skipped_bytes = expected_offset - offset if offset <= expected_offset else len(data)
+        new_data = memoryview(data)[skipped_bytes:]
+        is_last = ended and offset + len(data) <= expected_offset + len(new_data)
+        self.writing.append((client, new_data, is_last))
         self._write()
 
     def _end_input(self, descriptor: int) -> None:
         with Suppressed(OSError):
             if self.terminal:
-                os.write(descriptor, b"\x04")
+                os.write(descriptor, b"\x04")  # Ctrl-D
             else:
                 os.close(descriptor)
         self.input = None
@@ -249,7 +252,10 @@ class SessionHolder:
             if has_update or now_s >= until_s:
                 texts = [bytes(buffer.data) for buffer in self.buffers]
                 _respond(client, self.code if finished else RUNNING, *texts)
-        self.reading = [] if has_update else [reader for reader in self.reading if now_s < reader[1]]
+        if has_update:
+            self.reading = []
+        else:
+            self.reading = [(client, until_s) for client, until_s in self.reading if now_s < until_s]
 
 
 def _receive_exactly(client: socket, length: int) -> bytearray:
@@ -286,20 +292,24 @@ def resize(terminal: int, rows: int, columns: int) -> None:
 def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]:
     """Start the command, and return its pid, its input descriptor and its output descriptors."""
     parent_fds: tuple[int, ...]
-    if size[0]:
+    rows, _ = size
+    has_terminal = rows != 0
+    if has_terminal:
         ours, theirs = os.openpty()
         resize(ours, *size)
         child_fds = (theirs, theirs, theirs)
         parent_fds = (ours, ours)
     else:
-        pipes = [os.pipe() for _ in range(3)]
-        child_fds = (pipes[0][0], pipes[1][1], pipes[2][1])
-        parent_fds = (pipes[0][1], pipes[1][0], pipes[2][0])
+        stdin_read, stdin_write = os.pipe()
+        stdout_read, stdout_write = os.pipe()
+        stderr_read, stderr_write = os.pipe()
+        child_fds = (stdin_read, stdout_write, stderr_write)
+        parent_fds = (stdin_write, stdout_read, stderr_read)
     pid = os.fork()
     if not pid:
         try:
             os.setsid()
-            if size[0]:
+            if has_terminal:
                 fcntl.ioctl(child_fds[0], termios.TIOCSCTTY, 0)
             for number, end in enumerate(child_fds):
                 os.dup2(end, number)
@@ -312,7 +322,7 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
         os.close(end)
     for fd in {*parent_fds}:
         os.set_blocking(fd, False)
-        if not size[0]:  # larger pipes save round trips; the kernel may refuse
+        if not has_terminal:  # larger pipes save round trips; the kernel may refuse
             with Suppressed(OSError):
                 fcntl.fcntl(fd, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which is named only since Python 3.10
     return pid, parent_fds[0], list(parent_fds[1:])
@@ -322,7 +332,7 @@ def main() -> None:
     directory, token, metadata, rows, columns, umask, *argv = sys.argv[1:]
     listener = socket(AF_UNIX, SOCK_STREAM)
     path = SOCKET_PATH.format(os.open(directory, os.O_PATH), token)
-    os.umask(0o177)
+    os.umask(0o177)  # The socket gets mode 0600.
     listener.bind(path)
     listener.listen(16)
     os.umask(int(umask, 8))

@@ -43,8 +43,10 @@ def try_container(host: HostView) -> Finding:
         reason = str(error)
     if not reason:
         return Finding(NAME, Severity.OK, "runs")
-    if "Failed to mount" in reason and (masked := host.masked_kernel_path()):
-        return Finding(NAME, Severity.ERROR, reason, MASKED_MESSAGE.format(masked), UNMASK_COMMAND)
+    if "Failed to mount" in reason:
+        masked_path = host.masked_kernel_path()
+        if masked_path:
+            return Finding(NAME, Severity.ERROR, reason, MASKED_MESSAGE.format(masked_path), UNMASK_COMMAND)
     return Finding(NAME, Severity.ERROR, reason, "tasks cannot start on this host", NESTING_HINT)
 
 

@@ -389,18 +389,20 @@ def check(spec: ContainerSpec) -> None:
         "Use a path without line breaks or NUL characters.",
     )
     _require(spec.rootfs is None or spec.rootfs.is_absolute(), "rootfs", spec.rootfs, "Use an absolute path.")
-    bases = spec.rootfs is not None and len(spec.bases) < STACK_MAX and all(base.is_absolute() for base in spec.bases)
+    bases_valid = (
+        spec.rootfs is not None and len(spec.bases) < STACK_MAX and all(base.is_absolute() for base in spec.bases)
+    )
     _require(
-        not spec.bases or bases,
+        not spec.bases or bases_valid,
         "bases",
         spec.bases,
         f"Base images require a rootfs, and must be fewer than {STACK_MAX} absolute paths.",
     )
     for name, ids in (("user", spec.user), ("groups", spec.groups + spec.added_groups)):
         _require(all(0 <= id_ < USER_RANGE for id_ in ids), name, ids, f"Ids must be below {USER_RANGE}.")
-    plain = all(map(SYSCTL.fullmatch, spec.sysctls)) and not (spec.sysctls and spec.host_network)
+    sysctls_valid = all(map(SYSCTL.fullmatch, spec.sysctls)) and not (spec.sysctls and spec.host_network)
     _require(
-        plain,
+        sysctls_valid,
         "sysctls",
         spec.sysctls,
         "Use NAME=VALUE without special characters. Sysctls cannot be combined with the host's network.",
@@ -425,7 +427,7 @@ def _check_argv_and_env(argv: tuple[str, ...], env: tuple[tuple[str, str], ...])
     joined = "".join((*argv, *map("".join, env)))
     if not (_is_text(joined) and all(_is_variable(name) for name, _ in env)):
         _raise_for_invalid_string(argv, env)
-    size = len(joined.encode()) + len(argv) + 2 * len(env)
+    size = len(joined.encode()) + len(argv) + 2 * len(env)  # Each string has a NUL, and each variable an "=".
     _require(
         size <= ARGV_BYTES_MAX,
         "argv and env",

@@ -65,14 +65,14 @@ def read(path: Path) -> tuple[JobStep, ...]:
 def _steps(content: bytes) -> Iterator[JobStep]:
     complete_bytes = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
     for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, complete_bytes)]):
-        id_, is_running, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, nodes = fields
+        id_, is_running, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, node_bitmap = fields
         if started_ms <= 0:
             continue
         yield JobStep(
             id=id_,
             name=name.split(b"\0")[0].decode("utf-8", "replace"),
             tasks=tasks,
-            nodes=tuple(index for index in range(8 * len(nodes)) if nodes[index // 8] >> index % 8 & 1),
+            nodes=tuple(index for index in range(8 * len(node_bitmap)) if node_bitmap[index // 8] >> index % 8 & 1),
             code=code,
             started_unix_s=started_ms / 1000,
             ended_unix_s=0.0 if is_running else ended_ms / 1000,

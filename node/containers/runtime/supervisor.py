@@ -94,7 +94,9 @@ def spawn_with(command: Sequence[str], env: Mapping[str, str], lock: int, stdin:
     status, status_end = os.pipe2(os.O_CLOEXEC)
     opened = [status_end]
     try:
-        inherited = {STATUS_FD: status_end, LOCK_FD: lock, **({0: stdin} if stdin >= 0 else {})}
+        inherited = {STATUS_FD: status_end, LOCK_FD: lock}
+        if stdin >= 0:
+            inherited[0] = stdin
         pid = os.posix_spawn(
             command[0],
             list(command),

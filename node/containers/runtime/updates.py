@@ -53,7 +53,10 @@ class LimitUpdates:
         if new == old:
             return
         await trio.to_thread.run_sync(self._update, directory, old, new)
-        if new.time_limit_s != old.time_limit_s and (reason := await self._set_time_limit(directory, new)):
+        if new.time_limit_s == old.time_limit_s:
+            return
+        reason = await self._set_time_limit(directory, new)
+        if reason:
             await trio.to_thread.run_sync(self._update, directory, new, old)
             raise UpdateError(spec.name, reason)
 

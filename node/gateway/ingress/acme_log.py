@@ -13,6 +13,7 @@ REQUEST_S_MAX = 300.0
 AFTER_FAILURE_S = 50.0
 """Caddy repeats a failed request after a minute, and must be stopped before that."""
 LINE_BYTES_MAX = 64 << 10
+ERROR_LENGTH_MAX = 400
 SUCCESSES = ("certificate obtained successfully", "certificate renewed successfully")
 
 
@@ -26,10 +27,10 @@ async def read_errors(log: AsyncIterable[bytes | bytearray], hosts: Sequence[str
     """Wait for one request per host name to finish. Return each name's error, or "" for a success."""
     outcomes: dict[str, str] = {}
     last_text = ""
-    rest = b""
+    partial_line = b""
     with trio.move_on_after(REQUEST_S_MAX) as scope:
         async for chunk in log:
-            *lines, rest = (rest[-LINE_BYTES_MAX:] + chunk).split(b"\n")
+            *lines, partial_line = (partial_line[-LINE_BYTES_MAX:] + chunk).split(b"\n")
             for line in map(_parse, lines):
                 last_text = line.error or line.msg
                 host, error = _outcome(line)
@@ -40,10 +41,10 @@ async def read_errors(log: AsyncIterable[bytes | bytearray], hosts: Sequence[str
             if len(outcomes) == len(hosts):
                 break
     if scope.cancelled_caught:
-        unfinished = "the ACME server did not finish in time"
+        default_error = "the ACME server did not finish in time"
     else:
-        unfinished = f"Caddy exited: {last_text}"
-    return {host: printable(outcomes.get(host, unfinished)[:400]) for host in hosts}
+        default_error = f"Caddy exited: {last_text}"
+    return {host: printable(outcomes.get(host, default_error)[:ERROR_LENGTH_MAX]) for host in hosts}
 
 
 def _parse(text: bytes) -> _Line:

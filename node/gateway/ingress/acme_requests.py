@@ -45,23 +45,24 @@ class AcmeRequests:
         served = {host: certificates[host] for host in hosts if host in certificates}
         self._renewal_info.start_checks(nursery, directory.settings, served)
         withdrawn = {host for host, certificate in served.items() if self._renewal_info.is_due(certificate)}
-        fresh = set()
+        up_to_date_hosts = set()
         for host, certificate in certificates.items():
             validity = validity_of(certificate)
             if validity is not None and not validity.needs_renewal(unix_s) and host not in withdrawn:
-                fresh.add(host)
+                up_to_date_hosts.add(host)
         for host, entry in directory.attempts.items():
-            if host in fresh or (host not in hosts and unix_s > entry.last_unix_s + HOUR_S):
+            is_obsolete = host not in hosts and unix_s > entry.last_unix_s + HOUR_S
+            if host in up_to_date_hosts or is_obsolete:
                 directory.attempts.offer_soon(host, None, announce=True)
         attempts = directory.current_attempts()
-        batch = next_batch([host for host in hosts if host not in fresh], attempts, unix_s)
+        batch = next_batch([host for host in hosts if host not in up_to_date_hosts], attempts, unix_s)
         if self._running is not None or not batch:
             return
         if not any(path.startswith("acme/") for path in files):
             batch = batch[:1]  # Caddy 2.6 would register an account for each name.
         self._digest = directory.acme_digest()
         for host in batch:
-            earlier = attempts.get(host) or Attempts(self._digest, 0, unix_s)
+            earlier = attempts.get(host) or Attempts(self._digest, count=0, last_unix_s=unix_s)
             entry = Attempts(self._digest, earlier.count + 1, unix_s, earlier.error)
             directory.attempts.offer_soon(host, entry, announce=True)
         config = caddy_config.build_request(directory.settings, batch, directory.account_binding())

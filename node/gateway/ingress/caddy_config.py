@@ -55,22 +55,22 @@ def build(
     not_found = {"handle": [{"handler": "static_response", "status_code": 404}]}
     location = {"Location": ["https://{http.request.host}{http.request.uri}"]}
     redirect = {"handler": "static_response", "status_code": 308, "headers": location}
-    plain: list[Json] = [{"match": [{"host": hosts}], "handle": [redirect]}] if hosts else []
+    http_routes: list[Json] = [{"match": [{"host": hosts}], "handle": [redirect]}] if hosts else []
     if issuer_address:
         forward = {"handler": "reverse_proxy", "upstreams": [{"dial": join_address(issuer_address, 80)}]}
         # Two nodes can briefly take each other for the issuer, so a challenge is forwarded only once.
         challenge = {"path": ["/.well-known/acme-challenge/*"], "header": {"X-Forwarded-Host": None}}
-        plain.insert(0, {"match": [challenge], "handle": [forward]})
-    common = {"automatic_https": {"disable": True}, "protocols": ["h1", "h2"], "read_header_timeout": "30s"}
-    options: Json = {}
+        http_routes.insert(0, {"match": [challenge], "handle": [forward]})
+    server_options = {"automatic_https": {"disable": True}, "protocols": ["h1", "h2"], "read_header_timeout": "30s"}
+    proxy_options: Json = {}
     if settings.trusted_proxies:
-        options["trusted_proxies"] = settings.trusted_proxies
+        proxy_options["trusted_proxies"] = settings.trusted_proxies
     if preserves_websockets:
-        options["stream_close_delay"] = STREAM_CLOSE_DELAY
-    secure = [*(_proxy(entry.route, entry.upstream, options) for entry in entries), not_found]
+        proxy_options["stream_close_delay"] = STREAM_CLOSE_DELAY
+    https_routes = [*(_proxy(entry.route, entry.upstream, proxy_options) for entry in entries), not_found]
     servers = {
-        "http": {"listen": [":80"], "routes": [*plain, not_found], **common},
-        "https": {"listen": [":443"], "routes": secure, "tls_connection_policies": [{}], **common},
+        "http": {"listen": [":80"], "routes": [*http_routes, not_found], **server_options},
+        "https": {"listen": [":443"], "routes": https_routes, "tls_connection_policies": [{}], **server_options},
     }
     return {
         "admin": {"listen": ADMIN, "config": {"persist": False}},

@@ -32,6 +32,7 @@ ACCOUNTS = ("caddy", "fofoca-ingress")
 TIMEOUT_S = 20.0
 POLL_S = 0.05
 FILE_BYTES_MAX = 64 << 10
+ERROR_LENGTH_MAX = 300
 SHARED_FILE = re.compile(r"(acme|certificates|pki)(/[\w@+-][\w@+.-]{0,254}){1,5}", re.ASCII)
 """The files of Caddy's storage that the cluster shares: ACME accounts, certificates and the internal CA."""
 _REJECTION = re.compile(r"loading new config: (.*?)(?:\"\})?$", re.MULTILINE)
@@ -68,8 +69,12 @@ class CaddyProcess:
         with suppress(psutil.Error):  # The process has exited.
             if self._pid and self._owns_state(self._pid) and psutil.Process(self._pid).cmdline() == self._arguments():
                 return True
-        self._pid = next(filter(self._owns_state, find_by_command_prefix(self._arguments())), 0)
-        return bool(self._pid)
+        for pid in find_by_command_prefix(self._arguments()):
+            if self._owns_state(pid):
+                self._pid = pid
+                return True
+        self._pid = 0
+        return False
 
     def _owns_state(self, pid: int) -> bool:
         """Return whether a process runs as Caddy's account. Any user can start one with Caddy's arguments."""
@@ -156,7 +161,8 @@ class CaddyProcess:
 
     def _start(self) -> None:
         # Caddy would share a port with another Caddy without an error, and each would get half of the requests.
-        if taken := [port for port in PORTS if ("tcp", port) in listening_ports(())]:
+        taken = [port for port in PORTS if ("tcp", port) in listening_ports(())]
+        if taken:
             raise Conflict(f"another program listens on port {taken[0]}. Stop it, as with `systemctl stop caddy`")
         command = [*_unprivileged(self._directory), *self._arguments()]
         log = self._directory / "start.log"
@@ -203,8 +209,8 @@ class CaddyProcess:
 
         A file that has not changed in the cluster since `note` is left alone, because Caddy may have renewed it.
         """
-        noted = set(read_text_or_empty(self._noted).split())
-        changed = {name: content for name, content in stored.items() if _digest(content) not in noted}
+        recorded_digests = set(read_text_or_empty(self._noted).split())
+        changed = {name: content for name, content in stored.items() if _digest(content) not in recorded_digests}
         local = self.shared_files() if changed else {}
         return {name: content for name, content in changed.items() if local.get(name) != content}
 
@@ -228,11 +234,11 @@ class CaddyProcess:
         """Stop Caddy, and delete its keys. Raises OSError."""
         if not self.was_started:
             return
-        for number in (signal.SIGTERM, signal.SIGKILL):
+        for stop_signal in (signal.SIGTERM, signal.SIGKILL):
             deadline_s = time.monotonic() + TIMEOUT_S
             if self.is_running():
                 with suppress(ProcessLookupError):
-                    os.kill(self._pid, number)
+                    os.kill(self._pid, stop_signal)
             while self.is_running() and time.monotonic() < deadline_s:
                 time.sleep(POLL_S)
         shutil.rmtree(self._directory)
@@ -252,7 +258,7 @@ def _account(directory: Path) -> pwd.struct_passwd:
         raise Conflict("the account caddy does not exist. Create it with `useradd -r caddy`")
     state = directory / "state"
     owners = [account for account in accounts if state.exists() and state.stat().st_uid == account.pw_uid]
-    return (owners or accounts)[0]
+    return owners[0] if owners else accounts[0]
 
 
 def _unprivileged(directory: Path) -> list[str]:
@@ -285,7 +291,8 @@ def _version_of(program: str, directory: Path) -> tuple[int, int]:
 
 def _failure(summary: str, output: bytes) -> Conflict:
     text = output.decode(errors="replace").strip()
-    if rejection := _REJECTION.search(text):
-        return ConfigRejected(f"Caddy rejects the configuration: {rejection[1][-300:]}")
+    rejection = _REJECTION.search(text)
+    if rejection:
+        return ConfigRejected(f"Caddy rejects the configuration: {rejection[1][-ERROR_LENGTH_MAX:]}")
     last_line = text.rpartition("\n")[2]
-    return Conflict(f"{summary}: {last_line[-300:]}")
+    return Conflict(f"{summary}: {last_line[-ERROR_LENGTH_MAX:]}")

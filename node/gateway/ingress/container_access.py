@@ -23,6 +23,7 @@ class ContainerAccess:
         self._directory = directory
         self._network = network
         self._changed = trio.Event()
+        # The lambdas look the event up each time, because `run` replaces it.
         directory.stored_settings.subscribe(lambda _: self._changed.set())
         directory.reports.subscribe(lambda _: self._changed.set())
 

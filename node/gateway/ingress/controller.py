@@ -68,11 +68,11 @@ class IngressController:
             await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
-        me = self._peers.name
+        own_name = self._peers.name
         while True:
             self._changed = trio.Event()
             problem = ""
-            is_selected = me in self._directory.settings.nodes
+            is_selected = own_name in self._directory.settings.nodes
             self._requests.cancel_outdated()
             try:
                 if is_selected and self._machine.served() is not None:  # Otherwise the services are not known yet.
@@ -81,11 +81,11 @@ class IngressController:
                     await trio.to_thread.run_sync(self._caddy.remove)
             except (NodeError, OSError) as error:
                 problem = str(error)
-                if problem != self._directory.problems.get(me):
+                if problem != self._directory.problems.get(own_name):
                     log.error("cannot run the ingress", why=problem)
             if not is_selected or (problem and not await trio.to_thread.run_sync(self._caddy.is_running)):
-                self._directory.reports.offer_soon(me, None, announce=True)
-            self._directory.problems.offer_soon(me, problem or None, announce=True)
+                self._directory.reports.offer_soon(own_name, None, announce=True)
+            self._directory.problems.offer_soon(own_name, problem or None, announce=True)
             if problem:
                 wait_s = RETRY_S
             elif is_selected:
@@ -100,9 +100,8 @@ class IngressController:
         nodes = self._directory.settings.nodes
         for node in nodes:
             status = self._machine.node_status(node)
-            if node not in self._usable_s or (
-                status is not None and is_reachable_host(status) and not self._directory.problems.get(node)
-            ):
+            is_usable = status is not None and is_reachable_host(status) and not self._directory.problems.get(node)
+            if is_usable or node not in self._usable_s:
                 self._usable_s[node] = now_s
         return choose_issuer(nodes, {node: now_s - self._usable_s[node] for node in nodes})
 
@@ -110,21 +109,22 @@ class IngressController:
         if route.service == SITES:
             return self._gateway or ""  # Caddy connects to loopback for an unspecified address.
         address = self._address_of(f"{route.owner}/{route.service}")
-        return address and join_address(address, route.port)
+        return join_address(address, route.port) if address else ""
 
     async def _reconcile(self, nursery: trio.Nursery) -> None:
         directory = self._directory
         settings = directory.settings
         issuer = self._issuer()
         is_issuer = issuer == self._peers.name
-        stored = directory.caddy_files()
-        news: dict[str, bytes] = {}
-        own: dict[str, bytes] = {}
+        stored_files = directory.caddy_files()
+        changed_files: dict[str, bytes] = {}
+        local_files: dict[str, bytes] = {}
         if is_issuer:
-            news = await trio.to_thread.run_sync(self._caddy.news, stored)
-            own = files_of_authority(await trio.to_thread.run_sync(self._caddy.shared_files), settings.acme_url) | news
+            changed_files = await trio.to_thread.run_sync(self._caddy.news, stored_files)
+            shared_files = await trio.to_thread.run_sync(self._caddy.shared_files)
+            local_files = files_of_authority(shared_files, settings.acme_url) | changed_files
         uploaded = directory.uploaded()
-        issued = certificates_in(stored) | certificates_in(own)
+        issued = certificates_in(stored_files) | certificates_in(local_files)
         certificates = issued | directory.fallbacks(issued) | uploaded
         entries = []
         for route in active_routes(directory.requested_routes(), directory.names.get):
@@ -133,15 +133,15 @@ class IngressController:
             entries.append(Entry(route, self._upstream(route), certificate, is_self_issued))
         address = None if is_issuer or not settings.acme_url else self._peers.address_of(issuer)
         issuer_address = split_address("api.listen", address)[0] if address else ""
-        report = await trio.to_thread.run_sync(self._configure, settings, entries, issuer_address, news)
+        report = await trio.to_thread.run_sync(self._configure, settings, entries, issuer_address, changed_files)
         directory.reports.offer_soon(self._peers.name, report, announce=True)
         if not is_issuer:
             return
-        await trio.to_thread.run_sync(self._caddy.note, stored)
+        await trio.to_thread.run_sync(self._caddy.note, stored_files)
         if settings == directory.settings:
-            managed = sorted({entry.route.host for entry in entries} - uploaded.keys())
-            self._requests.start_due(nursery, managed if settings.acme_url else [], own)
-            await self._share(own, managed)
+            managed_hosts = sorted({entry.route.host for entry in entries} - uploaded.keys())
+            self._requests.start_due(nursery, managed_hosts if settings.acme_url else [], local_files)
+            await self._share(local_files, managed_hosts)
 
     def _configure(
         self, settings: IngressSettings, entries: Sequence[Entry], issuer_address: str, files: Mapping[str, bytes]
@@ -161,6 +161,7 @@ class IngressController:
 
     async def _share(self, files: Mapping[str, bytes], managed: Sequence[str]) -> None:
         """Store the account or the internal CA, and the certificates that are in use."""
+        # A certificate's files are in certificates/AUTHORITY/HOST.
         used = {
             path: content
             for path, content in files.items()

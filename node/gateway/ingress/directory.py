@@ -98,14 +98,17 @@ class IngressDirectory:
         hosts = sorted({rule.host for spec in specs for rule in spec.deploy.ingress_rules})
         domains = None if operator else allowed_domains(self.settings, owner)
         for host in hosts:
-            _claimed(host, owner, self.names.get(host))
+            _claimed(host, owner, self.names.get(host))  # raises Conflict if another user owns it
             if domains is not None and self.names.get(host) is None and not is_within(host, domains):
                 allowed = f"only these domains: {', '.join(domains)}" if domains else "no domain"
                 raise NotPermitted(f"Cannot use the host name {host}: an operator allows {owner} {allowed}.")
-        new = [host for host in hosts if self.names.get(host) is None]
-        if new and len(new) + sum(host_owner == owner for _, host_owner in self.names.items()) > NAMES_PER_OWNER_MAX:
+        new_hosts = [host for host in hosts if self.names.get(host) is None]
+        if not new_hosts:
+            return []
+        owned_hosts = [host for host, host_owner in self.names.items() if host_owner == owner]
+        if len(owned_hosts) + len(new_hosts) > NAMES_PER_OWNER_MAX:
             raise Conflict(f"A user can have {NAMES_PER_OWNER_MAX} host names. Release some with `fofoca ingress rm`.")
-        return new
+        return new_hosts
 
     async def claim(self, owner: str, host: str) -> None:
         """Make a user the owner of a host name. Raises Conflict, or an error of `Store.commit`."""
@@ -148,10 +151,12 @@ class IngressDirectory:
         owner = self.names.get(host)
         if owner is None or not (operator or owner == user):
             raise NotFound(f"You have no host name {host[:253]}. Run `fofoca ingress ls`.")
-        users = [route.service for route in self.requested_routes() if (route.host, route.owner) == (host, owner)]
-        users = [service for service in users if service != SITES]
-        if users and owner == user:
-            raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
+        routes = [route for route in self.requested_routes() if route.host == host and route.owner == owner]
+        services = [route.service for route in routes if route.service != SITES]
+        if services and owner == user:
+            raise Conflict(
+                f"Cannot release {host}: the service {services[0]} uses it. Deploy it without that rule first."
+            )
         removals = [
             self.names.change(host, lambda _: None),
             self._sites.change(host, lambda _: None),
@@ -175,8 +180,11 @@ class IngressDirectory:
         return files_of_authority(files, self.settings.acme_url)  # Release 0.5 also stored those of former servers.
 
     def _files_in(self, group: str) -> dict[str, bytes]:
-        stored = self.credentials.group(group).values()
-        return {path: text.encode() for value in stored for path, text in msgspec.json.decode(value).items()}
+        files = {}
+        for encoded_directory in self.credentials.group(group).values():
+            for path, text in msgspec.json.decode(encoded_directory).items():
+                files[path] = text.encode()
+        return files
 
     def fallbacks(self, issued: Mapping[str, Certificate]) -> dict[str, Certificate]:
         """Return the newest valid certificate of a former authority for each name without a valid one in `issued`."""
@@ -193,7 +201,8 @@ class IngressDirectory:
         group = self.storage_group
         directories: dict[str, dict[str, str]] = {}
         for path in sorted(files):
-            directories.setdefault(path.rpartition("/")[0], {})[path] = files[path].decode(errors="replace")
+            directory, _, _ = path.rpartition("/")
+            directories.setdefault(directory, {})[path] = files[path].decode(errors="replace")
         for directory, texts in directories.items():
             if directory.startswith("certificates/") and not certificates_in({path: files[path] for path in texts}):
                 continue  # Caddy is writing these files.
@@ -215,7 +224,9 @@ def files_of_authority(files: Mapping[str, bytes], acme_url: str) -> dict[str, b
     """Select the accounts and certificates of an ACME server, or the files of the internal CA if the URL is empty."""
     if acme_url:
         # Caddy names a directory after the URL, and replaces or omits its punctuation.
-        authority = "[^a-z0-9/]*".join(["", *re.findall("[a-z0-9]", acme_url.removeprefix("https://").lower()), ""])
+        alphanumerics = re.findall("[a-z0-9]", acme_url.removeprefix("https://").lower())
+        punctuation = "[^a-z0-9/]*"
+        authority = punctuation.join(["", *alphanumerics, ""])
         pattern = re.compile(f"certificates/{authority}/|acme/{authority}/users/")
     else:
         pattern = re.compile("certificates/local/|pki/")
@@ -225,12 +236,13 @@ def files_of_authority(files: Mapping[str, bytes], acme_url: str) -> dict[str, b
 def certificates_in(contents: Mapping[str, bytes]) -> dict[str, Certificate]:
     """Return the complete certificates among Caddy's files, by host name."""
     files = {path: content.decode(errors="replace") for path, content in contents.items()}
-    pairs = {
-        path.split("/")[-2]: Certificate(chain, files.get(f"{path[:-4]}.key", ""))
-        for path, chain in files.items()
-        if path.startswith("certificates/") and path.endswith(".crt")
-    }
-    return {host: certificate for host, certificate in pairs.items() if validity_of(certificate) is not None}
+    certificates = {}
+    for path, chain in files.items():
+        if path.startswith("certificates/") and path.endswith(".crt"):
+            host = path.split("/")[-2]
+            key_path = path.removesuffix(".crt") + ".key"
+            certificates[host] = Certificate(chain, files.get(key_path, ""))
+    return {host: certificate for host, certificate in certificates.items() if validity_of(certificate) is not None}
 
 
 def _is_unexpired(certificate: Certificate | None) -> bool:
@@ -265,10 +277,11 @@ def _check_certificate(host: str, certificate: Certificate) -> None:
 
     if validity_of(certificate) is None:
         raise InvalidValue("chain", "(not shown)", "Use a PEM certificate and its own PEM key without a passphrase.")
-    extensions = (
-        extension.value for extension in x509.load_pem_x509_certificate(certificate.chain.encode()).extensions
-    )
-    alternatives = (extension for extension in extensions if isinstance(extension, x509.SubjectAlternativeName))
-    names = [name.lower() for alternative in alternatives for name in alternative.get_values_for_type(x509.DNSName)]
-    if host not in names and f"*.{host.partition('.')[2]}" not in names:
+    leaf = x509.load_pem_x509_certificate(certificate.chain.encode())
+    names = []
+    for extension in leaf.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            names += [name.lower() for name in extension.value.get_values_for_type(x509.DNSName)]
+    _, _, parent_domain = host.partition(".")
+    if host not in names and f"*.{parent_domain}" not in names:
         raise InvalidValue("chain", ", ".join(names)[:200], f"Use a certificate for {host}.")

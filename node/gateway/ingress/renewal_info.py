@@ -62,7 +62,8 @@ class RenewalInfo:
         self._next_check_s = {host: due_s for host, due_s in self._next_check_s.items() if due_s > now_s}
         for replaced in self._renewal_unix_s.keys() - served.values():
             del self._renewal_unix_s[replaced]
-        if due := {host: certificate for host, certificate in served.items() if host not in self._next_check_s}:
+        due = {host: certificate for host, certificate in served.items() if host not in self._next_check_s}
+        if due:
             self._next_check_s |= dict.fromkeys(due, now_s + INTERVAL_S)
             nursery.start_soon(self._check, settings, due)
 
@@ -111,5 +112,6 @@ def certificate_id(certificate: Certificate) -> str:
         key_id = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except x509.ExtensionNotFound as error:
         raise ValueError(str(error)) from None
-    serial = leaf.serial_number.to_bytes(leaf.serial_number.bit_length() // 8 + 1, "big", signed=True)
+    serial_length = leaf.serial_number.bit_length() // 8 + 1  # includes the sign bit, as in DER
+    serial = leaf.serial_number.to_bytes(serial_length, "big", signed=True)
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (key_id or b"", serial))

@@ -101,12 +101,13 @@ async def _read_request(stream: BufferedStream) -> tuple[Head, bytes]:
 
 def _site_key(head: Head) -> str:
     method, _, rest = head.line.partition(" ")
-    path = rest.partition(" ")[0]
-    if not (path.startswith(PREFIX) and path.endswith(SUFFIX) and "/" not in path[len(PREFIX) : -len(SUFFIX)]):
+    path, _, _ = rest.partition(" ")
+    key = path[len(PREFIX) : -len(SUFFIX)]
+    if not path.startswith(PREFIX) or not path.endswith(SUFFIX) or "/" in key:
         raise NotFound("Containers can request only /v1/sites/KEY/busy on this port.")
     if method != "POST":
         raise Refused(405, "method-not-allowed", f"The method {method[:20]} is not allowed here. Use POST.")
-    return path[len(PREFIX) : -len(SUFFIX)]
+    return key
 
 
 def _parse_body(body: bytes) -> Busy:
@@ -117,7 +118,8 @@ def _parse_body(body: bytes) -> Busy:
 
 
 def _encode_refusal(refusal: Refused) -> bytes:
-    return refusal_response(refusal, None, explained=True).encode(None, keep=False)
+    response = refusal_response(refusal, request=None, explained=True)
+    return response.encode(request=None, keep=False)
 
 
 async def open_busy_endpoint(endpoint: BusyEndpoint, hosts: Iterable[str], port: int, nursery: trio.Nursery) -> None:

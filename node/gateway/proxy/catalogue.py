@@ -90,7 +90,9 @@ class ChosenApp(NamedTuple):
     options: Mapping[str, str]
 
     def fill(self, text: str, **more: str) -> str:
-        return _FIELD.sub(lambda match: {**self.options, **more}.get(match[1], match[0]), text)
+        """Replace each `{name}` with its value in `more` or the options. Unknown placeholders stay as they are."""
+        values = {**self.options, **more}
+        return _FIELD.sub(lambda match: values.get(match[1], match[0]), text)
 
     @property
     def port(self) -> int:
@@ -99,10 +101,9 @@ class ChosenApp(NamedTuple):
     @property
     def cron_s(self) -> float:
         """The interval between runs of `cron` in seconds, or 0 if it never runs."""
-        if self.app.cron:
-            seconds = parse_duration(self.fill(self.app.cron_every), "cron_every")
-        else:
-            seconds = 0.0
+        if not self.app.cron:
+            return 0.0
+        seconds = parse_duration(self.fill(self.app.cron_every), "cron_every")
         return max(seconds, CRON_S_MIN) if seconds else 0.0
 
 
@@ -172,8 +173,8 @@ class Catalogue:
         for pair in filter(None, pairs):
             option, equals, value = pair.partition("=")
             if not equals or option not in app.options:
-                known = ", ".join(app.options) or "none"
-                raise InvalidValue(field, pair, f"Use OPTION=VALUE. The options of {name} are: {known}.")
+                option_names = ", ".join(app.options) or "none"
+                raise InvalidValue(field, pair, f"Use OPTION=VALUE. The options of {name} are: {option_names}.")
             if not _is_allowed(value, app.options[option]):
                 raise InvalidValue(
                     field, pair, f"The option {option} must be {_describe_choices(app.options[option])}."
@@ -190,9 +191,10 @@ def _describe_choices(values: list[str]) -> str:
 
 
 def _is_allowed(value: str, values: list[str]) -> bool:
-    return (value in values and value != ANY_NUMBER) or (
-        ANY_NUMBER in values and value.isascii() and value.isdigit() and len(value) <= 10
-    )
+    if value in values and value != ANY_NUMBER:
+        return True
+    is_number = value.isascii() and value.isdigit() and len(value) <= 10
+    return is_number and ANY_NUMBER in values
 
 
 def read_catalogue(path: str | Path | None) -> Catalogue:
@@ -229,7 +231,8 @@ def _app(name: str, table: Mapping[str, Any]) -> App:
         return msgspec.convert(table, App)
     except msgspec.ValidationError as error:
         field, expected = describe_field_error(error)
-        value = table.get(re.split(r"[.\[]", field)[0])
+        top_level_key = re.split(r"[.\[]", field)[0]  # such as `env` in `env.HOME`, or `command` in `command[0]`
+        value = table.get(top_level_key)
         if value is None:
             raise InvalidConfig("gateway.catalogue", f"app.{name}", f"Add the required key `{field}`.") from None
         raise InvalidConfig(f"gateway.catalogue: app.{name}.{field}", value, expected) from None
@@ -316,13 +319,13 @@ async def reload_on_change(catalogue: Catalogue, path: str | None) -> None:
     """
     if path is None:
         return
-    before = _file_signature(path)
+    last_signature = _file_signature(path)
     while True:
         await aligned_sleep(POLL_INTERVAL_S)
-        now = _file_signature(path)
-        if now == before:
+        signature = _file_signature(path)
+        if signature == last_signature:
             continue
-        before = now
+        last_signature = signature
         try:
             catalogue.replace_apps(read_apps(path))
         except InvalidConfig as error:

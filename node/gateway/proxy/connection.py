@@ -69,22 +69,22 @@ class ClientConnection:
 
     async def _serve_next(self) -> bool:
         """Serve one request, and return whether the connection stays open."""
-        begun = False
+        has_request = False  # stays False if the idle wait is cancelled
         with self._idle():
-            begun = await self._stream.wait_for_head()
-        if not begun:
+            has_request = await self._stream.wait_for_head()
+        if not has_request:
             raise ClientGone
         entry = AccessLogEntry(self._address, started_s=trio.current_time())
-        received = self._stream.received_bytes - len(self._stream.buffer)
-        sent = self._stream.sent_bytes
+        received_before = self._stream.received_bytes - len(self._stream.buffer)
+        sent_before = self._stream.sent_bytes
         try:
             return await self._serve_one(entry)
         except ClientGone:
             entry.status = entry.status or GONE_STATUS
             raise
         finally:
-            entry.received_bytes = self._stream.received_bytes - len(self._stream.buffer) - received
-            entry.sent_bytes = self._stream.sent_bytes - sent
+            entry.received_bytes = self._stream.received_bytes - len(self._stream.buffer) - received_before
+            entry.sent_bytes = self._stream.sent_bytes - sent_before
             self._state.metrics.add(entry)
             if self._state.config.access_log:
                 write_access_log(entry, trio.current_time())
@@ -94,7 +94,7 @@ class ClientConnection:
             head = await self._head()
             request = read_request(head, self._state.config.fields_max)
         except Refused as refusal:
-            return await self._refuse(refusal, None, False, entry)
+            return await self._refuse(refusal, request=None, reusable=False, entry=entry)
         entry.method = request.method
         entry.host = request.host
         entry.target = request.target
@@ -122,17 +122,18 @@ class ClientConnection:
         if request.length > config.body_bytes_max:
             raise body_too_large(config)
         sender = self._state.trusted_proxies.sender(self._address, self._listed, request.fields)
-        if sender.trusted_proxy and (domain := certificate_for(request)) is not None:
+        domain = certificate_for(request) if sender.trusted_proxy else None
+        if domain is not None:
             sites = await self._state.waker.sites_for_host(domain)
             return await self._send_response(certificate_response(domain, bool(sites)), request, body.done, entry)
         wants_address = self._wants_address(request, sender)
-        first = await self._first_chunks(request, body)
+        body_start = await self._first_chunks(request, body)
         awake = await self._state.waker.wake_site(request, sender, self._while_connected)
         entry.site = awake.view.key
         entry.cold_ms = awake.cold_ms
         if wants_address:
             return await self._send_address(request, body, awake, entry)
-        forward_request = ForwardRequest(request, sender, body, first)
+        forward_request = ForwardRequest(request, sender, body, body_start)
         forwarding = Forwarding(self._state, self._stream, forward_request, entry, lambda: not self._stopping())
         return await forwarding.run(awake)
 
@@ -153,19 +154,19 @@ class ClientConnection:
         if request.length != CHUNKED or request.expects_continue:
             return b""
         try:
-            first = await self._stream.piece(body, self._state.config.stall_timeout_s)
+            body_start = await self._stream.piece(body, self._state.config.stall_timeout_s)
         except trio.TooSlowError:
             raise Refused(408, "slow", "The request body stalled for too long (gateway.stall_timeout_s).") from None
         except BackendFailed:
             raise ClientGone from None
-        if len(first) > self._state.config.body_bytes_max:
+        if len(body_start) > self._state.config.body_bytes_max:
             raise body_too_large(self._state.config)
-        return first
+        return body_start
 
     async def _while_connected(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
         """Await `work` while the client stays connected. Raises ClientGone if it disconnects."""
         views: list[SiteView] = []
-        failed: list[Exception] = []
+        errors: list[Exception] = []
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
@@ -177,12 +178,12 @@ class ClientConnection:
             try:
                 views.append(await work())
             except (Refused, NodeError, SchedulerError) as error:
-                failed.append(error)
+                errors.append(error)
             finally:
                 self._state.metrics.waiting -= 1
             nursery.cancel_scope.cancel()
-        if failed:
-            raise failed[0]
+        if errors:
+            raise errors[0]
         if not views:
             raise ClientGone
         return views[0]
@@ -215,10 +216,10 @@ class ClientConnection:
     async def _send_response(
         self, response: GatewayResponse, request: Request | None, reusable: bool, entry: AccessLogEntry
     ) -> bool:
-        keep = reusable and request is not None and request.keeps_alive and not self._stopping()
+        keep_alive = reusable and request is not None and request.keeps_alive and not self._stopping()
         entry.status = response.status
         try:
-            await self._stream.send(response.encode(request, keep), self._state.config.stall_timeout_s)
+            await self._stream.send(response.encode(request, keep_alive), self._state.config.stall_timeout_s)
         except trio.BrokenResourceError:
             raise ClientGone from None
-        return keep
+        return keep_alive

@@ -72,6 +72,7 @@ def refused_head(error: Malformed) -> Refused:
     return malformed(str(error))
 
 
+# Each row has an exception class, the HTTP status, the problem kind, and the retry delay in seconds.
 _STATUS: list[tuple[type[Exception], int, str, float]] = [
     (BadToken, 401, "bad-token", 0.0),
     (NotPermitted, 403, "not-permitted", 0.0),
@@ -89,7 +90,7 @@ _STATUS: list[tuple[type[Exception], int, str, float]] = [
 def from_error(error: NodeError | SchedulerError) -> Refused:
     if isinstance(error, InvalidValue):
         return Refused(400, "invalid-value", str(error), field=error.field, expected=error.expected)
-    for kind, status, name, retry_s in _STATUS:
-        if isinstance(error, kind):
-            return Refused(status, name, str(error), retry_s=retry_s)
+    for error_type, status, kind, retry_s in _STATUS:
+        if isinstance(error, error_type):
+            return Refused(status, kind, str(error), retry_s=retry_s)
     return Refused(502, "refused", str(error))

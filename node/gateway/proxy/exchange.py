@@ -40,8 +40,10 @@ class HttpExchange(msgspec.Struct):
     request: Request
     body: Body
     first: bytes
+    """The start of the request body, which has already been read from the client."""
     head: bytes
     marks: list[str]
+    """The header lines that the gateway adds to the response."""
     may_keep_alive: Callable[[], bool]
     moved: Callable[[], Awaitable[bool]]
     """Returns whether the site's container has been replaced."""
@@ -89,16 +91,19 @@ class HttpExchange(msgspec.Struct):
 
     async def _upload(self) -> None:
         chunked = self.request.length == CHUNKED
-        alive = await self._to_backend(self.head + self._encoded(self.first, chunked))
+        backend_is_reading = await self._to_backend(self.head + self._encoded(self.first, chunked))
         self.body_bytes = len(self.first)
-        while alive and (piece := await self._next_piece()):
+        while backend_is_reading:
+            piece = await self._next_piece()
+            if not piece:
+                break
             self.body_bytes += len(piece)
             if self.body_bytes > self.config.body_bytes_max:
                 raise body_too_large(self.config)
-            alive = await self._to_backend(self._encoded(piece, chunked))
-        if alive and chunked:
-            alive = await self._to_backend(LAST_CHUNK)
-        self.uploaded = alive
+            backend_is_reading = await self._to_backend(self._encoded(piece, chunked))
+        if backend_is_reading and chunked:
+            backend_is_reading = await self._to_backend(LAST_CHUNK)
+        self.uploaded = backend_is_reading
         self._due_s = trio.current_time() + self.response_timeout_s
         self._waiting.deadline = min(self._waiting.deadline, self._due_s)
         await self.client.wait_for_eof()
@@ -135,7 +140,7 @@ class HttpExchange(msgspec.Struct):
             if response.status == 101:
                 await self._switch_protocols(response)
                 return
-            if self.request.minor:
+            if self.request.minor:  # HTTP/1.0 has no interim responses.
                 await self._to_client(response_head(self.request, response, [], keep=True))
         raise BackendFailed(f"it sent {INTERIM_RESPONSES_MAX} interim responses without a final one")
 
@@ -144,11 +149,10 @@ class HttpExchange(msgspec.Struct):
 
     async def _wait_for_response_head(self) -> bytes:
         """Return the backend's next response head. The timeout starts once the whole request has been sent."""
-        moved_s = math.inf
+        replaced_at_s = math.inf
         while True:
-            with trio.CancelScope(
-                deadline=min(self._due_s, trio.current_time() + REPLACEMENT_CHECK_S)
-            ) as self._waiting:
+            next_check_s = min(self._due_s, trio.current_time() + REPLACEMENT_CHECK_S)
+            with trio.CancelScope(deadline=next_check_s) as self._waiting:
                 return await self._head()
             if trio.current_time() >= self._due_s:
                 reason = (
@@ -157,8 +161,9 @@ class HttpExchange(msgspec.Struct):
                 )
                 raise Refused(504, "slow-backend", reason)
             if await self.moved():
-                moved_s = min(moved_s, trio.current_time())
-            if trio.current_time() - moved_s >= (0.0 if self.repeatable else REPLACED_GRACE_S):
+                replaced_at_s = min(replaced_at_s, trio.current_time())
+            grace_s = 0.0 if self.repeatable else REPLACED_GRACE_S
+            if trio.current_time() - replaced_at_s >= grace_s:
                 self.closed_without_response = not self.backend.buffer and not self.status
                 raise BackendFailed("its container was replaced")
 
@@ -179,24 +184,27 @@ class HttpExchange(msgspec.Struct):
 
     async def _relay_response(self, response: Response) -> None:
         request = self.request
-        delimited = bool(request.minor) or response.length not in (CHUNKED, UNTIL_CLOSE)
-        keep = request.keeps_alive and delimited and self._all_read() and self.may_keep_alive()
-        pending = response_head(request, response, self.marks, keep)
+        has_length = response.length not in (CHUNKED, UNTIL_CLOSE)
+        chunked = not has_length and request.minor != 0  # HTTP/1.0 has no chunked encoding.
+        delimited = has_length or chunked
+        keep_alive = request.keeps_alive and delimited and self._all_read() and self.may_keep_alive()
+        unsent_head = response_head(request, response, self.marks, keep_alive)
         self.status = response.status
-        chunked = response.length in (CHUNKED, UNTIL_CLOSE) and bool(request.minor)
         body = body_of(response.length)
         while True:
-            if pending and not self.backend.buffer and not body.done:
-                await self._to_client(pending)
-                pending = b""
+            # The head is sent with the first piece of the body, unless it would have to wait for that.
+            if unsent_head and not self.backend.buffer and not body.done:
+                await self._to_client(unsent_head)
+                unsent_head = b""
             piece = await self._backend_piece(body)
             tail = LAST_CHUNK if chunked and body.done else b""
-            if data := pending + self._encoded(piece, chunked) + tail:
+            data = unsent_head + self._encoded(piece, chunked) + tail
+            if data:
                 await self._to_client(data)
-            pending = b""
+            unsent_head = b""
             if body.done:
                 break
-        self.client_reusable = keep and self._all_read()
+        self.client_reusable = keep_alive and self._all_read()
         self.backend_reusable = response.keeps_alive and self.uploaded and not self.backend.buffer
 
     def _all_read(self) -> bool:

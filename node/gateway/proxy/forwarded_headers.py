@@ -13,6 +13,7 @@ from node.gateway.proxy.head import Fields
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", re.ASCII)
 _PAIR = re.compile(rf'({_TOKEN.pattern})=(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]+))', re.ASCII)
+"""Matches NAME=VALUE. The groups are the name, a quoted value and an unquoted value."""
 
 
 def origin_lines(trusted: Fields, address: str, host: str) -> list[str]:
@@ -25,13 +26,14 @@ def origin_lines(trusted: Fields, address: str, host: str) -> list[str]:
     visitors = _words(trusted.get("x-forwarded-for")) or [_address(node) for node in pairs.get("for", ())]
     proto = trusted.get("x-forwarded-proto") or pairs.get("proto", ["http"])[0]
     host = trusted.get("x-forwarded-host") or pairs.get("host", [host])[0]
-    first, *others = [*visitors, address]
-    client_element = f"for={_value(_node(first))};host={_quoted(_first(host))};proto={_value(_first(proto))}"
+    client, *proxies = [*visitors, address]
+    client_element = f"for={_value(_node(client))};host={_quoted(_first(host))};proto={_value(_first(proto))}"
+    proxy_elements = [f"for={_value(_node(proxy))}" for proxy in proxies]
     return [
-        "X-Forwarded-For: " + ", ".join([first, *others]),
+        "X-Forwarded-For: " + ", ".join([client, *proxies]),
         f"X-Forwarded-Proto: {proto}",
         f"X-Forwarded-Host: {host}",
-        "Forwarded: " + ", ".join([client_element, *(f"for={_value(_node(other))}" for other in others)]),
+        "Forwarded: " + ", ".join([client_element, *proxy_elements]),
     ]
 
 
@@ -39,7 +41,8 @@ def _pairs(forwarded: str) -> dict[str, list[str]]:
     """Parse a `Forwarded` header into the values of each parameter."""
     pairs: dict[str, list[str]] = {}
     for name, quoted, plain in _PAIR.findall(forwarded):
-        pairs.setdefault(name.lower(), []).append(re.sub(r"\\(.)", r"\1", quoted) or plain)
+        unescaped = re.sub(r"\\(.)", r"\1", quoted)
+        pairs.setdefault(name.lower(), []).append(unescaped or plain)
     return pairs
 
 

@@ -77,11 +77,14 @@ class Forwarding:
         """Count the request as open on the container of `view`, so that the container is not stopped while serving
         it.
         """
-        before, self._counted = self._counted, view
-        if view is not None and view is not before:
+        previous = self._counted
+        if view is previous:
+            return
+        self._counted = view
+        if view is not None:
             self._state.sites.uses.request_started(view)
-        if before is not None and view is not before:
-            self._state.sites.uses.request_finished(before)
+        if previous is not None:
+            self._state.sites.uses.request_finished(previous)
 
     async def _forward_with_retry(self, awake: AwakeSite) -> bool:
         view = awake.view
@@ -93,8 +96,8 @@ class Forwarding:
             try:
                 await exchange.run()
             except BackendFailed as error:
-                harmless = exchange.closed_without_response and exchange.repeatable
-                if not is_retry and harmless and await self._is_safe_to_retry(view, was_pooled=was_pooled):
+                can_repeat = exchange.closed_without_response and exchange.repeatable
+                if not is_retry and can_repeat and await self._is_safe_to_retry(view, was_pooled=was_pooled):
                     self._state.metrics.retried += 1
                     continue
                 if not exchange.status:
@@ -145,10 +148,11 @@ class Forwarding:
             return True
         await trio.sleep(CONNECT_PAUSE_S)
         try:
-            (await connect(address_of(view), CONNECT_TRY_S)).close()
+            probe = await connect(address_of(view), CONNECT_TRY_S)
+            probe.close()
         except OSError:
-            now = self._replacement = await self._find_replacement(view)
-            return now is not None and now.job != view.job
+            replacement = self._replacement = await self._find_replacement(view)
+            return replacement is not None and replacement.job != view.job
         return was_pooled
 
     def _abort_response(self) -> bool:
@@ -171,17 +175,17 @@ class Forwarding:
 
         This also thaws a container that froze as the request arrived.
         """
-        now = await self._find_replacement(view)
-        self._replacement = now or self._replacement
-        return now is not None
+        replacement = await self._find_replacement(view)
+        self._replacement = replacement or self._replacement
+        return replacement is not None
 
     async def _find_replacement(self, view: SiteView) -> SiteView | None:
         try:
-            now = await self._state.sites.wake(view.key, 0.0)
+            current = await self._state.sites.wake(view.key, 0.0)
         except (NodeError, SchedulerError):
             return None  # The exchange continues, and reports its own failure.
-        if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view):
-            return now
+        if current.phase is SitePhase.AWAKE and address_of(current) != address_of(view):
+            return current
         return None
 
     async def _connect(
@@ -193,29 +197,31 @@ class Forwarding:
         """
         config = self._state.config
         started_s = trio.current_time()
-        until_s = started_s + config.connect_timeout_s
-        held_until_s = started_s + config.hold_s
+        connect_deadline_s = started_s + config.connect_timeout_s
+        hold_deadline_s = started_s + config.hold_s
         while True:
             backend = None if fresh else self._state.backends.take(address_of(view))
             if backend is not None:
                 return backend, view
-            before = address_of(view)
+            tried_address = address_of(view)
             try:
-                left_s = max(CONNECT_PAUSE_S, until_s - trio.current_time())
-                return await connect(before, min(CONNECT_TRY_S, left_s)), view
+                left_s = max(CONNECT_PAUSE_S, connect_deadline_s - trio.current_time())
+                return await connect(tried_address, min(CONNECT_TRY_S, left_s)), view
             except OSError as error:
                 reason = f"{host_and_port(view)} does not accept connections: {error.strerror or error}"
             await trio.sleep(CONNECT_PAUSE_S)
-            if trio.current_time() >= until_s:
+            if trio.current_time() >= connect_deadline_s:
                 view = await self._state.waker.report_unready(view, request_site, reason)
-                until_s = held_until_s
+                connect_deadline_s = hold_deadline_s
             if not view.settled or view.phase is SitePhase.AWAKE:
-                view = await self._state.waker.refresh(view, request_site, max(0.0, held_until_s - trio.current_time()))
+                view = await self._state.waker.refresh(
+                    view, request_site, max(0.0, hold_deadline_s - trio.current_time())
+                )
             if view.phase is not SitePhase.AWAKE:
                 raise not_awake_error(view)
-            if address_of(view) != before:
-                until_s = trio.current_time() + config.connect_timeout_s
-            elif trio.current_time() >= held_until_s:
+            if address_of(view) != tried_address:
+                connect_deadline_s = trio.current_time() + config.connect_timeout_s
+            elif trio.current_time() >= hold_deadline_s:
                 raise Refused(
                     503, "unreachable", f"Site {view.key} is unreachable: {reason}.", retry_s=STARTING_RETRY_S
                 )
@@ -223,18 +229,18 @@ class Forwarding:
 
 async def tunnel(client: GatewayStream, backend: GatewayStream, idle_s: float, stall_s: float) -> None:
     """Carry bytes until both directions ended, one side broke, or neither side sent anything for a while."""
-    with trio.move_on_after(idle_s) as quiet:
+    with trio.move_on_after(idle_s) as idle_timeout:
 
         async def relay(source: GatewayStream, target: GatewayStream) -> None:
             try:
                 while source.buffer or await source.receive_more():
-                    quiet.deadline = trio.current_time() + idle_s
+                    idle_timeout.deadline = trio.current_time() + idle_s
                     data = bytes(source.buffer)
                     source.buffer.clear()
                     await target.send(data, stall_s)
                 await target.end_sending()
             except trio.BrokenResourceError:
-                quiet.cancel()
+                idle_timeout.cancel()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(relay, client, backend)

@@ -114,8 +114,9 @@ class Chunked:
         match = _CHUNK_LINE.fullmatch(line)
         if match is None:
             raise malformed("a chunk's size is not a hexadecimal number")
-        self._count_discarded(len(match[2]))
-        self._left = int(match[1], 16)
+        size_hex, extensions = match.groups()
+        self._count_discarded(len(extensions))
+        self._left = int(size_hex, 16)
         self._in_data = self._left > 0
         self._in_trailers = self._left == 0
 
@@ -126,7 +127,7 @@ class Chunked:
             del buffer[:taken]
             self._left -= taken
             return taken > 0
-        if not b"\r\n".startswith(buffer[:2]):
+        if not b"\r\n".startswith(buffer[:2]):  # Only a part of the CR LF may have arrived.
             raise malformed("a chunk is not followed by CR LF")
         if len(buffer) < 2:
             return False

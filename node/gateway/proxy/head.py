@@ -115,14 +115,12 @@ def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Re
     match = _REQUEST.fullmatch(line)
     if match is None:
         raise malformed("the request line is not `METHOD TARGET HTTP/1.1`")
-    method = match[1]
-    target = match[2]
-    version = match[3]
+    method, target, version = match.groups()
     if version not in ("1.0", "1.1"):
         raise Refused(505, "version", f"HTTP/{version} is not supported. Use HTTP/1.1.")
     if len(target) > TARGET_LENGTH_MAX:
         raise Refused(414, "too-large", f"The request target exceeds {TARGET_LENGTH_MAX:,} characters.")
-    minor = int(version[2])
+    minor = int(version.removeprefix("1."))
     target, host = _target_and_host(method, target, fields, needs_host=needs_host or minor == 1)
     length = _request_length(fields, minor)
     if fields.get("expect", "100-continue").lower() != "100-continue":
@@ -163,12 +161,15 @@ def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
 def _target_and_host(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:
     """Return the request's target and host. An absolute target must match the Host header."""
     hosts = fields.values("host")
-    if (hosts or needs_host) and (len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None):
+    has_valid_host = len(hosts) == 1 and _HOST.fullmatch(hosts[0]) is not None
+    if (hosts or needs_host) and not has_valid_host:
         raise malformed("the request needs exactly one valid Host header")
-    if absolute := _ABSOLUTE.fullmatch(target):
-        if hosts and absolute[1].lower() != hosts[0].lower():
+    absolute = _ABSOLUTE.fullmatch(target)
+    if absolute:
+        authority, path = absolute.groups()
+        if hosts and authority.lower() != hosts[0].lower():
             raise malformed("the request target and the Host header name different hosts")
-        target = absolute[2] if absolute[2].startswith("/") else "/" + absolute[2]
+        target = path if path.startswith("/") else "/" + path
     elif not target.startswith("/") and not (target == "*" and method == "OPTIONS"):
         raise malformed("the request target is neither a path nor a URL (CONNECT is not supported)")
     if "#" in target:

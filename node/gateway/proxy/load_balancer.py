@@ -31,8 +31,8 @@ class WeightedRoundRobin:
         return awake[0] if len(awake) == 1 else self._next(host, awake)
 
     def _next(self, host: str, views: Sequence[SiteView]) -> SiteView:
-        before = self._credit.pop(host, {})
-        credit = self._credit[host] = {view.key: before.get(view.key, 0) + view.weight for view in views}
+        previous_credit = self._credit.pop(host, {})
+        credit = self._credit[host] = {view.key: previous_credit.get(view.key, 0) + view.weight for view in views}
         if len(self._credit) > HOSTS_MAX:
             self._credit.popitem(last=False)
         chosen = max(views, key=lambda view: credit[view.key])

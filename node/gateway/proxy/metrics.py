@@ -50,13 +50,17 @@ class GatewayMetrics:
     refused: Counter[str] = field(default_factory=Counter)
 
     def as_dict(self) -> dict[str, int]:
-        plain = {name: getattr(self, name) for name in self.__slots__ if name != "refused"}
-        return {**plain, **{f"refused_{kind.replace('-', '_')}": count for kind, count in self.refused.items()}}
+        values = {name: getattr(self, name) for name in self.__slots__ if name != "refused"}
+        for kind, count in self.refused.items():
+            values[f"refused_{kind.replace('-', '_')}"] = count
+        return values
 
     def add(self, entry: AccessLogEntry) -> None:
         self.requests += 1
-        self.cold += entry.cold_ms is not None
-        self.gone += entry.status == GONE_STATUS
+        if entry.cold_ms is not None:
+            self.cold += 1
+        if entry.status == GONE_STATUS:
+            self.gone += 1
         if entry.refused:
             self.refused[entry.refused] += 1
 

@@ -81,26 +81,26 @@ def refusal_response(refusal: Refused, request: Request | None, *, explained: bo
 
     With `explained`, the response includes the cause instead of a generic message for visitors.
     """
-    retry = [f"Retry-After: {refusal.retry_after}"] if refusal.retry_after else []
+    retry_headers = [f"Retry-After: {refusal.retry_after}"] if refusal.retry_after else []
     if explained or refusal.kind == "malformed":
-        line = refusal.detail
+        message = refusal.detail
     else:
-        line = _visitor_message(refusal)
+        message = _visitor_message(refusal)
     if request is not None and _accepts_html(request):
         # A reverse proxy that omits X-Forwarded-For also forwards visitors who have mistyped a host name.
         if refusal.kind == "unknown-host":
-            line = _visitor_message(refusal)
-        return _page(refusal, line, retry, refreshes=bool(retry) and request.method == "GET")
+            message = _visitor_message(refusal)
+        return _page(refusal, message, retry_headers, refreshes=bool(retry_headers) and request.method == "GET")
     document = {
         "type": TYPE_PREFIX + refusal.kind,
         "title": refusal.title,
         "status": refusal.status,
-        "detail": line,
+        "detail": message,
     }
     if refusal.field and explained:
         document |= {"field": refusal.field, "expected": refusal.expected}
     return GatewayResponse(
-        refusal.status, ["Content-Type: application/problem+json", *retry], msgspec.json.encode(document)
+        refusal.status, ["Content-Type: application/problem+json", *retry_headers], msgspec.json.encode(document)
     )
 
 
@@ -131,7 +131,10 @@ def certificate_for(request: Request) -> str | None:
     path, _, query = request.target.partition("?")
     if path != CERTIFICATE_PATH or not _is_address(host_of(request.host)):
         return None
-    return host_of(next((value for name, value in parse_qsl(query) if name == "domain"), ""))
+    for name, value in parse_qsl(query):
+        if name == "domain":
+            return host_of(value)
+    return ""
 
 
 def _is_address(host: str) -> bool:
@@ -145,8 +148,8 @@ def _is_address(host: str) -> bool:
 def certificate_response(domain: str, known: bool) -> GatewayResponse:
     """Return the response to a certificate permission check. A certificate is allowed if a site serves the host."""
     if not known:
-        unknown = Refused(404, "unknown-host", f"No site serves the host {domain!r}.")
-        return refusal_response(unknown, None, explained=True)
+        refusal = Refused(404, "unknown-host", f"No site serves the host {domain!r}.")
+        return refusal_response(refusal, request=None, explained=True)
     return GatewayResponse(200, ["Content-Type: text/plain"], b"a site answers for it\n")
 
 

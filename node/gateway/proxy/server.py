@@ -61,10 +61,11 @@ async def serve(
             listener.socket.close()
 
     try:
-        taking = [(listener, server.slots) for listener in listeners]
-        async with server.connections.accept_from(taking, close_listeners) as nursery:
+        listeners_with_slots = [(listener, server.slots) for listener in listeners]
+        async with server.connections.accept_from(listeners_with_slots, close_listeners) as nursery:
             nursery.start_soon(server.state.backends.sweep)
-            task_status.started(listeners[0].socket.getsockname()[1])
+            bound_port = listeners[0].socket.getsockname()[1]
+            task_status.started(bound_port)
     finally:
         server.state.backends.close()
         log.info("the gateway stopped", **server.state.metrics.as_dict())
@@ -80,11 +81,11 @@ def _build_state(
         trusted_proxies=TrustedProxies(config.front_ends, verify),
         backends=BackendPool(),
         request_limits=ConcurrencyLimits(
-            "active requests",
-            "gateway.connections_max",
-            config.connections_max,
-            "gateway.site_requests_max",
-            config.site_requests_max,
+            subject="active requests",
+            setting="gateway.connections_max",
+            total_max=config.connections_max,
+            each_setting="gateway.site_requests_max",
+            each_max=config.site_requests_max,
         ),
         metrics=metrics,
     )
@@ -95,17 +96,19 @@ def slots_for(connections_max: int) -> int:
 
     Raises the soft limit first, as far as the hard limit permits.
     """
-    wanted = 2 * connections_max + RESERVED_DESCRIPTORS
+    needed_descriptors = 2 * connections_max + RESERVED_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft < needed_descriptors:
+        soft = needed_descriptors if hard == resource.RLIM_INFINITY else min(needed_descriptors, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    possible = max(1, (soft - RESERVED_DESCRIPTORS) // 2)
-    if possible < connections_max:
+    possible_connections = max(1, (soft - RESERVED_DESCRIPTORS) // 2)
+    if possible_connections < connections_max:
         log.warning(
-            "the file descriptor limit is too low for gateway.connections_max", limit=soft, connections=possible
+            "the file descriptor limit is too low for gateway.connections_max",
+            limit=soft,
+            connections=possible_connections,
         )
-    return min(possible, connections_max)
+    return min(possible_connections, connections_max)
 
 
 class _Server:
@@ -113,11 +116,11 @@ class _Server:
         self.state = state
         self.slots = trio.Semaphore(slots_for(state.config.connections_max))
         self._client_limits = ConcurrencyLimits(
-            "open connections",
-            "gateway.connections_max",
-            state.config.connections_max,
-            "gateway.client_connections_max",
-            state.config.client_connections_max,
+            subject="open connections",
+            setting="gateway.connections_max",
+            total_max=state.config.connections_max,
+            each_setting="gateway.client_connections_max",
+            each_max=state.config.client_connections_max,
         )
         self.connections = ServerConnections(
             self._connection, state.config.keep_alive_s, state.config.stop_grace_s, log
@@ -157,7 +160,8 @@ class _Server:
         """Send an error without reading the request, because the client is over its connection limit."""
         self.state.metrics.refused["connections"] += 1
         try:
-            await stream.send(refusal_response(refusal, None, explained=False).encode(None, keep=False), REFUSAL_S)
+            response = refusal_response(refusal, request=None, explained=False)
+            await stream.send(response.encode(request=None, keep=False), REFUSAL_S)
             await stream.end_sending()
         except trio.BrokenResourceError:
             return

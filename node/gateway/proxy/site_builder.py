@@ -80,8 +80,10 @@ def _faults(name: str, app: App) -> Iterator[InvalidConfig]:
     Each invalid field is reset to its default in order to find the next error.
     """
     defaults = {field.name: field.default for field in msgspec.structs.fields(App) if isinstance(field.default, str)}
-    others = [f"{name};{option}={value}" for option, values in app.options.items() for value in values[1:]]
-    for application in (name, *(variant for variant in others if not variant.endswith(ANY_NUMBER))):
+    variants = [name]  # The bare name selects the first value of each option.
+    for option, values in app.options.items():
+        variants += [f"{name};{option}={value}" for value in values[1:] if not value.endswith(ANY_NUMBER)]
+    for application in variants:
         while (fault := _fault(name, application, app)) is not None:
             yield fault
             field = fault.field.rpartition(".")[2]
@@ -113,7 +115,9 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
         limit_milli = request.cpu_percent * 10
     elif app.cpu_limit:
         limit_milli = parse_cpu(app.cpu_limit, "cpu_limit")
-    request_milli = min(parse_cpu(app.cpu), limit_milli or parse_cpu(app.cpu))
+    request_milli = parse_cpu(app.cpu)
+    if limit_milli:
+        request_milli = min(request_milli, limit_milli)
     env = {
         **({"HOME": _home(request, chosen)} if request.home else {}),
         **{name: chosen.fill(value) for name, value in app.env.items()},

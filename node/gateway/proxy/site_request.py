@@ -78,6 +78,7 @@ _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*", re.ASCII)
 """Host names as browsers send them, which may include `_`."""
 _DIRECTORY = re.compile(r"(?!\.{1,2}(/|$))[A-Za-z0-9_.@+-]+(/(?!\.{1,2}(/|$))[A-Za-z0-9_.@+-]+){0,15}", re.ASCII)
+"""A relative path of at most 16 components, none of which is `.` or `..`."""
 
 
 class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -138,7 +139,8 @@ def from_headers(headers: Mapping[str, str]) -> SiteRequest:
                 headers[header],
                 "X-Idle-Timeout and its alias X-Idle-Timout have different values. Send only one of them.",
             )
-    if missing := [_title(header) for header in REQUIRED if not fields.get(HEADERS[header])]:
+    missing = [_title(header) for header in REQUIRED if not fields.get(HEADERS[header])]
+    if missing:
         raise InvalidValue(missing[0], "", "A site request needs all of X-Backend, X-User and X-Application.")
     request = SiteRequest(**fields)  # type: ignore[arg-type]
     check(request, by_header=True)
@@ -151,6 +153,7 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
     With `by_header`, the error names the header instead of the field.
     """
     if by_header:
+        # In reverse order, the correct spelling of a header overwrites its alias.
         names = {field: _title(header) for header, field in reversed(HEADERS.items())}
     else:
         names = {}
@@ -223,8 +226,10 @@ def _normalize_host(name: str) -> str:
 
 def host_of(header: str) -> str:
     """Return the name in a Host header, in lowercase and without the port."""
-    name, colon, port = header.strip().lower().rpartition(":")
-    return (name if colon and port.isdigit() else header.strip().lower()).removesuffix(".")
+    authority = header.strip().lower()
+    name, colon, port = authority.rpartition(":")
+    host = name if colon and port.isdigit() else authority
+    return host.removesuffix(".")
 
 
 def _read(header: str, field: str, text: str) -> object:

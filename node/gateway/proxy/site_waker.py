@@ -64,11 +64,11 @@ class SiteWaker:
         self._load_balancer = WeightedRoundRobin()
         self._site_cache: OrderedDict[tuple[str, ...], Site] = OrderedDict()
         self.waiting_limits = ConcurrencyLimits(
-            "waiting requests",
-            "gateway.waiting_max",
-            config.waiting_max,
-            "gateway.site_waiting_max",
-            config.site_waiting_max,
+            subject="waiting requests",
+            setting="gateway.waiting_max",
+            total_max=config.waiting_max,
+            each_setting="gateway.site_waiting_max",
+            each_max=config.site_waiting_max,
         )
 
     async def wake_site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
@@ -91,7 +91,7 @@ class SiteWaker:
         Raises Refused on failure.
         """
         return await self._with_failover(
-            self._sites.report_unready(view.key, view.keeper, reason), view, request_site, 0.0
+            self._sites.report_unready(view.key, view.keeper, reason), view, request_site, wait_s=0.0
         )
 
     async def _with_failover(
@@ -123,7 +123,7 @@ class SiteWaker:
         phase = self._sites.cached_phase(key)
         # Otherwise the site is asleep or new, and a single waiting request is enough.
         if phase is SitePhase.AWAKE or key in self.waiting_limits:
-            view = await _request_with_retry(request_site, 0.0, until_s)
+            view = await _request_with_retry(request_site, wait_s=0.0, until_s=until_s)
             if view.phase is SitePhase.AWAKE:
                 slept = phase not in (None, SitePhase.AWAKE)
                 cold_ms = (trio.current_time() - started_s) * 1000 if slept else None
@@ -136,7 +136,8 @@ class SiteWaker:
         return AwakeSite(view, cold_ms, request_site)
 
     async def _wait_until_awake(self, key: str, request_site: RequestSite, until_s: float) -> SiteView:
-        with self.waiting_limits.slot(key, key.rpartition(":")[0]):
+        owner_prefix, _, _ = key.rpartition(":")  # A key is b:u:USER:INSTANCE.
+        with self.waiting_limits.slot(key, owner_prefix):
             while True:
                 requested_s = trio.current_time()
                 view = await _request_with_retry(request_site, max(0.0, until_s - requested_s), until_s)
@@ -152,10 +153,10 @@ class SiteWaker:
         if sender.trusted_proxy:
             fields = _site_fields(request)
             if names_site(fields):
-                wake_site = self._site_from_headers(fields, host)
-                return wake_site.key, lambda wait_s: self._sites.ensure_awake(wake_site, wait_s)
+                site = self._site_from_headers(fields, host)
+                return site.key, lambda wait_s: self._sites.ensure_awake(site, wait_s)
             return await self._by_host(host, fields.get("x-instance", ""))
-        return await self._by_host(host, "")
+        return await self._by_host(host, instance="")
 
     async def sites_for_host(self, host: str) -> tuple[SiteView, ...]:
         """Return the sites that serve a host name.
@@ -163,15 +164,16 @@ class SiteWaker:
         Raises PeerUnreachable if none was found and an unreachable node might control one.
         """
         views: tuple[SiteView, ...] = ()
-        missing: PeerUnreachable | None = None
-        for name, plain in ((host, host), (WILDCARD + host.partition(".")[2], host.partition(".")[2])):
-            if not views and is_host(plain):
+        peer_error: PeerUnreachable | None = None
+        _, _, parent_domain = host.partition(".")
+        for name, domain in ((host, host), (WILDCARD + parent_domain, parent_domain)):
+            if not views and is_host(domain):
                 try:
                     views = await self._sites.find(name)
                 except PeerUnreachable as error:
-                    missing = error
-        if not views and missing is not None:
-            raise missing
+                    peer_error = error
+        if not views and peer_error is not None:
+            raise peer_error
         return views
 
     async def _by_host(self, host: str, instance: str) -> tuple[str, RequestSite]:
@@ -195,13 +197,13 @@ class SiteWaker:
         Results are cached, because reverse proxies repeat the same headers.
         """
         cache_key = (str(self.catalogue.revision), host, *(part for pair in sorted(fields.items()) for part in pair))
-        wake_site = self._site_cache.get(cache_key)
-        if wake_site is None:
+        site = self._site_cache.get(cache_key)
+        if site is None:
             built = build_site(from_headers(fields), self.catalogue, host=host, field="X-Application")
-            wake_site = self._site_cache[cache_key] = with_declared_hosts(built, REVERSE_PROXY)
+            site = self._site_cache[cache_key] = with_declared_hosts(built, REVERSE_PROXY)
             if len(self._site_cache) > SITE_CACHE_MAX:
                 self._site_cache.popitem(last=False)
-        return wake_site
+        return site
 
 
 async def _request_with_retry(request_site: RequestSite, wait_s: float, until_s: float) -> SiteView:

@@ -24,12 +24,12 @@ class GatewayStream(BufferedStream):
 
         One empty line before the head is skipped, because some clients send it after a body (RFC 9112, section 2.2).
         """
-        passed = False
+        skipped_empty_line = False
         while True:
-            if not passed and self.buffer.startswith(b"\r\n"):
+            if not skipped_empty_line and self.buffer.startswith(b"\r\n"):
                 del self.buffer[:2]
-                passed = True
-            if self.buffer and (passed or self.buffer != b"\r"):
+                skipped_empty_line = True
+            if self.buffer and (skipped_empty_line or self.buffer != b"\r"):
                 return True
             if not await self.receive_more():
                 return bool(self.buffer)
@@ -94,5 +94,6 @@ class GatewayStream(BufferedStream):
     def abort(self) -> None:
         """Close the connection with a reset, so that the peer can detect that the response is incomplete."""
         with contextlib.suppress(OSError):
+            # Lingering for zero seconds makes `close` send a reset.
             self.transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close()

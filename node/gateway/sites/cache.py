@@ -68,8 +68,9 @@ class SiteCache:
     def as_requested(self, site: Site) -> SiteView | None:
         """Return the cached site if it is awake and already matches the request, otherwise None."""
         cached = self._fresh(site.key)
-        awake = cached is not None and cached.view.phase is SitePhase.AWAKE and site in cached.requests
-        return cached.view if cached is not None and awake else None
+        if cached is not None and cached.view.phase is SitePhase.AWAKE and site in cached.requests:
+            return cached.view
+        return None
 
     def controller_of(self, key: str) -> str | None:
         cached = self._sites.get(key)
@@ -90,9 +91,8 @@ class SiteCache:
                     requests = ()
                 view = cached.view
             if view.fingerprint == cached.view.fingerprint:  # Otherwise a request has changed the site.
-                requests = (*(request for request in cached.requests if request not in requests), *requests)[
-                    -REQUESTS_MAX:
-                ]
+                earlier_requests = [request for request in cached.requests if request not in requests]
+                requests = (*earlier_requests, *requests)[-REQUESTS_MAX:]
             self._remove_from_hosts(cached.view)
         self._sites[view.key] = _CachedSite(view, trio.current_time() + SITE_TTL_S, requests)
         self._sites.move_to_end(view.key)
@@ -100,7 +100,8 @@ class SiteCache:
             if host in self._hosts:
                 self._hosts[host].keys.add(view.key)
         if len(self._sites) > VIEWS_MAX:
-            self._remove_from_hosts(self._sites.popitem(last=False)[1].view)
+            _, evicted = self._sites.popitem(last=False)
+            self._remove_from_hosts(evicted.view)
         return view
 
     def forget(self, key: str, controller: str | None = None) -> None:
@@ -159,17 +160,16 @@ class SiteCache:
         """Return whether an uncached site matters here, because a lookup of it is in progress or its host name is
         cached.
         """
-        hosts = any(host in self._hosts or host_lock(host) in locks for host in view.hosts)
-        return hosts or view.key in locks
+        has_relevant_host = any(host in self._hosts or host_lock(host) in locks for host in view.hosts)
+        return has_relevant_host or view.key in locks
 
     def _orphans(self, host: str) -> list[SiteView]:
         """Return a host name's awake sites whose controller is unreachable. Their containers still serve requests."""
         entry = self._hosts.get(host)
+        if entry is None:
+            return []
         controllers = set(self._controllers())
-        if entry is not None:
-            views = [self._sites[key].view for key in entry.keys if key in self._sites]
-        else:
-            views = []
+        views = [self._sites[key].view for key in entry.keys if key in self._sites]
         return [view for view in views if view.keeper not in controllers and view.phase is SitePhase.AWAKE]
 
     def _remove_from_hosts(self, view: SiteView) -> None:

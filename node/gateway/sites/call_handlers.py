@@ -92,8 +92,9 @@ class SiteCallHandlers:
     async def _on_want(self, gateway: str, request: EnsureRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.site.key])
         try:
-            if elsewhere := await self._ensure(request.site, wake=request.wake):
-                response = SiteResponse(redirect=elsewhere)
+            other_controller = await self._ensure(request.site, wake=request.wake)
+            if other_controller:
+                response = SiteResponse(redirect=other_controller)
             else:
                 response = await self._settled_response(request.site.key, gateway, request.wait_s)
         except (SchedulerError, NodeError) as error:
@@ -110,7 +111,7 @@ class SiteCallHandlers:
         if self._scheduler.controls_site(site.key):
             await self._apply(msgspec.structs.replace(await self._resolve(site), wake=wake))
             return ""
-        taken = self._taking[site.key] = trio.Event()
+        claim_finished = self._taking[site.key] = trio.Event()
         self._claims.start(site.key)
         try:
             event = msgspec.structs.replace(await self._resolve(site), wake=wake)
@@ -122,7 +123,7 @@ class SiteCallHandlers:
         finally:
             self._claims.finish(site.key)
             del self._taking[site.key]
-            taken.set()
+            claim_finished.set()
 
     async def _apply(self, event: EnsureSite) -> None:
         """Create or update a site. The scheduler counts only this node's jobs, so a start is checked here first."""
@@ -145,19 +146,19 @@ class SiteCallHandlers:
         anywhere, the site keeps its previous definition.
         """
         if self._scheduler.controls_site(site.key):
-            known = self._scheduler.site_spec(site.key)
+            existing = self._scheduler.site_spec(site.key)
         else:
-            known = None
-        if known is not None:
-            spec = msgspec.structs.replace(site.spec, image_digest=known.spec.image_digest)
-            if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == known.spec:
+            existing = None
+        if existing is not None:
+            spec = msgspec.structs.replace(site.spec, image_digest=existing.spec.image_digest)
+            if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == existing.spec:
                 return EnsureSite(msgspec.structs.replace(site, spec=spec))
         try:
             return EnsureSite(msgspec.structs.replace(site, spec=await self._complete(site.owner, site.spec)))
         except (UnknownImage, ImageError) as error:
-            if known is None or not known.spec.image_digest:
+            if existing is None or not existing.spec.image_digest:
                 raise
-            return EnsureSite(site.with_container_of(known), stale_reason=calls.error_response(error).reason)
+            return EnsureSite(site.with_container_of(existing), stale_reason=calls.error_response(error).reason)
 
     async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
         """Query all other nodes about their claims to a new site. Nodes that do not respond are ignored."""
@@ -192,14 +193,14 @@ class SiteCallHandlers:
         return await self._settled_response(request.key, gateway, request.wait_s)
 
     async def _on_show(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
-        return await self._settled_response(request.key, gateway, 0.0)
+        return await self._settled_response(request.key, gateway, wait_s=0.0)
 
     async def _on_sleep(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
             await self._driver.request(SleepSite(request.key))
         except SchedulerError as error:
             return calls.error_response(error)
-        return await self._settled_response(request.key, gateway, 0.0)
+        return await self._settled_response(request.key, gateway, wait_s=0.0)
 
     async def _on_restart(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         """Restart a site with its image resolved again, because the name may now refer to a different image."""
@@ -209,7 +210,7 @@ class SiteCallHandlers:
             await self._driver.request(RestartSite(request.key, spec))
         except (SchedulerError, NodeError) as error:
             return calls.error_response(error)
-        return await self._settled_response(request.key, gateway, 0.0)
+        return await self._settled_response(request.key, gateway, wait_s=0.0)
 
     async def _on_drop(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
@@ -252,7 +253,7 @@ class SiteCallHandlers:
         self._local_sites.subscribe(gateway, [request.key])
         log.info("a gateway cannot connect to a site", site=request.key, door=gateway, why=request.reason)
         self._driver.post(SiteUnready(request.key, request.reason))
-        return await self._settled_response(request.key, gateway, 0.0)
+        return await self._settled_response(request.key, gateway, wait_s=0.0)
 
     # --- Calls from other controllers
 
@@ -281,8 +282,10 @@ class SiteCallHandlers:
                 self._driver.post(RemoteSitesReported(node, duplicates))
 
     async def _on_freeze(self, controller: str, request: FreezeRequest) -> FreezeResult:
-        if not request.frozen and not await self._driver.request(WakeSiteTask(AllocationId.parse(request.container))):
-            return FreezeResult(lacks_capacity=True)
+        if not request.frozen:
+            has_capacity = await self._driver.request(WakeSiteTask(AllocationId.parse(request.container)))
+            if not has_capacity:
+                return FreezeResult(lacks_capacity=True)
         await self._set_frozen(request.container, request.frozen)
         usage = self._usage_of(request.container) if request.frozen else None
         if usage is None:

@@ -114,7 +114,8 @@ def error_response(error: SchedulerError | NodeError) -> SiteResponse:
 
 
 def error_from_response(response: SiteResponse) -> NodeError:
-    error = _KINDS.get(response.refusal, CallerError)(response.reason)
+    error_type = _KINDS.get(response.refusal, CallerError)
+    error = error_type(response.reason)
     error.error_code = response.error_code or error.error_code
     return error
 

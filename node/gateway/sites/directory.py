@@ -75,7 +75,7 @@ class SiteDirectory:
         """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
         await self._require_free(site)
-        request = EnsureRequest(site, 0.0, wake=False)
+        request = EnsureRequest(site, wait_s=0.0, wake=False)
         return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
 
     async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
@@ -85,15 +85,15 @@ class SiteDirectory:
         `wait_s`.
         """
         site = self._reachable(site)
-        known = self._cache.as_requested(site)
-        if known is not None:
-            return known
+        cached_view = self._cache.as_requested(site)
+        if cached_view is not None:
+            return cached_view
         deadline_s = trio.current_time() + wait_s
         await self._require_free(site)
         async with self._locks.acquire(site.key, deadline_s):
-            known = self._cache.as_requested(site)
-            if known is not None:
-                return known
+            cached_view = self._cache.as_requested(site)
+            if cached_view is not None:
+                return cached_view
             view = await self._until_settled(site.key, deadline_s, calls.WANT, partial(EnsureRequest, site))
             self._cache.store(view, site)
             return view
@@ -101,9 +101,9 @@ class SiteDirectory:
     async def wake(self, key: str, wait_s: float) -> SiteView:
         deadline_s = trio.current_time() + wait_s
         async with self._locks.acquire(key, deadline_s):
-            known = self._cache.awake(key)
-            if known is not None:
-                return known
+            cached_view = self._cache.awake(key)
+            if cached_view is not None:
+                return cached_view
             return await self._until_settled(key, deadline_s, calls.WAKE, partial(SiteKeyRequest, key))
 
     async def find(self, host: str) -> tuple[SiteView, ...]:
@@ -127,9 +127,8 @@ class SiteDirectory:
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
         """Report to the controller that a site accepts no connections, and return the site's current state."""
         self._cache.forget(key)
-        return self._unwrap(
-            await self._call(controller, calls.UNREADY, SiteKeyRequest(key, 0.0, reason), CALL_TIMEOUT_S)
-        )
+        response = await self._call(controller, calls.UNREADY, SiteKeyRequest(key, reason=reason), CALL_TIMEOUT_S)
+        return self._unwrap(response)
 
     # --- Methods for the API
 
@@ -165,7 +164,7 @@ class SiteDirectory:
     async def busy(self, key: str, for_s: float) -> SiteView:
         """Mark a site as active for `for_s` seconds. Raises UnknownSite."""
         view = await self.show(key)
-        await self._call(view.keeper, calls.USED, [UseReport(key, 0, 0.0, for_s)], CALL_TIMEOUT_S)
+        await self._call(view.keeper, calls.USED, [UseReport(key, open=0, busy_s=for_s)], CALL_TIMEOUT_S)
         return view
 
     # --- Membership changes
@@ -219,7 +218,7 @@ class SiteDirectory:
                 continue
             if response.redirect and hops < HOPS_MAX:
                 target = response.redirect
-                hops = hops + 1
+                hops += 1
                 continue
             if response.refusal == calls.UNKNOWN and not located:
                 self._cache.forget(key)
@@ -244,23 +243,24 @@ class SiteDirectory:
                 return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
             except (UnknownSite, PeerError):
                 self._cache.forget(key)
-        return self._unwrap(await self._call(await self._locate(key), method, request, CALL_TIMEOUT_S))
+        target = await self._locate(key)
+        return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
 
     async def _locate(self, key: str) -> str:
         """Return the node that controls a site.
 
         Raises UnknownSite, or PeerUnreachable if a node that might control it did not respond.
         """
-        likely = controller_of(key, self._candidates())
-        missing: list[str] = []
-        for nodes in ([likely], [node for node in self._controllers() if node != likely]):
+        likely_controller = controller_of(key, self._candidates())
+        all_unresponsive: list[str] = []
+        for nodes in ([likely_controller], [node for node in self._controllers() if node != likely_controller]):
             responses, unresponsive = await self._call_all(calls.SHOW, SiteKeyRequest(key), nodes)
-            missing += unresponsive
+            all_unresponsive += unresponsive
             for node, response in sorted(responses.items()):
                 if response.view is not None:
                     return node
-        if missing:
-            raise PeerUnreachable(missing[0], f"it did not respond, and might control site {key}")
+        if all_unresponsive:
+            raise PeerUnreachable(all_unresponsive[0], f"it did not respond, and might control site {key}")
         raise UnknownSite(f"Site {key} not found.")
 
     async def _require_free(self, site: Site) -> None:
@@ -292,7 +292,9 @@ class SiteDirectory:
         for name in (host, WILDCARD + host.partition(".")[2]):
             async with self._finding:
                 responses, unresponsive = await self._call_all(calls.FIND, name)
-            if sites := sites_of_host_owner(name, [view for views in responses.values() for view in views]):
+            views = [view for response in responses.values() for view in response]
+            sites = sites_of_host_owner(name, views)
+            if sites:
                 return sites[0].owner
             if unresponsive:
                 raise PeerUnreachable(unresponsive[0], f"it did not respond, and might control a site for {host}")
@@ -324,9 +326,8 @@ class SiteDirectory:
                 log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
 
-        responses = {
-            node: response for node, response in (await call_nodes(nodes, call_one)).items() if response is not None
-        }
+        results = await call_nodes(nodes, call_one)
+        responses = {node: response for node, response in results.items() if response is not None}
         return responses, sorted(set(nodes) - set(responses))
 
     async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:

@@ -88,17 +88,17 @@ class LocalSites:
 
     async def _freeze(self, action: FreezeSiteTask) -> None:
         """Freeze a container. It counts as frozen unless its node refuses, because an unnecessary thaw is harmless."""
-        worked = True
+        is_frozen = True
         use = None
         try:
             response = await self._set_frozen(action.node, str(action.id), frozen=True)
             use = response.use
         except PeerRefused as error:
             log.warning("cannot freeze a site's container", site=action.key, why=error.why)
-            worked = False
+            is_frozen = False
         except NodeError as error:
             log.debug("a freeze request got no response", site=action.key, why=str(error))
-        self._driver.post(SiteTaskFrozen(action.key, action.id.job, worked, use))
+        self._driver.post(SiteTaskFrozen(action.key, action.id.job, is_frozen, use))
 
     async def _thaw(self, action: ThawSiteTask) -> None:
         """Thaw a container, with a limited number of retries if its node does not respond."""
@@ -150,11 +150,11 @@ class LocalSites:
         for gateway in gateways:
             if gateway in responded_to:  # The response to its waiting request carries the current state.
                 continue
-            subscribed = self._subscriptions[gateway]
-            if change.everywhere or subscribed.get(change.key, 0.0) > now:
+            expiry_by_site = self._subscriptions[gateway]
+            if change.everywhere or expiry_by_site.get(change.key, 0.0) > now:
                 recipients.append(gateway)
             else:
-                subscribed.pop(change.key, None)
+                expiry_by_site.pop(change.key, None)
         if view is not None and view.phase in COMING_UP:
             self._nursery.start_soon(self._send_later, recipients, change.key)
         else:
@@ -176,21 +176,21 @@ class LocalSites:
         """Send pending updates to a gateway, one call at a time and with the latest state, so that they cannot be
         reordered.
         """
-        tries = 0
+        failures = 0
         while keys := sorted(self._unsent[gateway])[: calls.ENTRIES_MAX]:
             self._unsent[gateway].difference_update(keys)
             updates = [SiteUpdate(key, self._view(key)) for key in keys]
             try:
                 await self._peers.call(gateway, calls.CHANGED, updates, CALL_TIMEOUT_S)
             except NodeError as error:
-                tries += 1
-                if tries < SEND_TRIES_MAX:
+                failures += 1
+                if failures < SEND_TRIES_MAX:
                     self._unsent[gateway].update(keys)
                     await trio.sleep(RETRY_S)
                 else:
                     log.debug("cannot send site updates to a gateway", door=gateway, sites=len(keys), why=str(error))
             else:
-                tries = 0
+                failures = 0
         del self._unsent[gateway]
 
     def _view(self, key: str) -> SiteView | None:
@@ -201,10 +201,10 @@ class LocalSites:
     def subscribe(self, gateway: str, keys: Iterable[str]) -> None:
         """Subscribe a gateway to changes of these sites for a limited time."""
         now = trio.current_time()
-        subscribed = self._subscriptions[gateway]
-        subscribed.update(dict.fromkeys(keys, now + GATEWAY_SUBSCRIPTION_S))
-        if len(subscribed) > SITES_PER_GATEWAY_MAX:
-            self._subscriptions[gateway] = {key: until_s for key, until_s in subscribed.items() if until_s > now}
+        expiry_by_site = self._subscriptions[gateway]
+        expiry_by_site.update(dict.fromkeys(keys, now + GATEWAY_SUBSCRIPTION_S))
+        if len(expiry_by_site) > SITES_PER_GATEWAY_MAX:
+            self._subscriptions[gateway] = {key: until_s for key, until_s in expiry_by_site.items() if until_s > now}
 
     async def wait_until_settled(self, key: str, gateway: str, wait_s: float) -> SiteView:
         """Return a site's state once it is awake or has failed, or after `wait_s`. Raises UnknownSite."""

@@ -27,10 +27,12 @@ async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -
     pause_s = FIRST_PAUSE_S
     reason = ""
     with trio.move_on_after(ready_s if ready_s > 0 else math.inf):
-        while (reason := await _probe_once(address, port, path)) != "":
+        while True:
+            reason = await _probe_once(address, port, path)
+            if not reason:
+                return ""
             await trio.sleep(pause_s)
             pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_S_MAX)
-        return ""
     return f"port {port} did not respond within {ready_s:g} s of the start: {reason or 'no connection'}"
 
 

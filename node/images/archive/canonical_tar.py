@@ -32,7 +32,7 @@ from node.images.errors import ImageError
 _BLOCK_BYTES = 512
 _CHUNK_BYTES = 256 * 1024
 END_MARK = bytes(2 * _BLOCK_BYTES)
-_PAX_HEADER_ENTRY = RootfsEntry(b"pax", EntryKind.FILE, 0o644, 0, 0, 0)
+_PAX_HEADER_ENTRY = RootfsEntry(b"pax", EntryKind.FILE, mode=0o644, uid=0, gid=0, mtime_s=0)
 
 
 class CanonicalTar:
@@ -50,7 +50,8 @@ class CanonicalTar:
 
     def file_offsets(self, first: int, count: int) -> list[tuple[RootfsEntry, int]]:
         """Return `count` non-empty files, beginning with number `first`, each with the offset of its content."""
-        files = (pair for pair in zip(self._entries, self._starts[1:], strict=True) if pair[0].size_bytes)
+        ends = self._starts[1:]
+        files = ((entry, end) for entry, end in zip(self._entries, ends, strict=True) if entry.size_bytes)
         return [
             (entry, end - entry.size_bytes - len(_padding(entry.size_bytes)))
             for entry, end in itertools.islice(files, first, first + count)
@@ -143,17 +144,18 @@ def _ustar(path: bytes, entry: RootfsEntry, type_flag: bytes, size_bytes: int) -
             _octal(entry.gid, 7),
             _octal(size_bytes, 11),
             _octal(entry.mtime_s, 11),
-            b" " * 8,
+            b" " * 8,  # The checksum is computed with spaces in its own field.
             type_flag,
             entry.target[:100].ljust(100, b"\0"),
-            b"ustar\x0000",
-            bytes(64),
-            _octal(0, 7),
-            _octal(0, 7),
-            bytes(167),
+            b"ustar\x0000",  # magic and version
+            bytes(64),  # user and group names
+            _octal(0, 7),  # major device number
+            _octal(0, 7),  # minor device number
+            bytes(167),  # path prefix and padding
         )
     )
-    return block[:148] + b"%06o\0 " % sum(block) + block[156:]
+    checksum = b"%06o\0 " % sum(block)
+    return block[:148] + checksum + block[156:]
 
 
 def _octal(number: int, digits: int) -> bytes:
@@ -162,11 +164,12 @@ def _octal(number: int, digits: int) -> bytes:
 
 
 def _fits(number: int, digits: int) -> bool:
-    return 0 <= number < 1 << 3 * digits
+    return 0 <= number < 1 << (3 * digits)  # An octal digit holds three bits.
 
 
 def _pax_record(key: bytes, value: bytes) -> bytes:
     rest = b" " + key + b"=" + value + b"\n"
+    # A record starts with its length, which includes the digits of that length.
     length = len(rest)
     while len(b"%d" % length) + len(rest) != length:
         length = len(b"%d" % length) + len(rest)

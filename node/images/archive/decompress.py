@@ -48,15 +48,18 @@ class _Decompressor(Protocol):
 class _ConcatenatedStreams:
     """Reads one or more concatenated compressed streams, which xz and bzip2 allow."""
 
-    def __init__(self, compressed: IO[bytes], make: Callable[[], _Decompressor]) -> None:
+    def __init__(self, compressed: IO[bytes], new_decompressor: Callable[[], _Decompressor]) -> None:
         self._compressed = compressed
-        self._make = make
-        self._decompressor = make()
+        self._new_decompressor = new_decompressor
+        self._decompressor = new_decompressor()
         self._pending = b""
 
     def read(self, size: int) -> bytes:
         pieces: list[bytes] = []
-        while size > 0 and (piece := self._read_some(size)):
+        while size > 0:
+            piece = self._read_some(size)
+            if not piece:
+                break
             pieces.append(piece)
             size -= len(piece)
         return b"".join(pieces)
@@ -64,12 +67,11 @@ class _ConcatenatedStreams:
     def _read_some(self, size: int) -> bytes:
         while True:
             if self._decompressor.eof:
-                self._pending = (self._decompressor.unused_data or self._compressed.read(_INPUT_CHUNK_BYTES)).lstrip(
-                    b"\0"
-                )
+                next_input = self._decompressor.unused_data or self._compressed.read(_INPUT_CHUNK_BYTES)
+                self._pending = next_input.lstrip(b"\0")  # xz allows NUL padding between streams.
                 if not self._pending:
                     return b""
-                self._decompressor = self._make()
+                self._decompressor = self._new_decompressor()
             if self._decompressor.needs_input and not self._pending:
                 self._pending = self._compressed.read(_INPUT_CHUNK_BYTES)
                 if not self._pending:
@@ -89,9 +91,9 @@ class _LimitedReader:
         self._inner = inner
         self._read_bytes = 0
         self._on_read = on_read
-        allowed = max(bounds.ratio_free_bytes, bounds.ratio_max * compressed_bytes)
+        ratio_bytes_max = max(bounds.ratio_free_bytes, bounds.ratio_max * compressed_bytes)
         # Allow for headers and padding on top of the content. A million entries need 2 GiB of them.
-        self._bytes_max = min(allowed, 2 * bounds.total_bytes_max + 4 * 2**30)
+        self._bytes_max = min(ratio_bytes_max, 2 * bounds.total_bytes_max + 4 * 2**30)
         self._compressed_bytes = compressed_bytes
 
     def read(self, size: int, /) -> bytes:
@@ -106,8 +108,7 @@ class _LimitedReader:
         if self._read_bytes > self._bytes_max:
             raise ArchiveError(
                 f"The archive was rejected as a decompression bomb: {self._compressed_bytes} compressed bytes "
-                "expand to "
-                f"more than {self._bytes_max} bytes."
+                f"expand to more than {self._bytes_max} bytes."
             )
         return content
 

@@ -73,8 +73,7 @@ def normalize_path(name: bytes, bounds: ArchiveLimits) -> bytes:
     if len(path) > bounds.path_bytes_max or len(parts) > bounds.depth_max or any(len(part) > 255 for part in parts):
         raise ArchiveError(
             f"The path {format_name(name)} is too long. The limits are {bounds.path_bytes_max} bytes, "
-            f"{bounds.depth_max} "
-            "levels and 255 bytes per component."
+            f"{bounds.depth_max} levels and 255 bytes per component."
         )
     return path
 

@@ -123,11 +123,13 @@ def _strip_top_directory(
     files: dict[str, ArchiveFile], links: dict[str, tuple[str, str]]
 ) -> tuple[dict[str, ArchiveFile], dict[str, tuple[str, str]]]:
     """Strip the common top-level directory, in case the user archived a layout's directory instead of its contents."""
-    top = next(iter(files), "").partition("/")[0] + "/"
-    inner = {name.removeprefix(top): file for name, file in files.items() if name.startswith(top)}
-    if len(inner) < len(files) or links or not {OCI_INDEX, DOCKER_MANIFEST} & set(inner):
+    first_name = next(iter(files), "")
+    prefix = first_name.partition("/")[0] + "/"
+    stripped_files = {name.removeprefix(prefix): file for name, file in files.items() if name.startswith(prefix)}
+    has_manifest = OCI_INDEX in stripped_files or DOCKER_MANIFEST in stripped_files
+    if len(stripped_files) < len(files) or links or not has_manifest:
         return files, links
-    return inner, links
+    return stripped_files, links
 
 
 def _targets(name: str, member: ArchiveMember) -> tuple[str, str]:

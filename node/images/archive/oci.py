@@ -52,7 +52,11 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
     @property
     def image_name(self) -> str:
         """The image's name from the annotations, or "" if there is none."""
-        return next((self.annotations[key] for key in _NAMES if self.annotations and key in self.annotations), "")
+        annotations = self.annotations or {}
+        for key in _NAMES:
+            if key in annotations:
+                return annotations[key]
+        return ""
 
 
 class _Index(msgspec.Struct, frozen=True):
@@ -164,11 +168,12 @@ def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
             preference = (descriptor.platform is None, rank)
             ranked.append((preference, descriptor))
     if not ranked:
-        others = ", ".join(sorted({str(descriptor.platform) for descriptor in manifests}))[:200]
+        available = ", ".join(sorted({str(descriptor.platform) for descriptor in manifests}))[:200]
         raise ArchiveError(
-            f"The image is not available for {platforms.host_platform()}. Available platforms: {others or 'none'}."
+            f"The image is not available for {platforms.host_platform()}. Available platforms: {available or 'none'}."
         )
-    return min(ranked, key=lambda pair: pair[0])[1]
+    _, best = min(ranked, key=lambda pair: pair[0])
+    return best
 
 
 def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
@@ -177,13 +182,14 @@ def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
     Returns None if the files are not an image archive. Raises ArchiveError if the archive is invalid.
     """
     if OCI_INDEX in archive and (OCI_MARK in archive or archive.has_blobs):
-        return make_plan(
-            *_select_image(list(_images_in_layout(archive, _decode(archive.get(OCI_INDEX), _Index)))).files()
-        )
+        index = _decode(archive.get(OCI_INDEX), _Index)
+        image = _select_image(list(_images_in_layout(archive, index)))
+        return make_plan(*image.files())
     if DOCKER_MANIFEST in archive and (
         archive.has_blobs or not archive.has_unrelated_files or _has_image_manifest(archive)
     ):
-        return make_plan(*_select_image(list(_images_in_manifest(archive))).files())
+        image = _select_image(list(_images_in_manifest(archive)))
+        return make_plan(*image.files())
     if archive.has_blobs:
         raise ArchiveError(
             "The archive contains image blobs but neither manifest.json nor index.json. "
@@ -207,7 +213,8 @@ def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
             f"The archive contains {count} images for {platforms.host_platform()}{name_list}. "
             "Export exactly one image, by name and tag."
         )
-    return min(ranked, key=lambda pair: pair[0])[1]
+    _, best = min(ranked, key=lambda pair: pair[0])
+    return best
 
 
 def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_ArchivedImage]:
@@ -234,16 +241,16 @@ def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descripto
     seen: set[str] = set()
     level = [(descriptor, descriptor) for descriptor in index.manifests or ()]
     for _ in range(INDEX_DEPTH_MAX + 1):
-        deeper: list[tuple[Descriptor, Descriptor]] = []
+        next_level: list[tuple[Descriptor, Descriptor]] = []
         for top, descriptor in level:
             if descriptor.digest in seen:
                 continue
             seen.add(descriptor.digest)
             if _is_index(archive, descriptor):
-                deeper += [(top, inner) for inner in _decode(_blob(archive, descriptor), _Index).manifests or ()]
+                next_level += [(top, inner) for inner in _decode(_blob(archive, descriptor), _Index).manifests or ()]
             else:
                 manifests.append((top, descriptor))
-        level = deeper
+        level = next_level
     if level:
         raise ArchiveError(f"The image's indexes are nested more than {INDEX_DEPTH_MAX} levels deep.")
     return manifests
@@ -286,37 +293,41 @@ def _verify_digest(file: ArchiveFile, digest: str) -> None:
 def _has_image_manifest(archive: ArchiveFiles) -> bool:
     """Return whether manifest.json describes an image. Many unrelated archives contain a file of that name."""
     try:
-        listed = _manifest(archive)
+        manifest = _manifest(archive)
     except ArchiveError:
         return False
-    if isinstance(listed, ManifestOrIndex):
-        return bool(listed.config or listed.manifests)
-    return bool(listed)
+    if isinstance(manifest, ManifestOrIndex):
+        return bool(manifest.config or manifest.manifests)
+    return bool(manifest)
 
 
 def _manifest(archive: ArchiveFiles) -> list[_DockerImage] | ManifestOrIndex:
     kind: Any = list[_DockerImage] | ManifestOrIndex
-    listed: list[_DockerImage] | ManifestOrIndex = _decode(archive.get(DOCKER_MANIFEST), kind)
-    return listed
+    manifest: list[_DockerImage] | ManifestOrIndex = _decode(archive.get(DOCKER_MANIFEST), kind)
+    return manifest
 
 
 def _images_in_manifest(archive: ArchiveFiles) -> Iterator[_ArchivedImage]:
     """Yield the images listed in the manifest.json of `docker save` or of skopeo's `dir:`."""
-    listed = _manifest(archive)
-    if isinstance(listed, list):
-        for image in listed:
-            config, *layers = (archive.get(name) for name in (image.config, *(image.layers or ())))
-            if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # layers are verified during unpacking
-                _verify_digest(config, f"sha256:{named[1]}")
-            yield _docker_image(config.digest, next(iter(image.repo_tags or ()), ""), (config, layers))
-    elif listed.config:
-        yield _docker_image(listed.config.digest, "", _files(archive, _Manifest(listed.config, listed.layers)))
+    manifest = _manifest(archive)
+    if isinstance(manifest, list):
+        for image in manifest:
+            config = archive.get(image.config)
+            layers = [archive.get(name) for name in image.layers or ()]
+            digest_match = _NAMED_BY_DIGEST.fullmatch(config.name)
+            if digest_match:  # layers are verified during unpacking
+                _verify_digest(config, f"sha256:{digest_match[1]}")
+            first_tag = image.repo_tags[0] if image.repo_tags else ""
+            yield _docker_image(config.digest, first_tag, (config, layers))
+    elif manifest.config:
+        yield _docker_image(manifest.config.digest, "", _files(archive, _Manifest(manifest.config, manifest.layers)))
     else:
-        yield from _images_in_layout(archive, _Index(listed.manifests))
+        yield from _images_in_layout(archive, _Index(manifest.manifests))
 
 
 def _docker_image(image: str, name: str, files: _Files) -> _ArchivedImage:
-    return _ArchivedImage(image, name, _decode(files[0], _Configuration).platform, lambda: files)
+    config_file, _ = files
+    return _ArchivedImage(image, name, _decode(config_file, _Configuration).platform, lambda: files)
 
 
 def make_plan(config_file: ArchiveFile, layers: Sequence[ArchiveFile]) -> ImagePlan:
@@ -411,7 +422,12 @@ def _as_arguments(command: list[str] | str | None) -> tuple[str, ...]:
 
 def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:
     """Return each variable once, with its last value."""
-    return list({name: value for name, _, value in (line.partition("=") for line in lines if line)}.items())
+    variables = {}
+    for line in lines:
+        if line:
+            name, _, value = line.partition("=")
+            variables[name] = value
+    return list(variables.items())
 
 
 def _decode(file: ArchiveFile, kind: type[T]) -> T:

@@ -49,8 +49,9 @@ def rank(platform: Platform) -> int | None:
     """Return how well a platform matches this host: 0 for the best match, None if it is incompatible."""
     host = host_platform()
     machine = os.uname().machine
-    wanted = platform.architecture.lower()
-    if platform.os.lower() not in ("", host.os) or ARCHITECTURES.get(wanted, wanted) not in ("", host.architecture):
+    architecture = platform.architecture.lower()
+    go_architecture = ARCHITECTURES.get(architecture, architecture)
+    if platform.os.lower() not in ("", host.os) or go_architecture not in ("", host.architecture):
         return None
     order = VARIANTS.get(machine, VARIANT_PREFERENCE)
     if platform.variant in order:

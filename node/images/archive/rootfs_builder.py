@@ -185,9 +185,8 @@ class RootfsBuilder:
             return
         with wrap_os_errors(member.name):
             path = self._resolve_parents(path)
-            if member.kind in SKIPPED_KINDS or (
-                member.kind is EntryKind.HARD_LINK and self._is_skipped(self._target_of(member))
-            ):
+            links_to_skipped = member.kind is EntryKind.HARD_LINK and self._is_skipped(self._target_of(member))
+            if member.kind in SKIPPED_KINDS or links_to_skipped:
                 self.notes.add(DEVICES_NOTE, path)
                 self._remove(path)
                 self._skipped.add(path)
@@ -203,14 +202,15 @@ class RootfsBuilder:
         """Add missing mount points, set the attributes of directories, and return the entries sorted by path."""
         if not self._nodes:
             raise ArchiveError("The archive contains no files.")
-        if directory := self.find_nested_root():
-            self.notes.add(WRAPPED_NOTE, directory)
+        nested_root = self.find_nested_root()
+        if nested_root:
+            self.notes.add(WRAPPED_NOTE, nested_root)
         self._create_mount_points()
         for path in sorted(self._nodes, reverse=True):
             node = self._nodes[path]
             if node.kind is EntryKind.DIRECTORY:
                 with wrap_os_errors(path):
-                    self._set_attributes(path, node, node.mode & 0o1777 | 0o700)
+                    self._set_attributes(path, node, unprivileged_mode=(node.mode & 0o1777) | 0o700)
         os.chmod(self._root, 0o755)  # noqa: S103 - container root, inside a private store
         os.utime(self._root, (0, 0))
         return self._entries()
@@ -222,14 +222,11 @@ class RootfsBuilder:
         top = self._children.get(b"", {})
         if TYPICAL_ROOT_NAMES & top.keys():
             return b""
-        return next(
-            (
-                name
-                for name in top
-                if len(TYPICAL_ROOT_NAMES & self._children.get(name, {}).keys()) >= TYPICAL_ROOT_NAMES_MIN
-            ),
-            b"",
-        )
+        for name in top:
+            children = self._children.get(name, {})
+            if len(TYPICAL_ROOT_NAMES & children.keys()) >= TYPICAL_ROOT_NAMES_MIN:
+                return name
+        return b""
 
     def _resolve_parents(self, path: bytes) -> bytes:
         """Resolve the symlinks in the parents of `path`, but not in its last component."""
@@ -296,14 +293,17 @@ class RootfsBuilder:
 
     def _remove(self, path: bytes, spared: Container[bytes] = ()) -> bool:
         """Recursively remove `path`, except for the paths in `spared`. Return whether everything was removed."""
-        inside = [join_path(path, name) for name in self._children.get(path, ())]
-        left = [child for child in inside if not self._remove(child, spared)]
+        children = [join_path(path, name) for name in self._children.get(path, ())]
+        remaining_children = [child for child in children if not self._remove(child, spared)]
         node = self._nodes.get(path)
         if node is None:
-            return not left
-        if left or path in spared:
+            return not remaining_children
+        if remaining_children or path in spared:
             return False
-        (os.rmdir if node.kind is EntryKind.DIRECTORY else os.unlink)(self._on_disk(path))
+        if node.kind is EntryKind.DIRECTORY:
+            os.rmdir(self._on_disk(path))
+        else:
+            os.unlink(self._on_disk(path))
         directory, _, name = path.rpartition(b"/")
         del self._nodes[path]
         del self._children[directory][name]
@@ -318,7 +318,7 @@ class RootfsBuilder:
                 self._count_bytes(path, len(chunk))
                 node.size_bytes += len(chunk)
                 _write_all(file_fd, chunk)
-            os.truncate(file_fd, node.size_bytes)
+            os.truncate(file_fd, node.size_bytes)  # extends a file that ends in a hole
             self._set_file_attributes(file_fd, node)
         self._record(path, node)
 
@@ -351,8 +351,7 @@ class RootfsBuilder:
         if not 0 < len(member.target) <= self._bounds.path_bytes_max or b"\0" in member.target:
             raise ArchiveError(
                 f"The target of symlink {format_name(path)} must have 1 to {self._bounds.path_bytes_max} bytes and no "
-                "NUL "
-                "byte."
+                "NUL byte."
             )
         node = _node_of(member)
         on_disk = self._on_disk(path)
@@ -365,7 +364,7 @@ class RootfsBuilder:
     def _create_fifo(self, path: bytes, member: ArchiveMember) -> None:
         node = _node_of(member)
         os.mkfifo(self._on_disk(path), 0o600)
-        self._set_attributes(path, node, node.mode & 0o777 | 0o600)
+        self._set_attributes(path, node, unprivileged_mode=(node.mode & 0o777) | 0o600)
         self._record(path, node)
 
     def _create_hard_link(self, path: bytes, member: ArchiveMember) -> None:
@@ -391,13 +390,12 @@ class RootfsBuilder:
             node = self._nodes.get(path)
             if node is None:
                 self.add(ArchiveMember(path, EntryKind.DIRECTORY, mode))
-            elif node.kind is not EntryKind.DIRECTORY and (
-                node.kind is not EntryKind.SYMLINK or path in REQUIRED_DIRECTORIES
-            ):
+                continue
+            is_allowed_symlink = node.kind is EntryKind.SYMLINK and path not in REQUIRED_DIRECTORIES
+            if node.kind is not EntryKind.DIRECTORY and not is_allowed_symlink:
                 raise ArchiveError(
                     f"{format_name(path)} is a {node.kind.label}. It must be a directory, because containers use it "
-                    "as a "
-                    "mount point."
+                    "as a mount point."
                 )
         for name in MOUNT_FILES:
             path = self._resolve_parents(name)

@@ -54,10 +54,12 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
 
     def may_redirect_to(self, address: str) -> bool:
         """Return whether the registry may redirect to `address`, which includes the port if it is not the default."""
-        listed = any(
-            address == pattern or (pattern[0] == "*" and address.endswith(pattern[1:])) for pattern in self.beside
-        )
-        return listed or is_known_host(self.host, address)
+        for pattern in self.beside:
+            if address == pattern:
+                return True
+            if pattern.startswith("*") and address.endswith(pattern.removeprefix("*")):
+                return True
+        return is_known_host(self.host, address)
 
 
 def check(registry: Registry) -> None:
@@ -66,8 +68,8 @@ def check(registry: Registry) -> None:
         HOST.fullmatch(registry.host), "host", registry.host, "Use HOST or HOST:PORT, as at the start of an image name."
     )
     for field, values, pattern in (("beside", registry.beside, PATTERN), ("mirrors", registry.mirrors, MIRROR)):
-        wrong = next((value for value in values if not pattern.fullmatch(value)), None)
-        _require(wrong is None, field, wrong, "Use host names without https://.")
+        for value in values:
+            _require(pattern.fullmatch(value), field, value, "Use host names without https://.")
         _require(len(values) <= HOSTS_MAX, field, len(values), f"Specify at most {HOSTS_MAX} hosts.")
     pem = registry.authorities
     _require(
@@ -144,10 +146,9 @@ class AllowedRegistries(Table[Registry]):
 
     def password(self, registry: Registry) -> str | None:
         """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
-        if registry.sealed:
-            content = self.box.decrypt(registry.sealed, _encryption_context(registry))
-        else:
-            content = None
+        if not registry.sealed:
+            return None
+        content = self.box.decrypt(registry.sealed, _encryption_context(registry))
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:
@@ -162,8 +163,8 @@ class AllowedRegistries(Table[Registry]):
             raise InvalidValue(
                 "host", registry.host, f"The cluster has reached its limit of {REGISTRIES_MAX} registries."
             )
-        known = self._values.get(registry.host)
-        sealed = known.sealed if known is not None and known.user == registry.user else b""
+        existing = self._values.get(registry.host)
+        ciphertext = existing.sealed if existing is not None and existing.user == registry.user else b""
         if password is not None:
             if not self.box.has_key:
                 raise InvalidValue(
@@ -171,8 +172,8 @@ class AllowedRegistries(Table[Registry]):
                     "(hidden)",
                     "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
                 )
-            sealed = self.box.encrypt(password.encode(), _encryption_context(registry))
-        return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
+            ciphertext = self.box.encrypt(password.encode(), _encryption_context(registry))
+        return msgspec.structs.replace(registry, allowed=True, sealed=ciphertext)
 
     async def forbid(self, host: str) -> None:
         """Remove a registry from the allowlist. Raises NotFound if it is not allowed, or an error of `Store.commit`."""

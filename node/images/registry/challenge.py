@@ -28,17 +28,25 @@ def best_challenge(headers: Iterable[str]) -> Challenge | None:
     """
     challenges: dict[str, dict[str, str]] = {}
     parameters: dict[str, str] = {}
-    for match in (match for header in headers for match in _PART.finditer(header)):
-        name, quoted, plain = match.groups()
-        if quoted is plain is None:
-            parameters = challenges.setdefault(name.lower(), {})
-        else:
-            parameters.setdefault(name.lower(), re.sub(r"\\(.)", r"\1", quoted or "") or plain or "")
-    return next((Challenge(scheme, challenges[scheme]) for scheme in ("bearer", "basic") if scheme in challenges), None)
+    for header in headers:
+        for match in _PART.finditer(header):
+            name, quoted, plain = match.groups()
+            if quoted is not None:
+                unescaped = re.sub(r"\\(.)", r"\1", quoted)
+                parameters.setdefault(name.lower(), unescaped)
+            elif plain is not None:
+                parameters.setdefault(name.lower(), plain)
+            else:  # A name without a value starts the next challenge.
+                parameters = challenges.setdefault(name.lower(), {})
+    for scheme in ("bearer", "basic"):
+        if scheme in challenges:
+            return Challenge(scheme, challenges[scheme])
+    return None
 
 
 def basic(user: str, password: str) -> str:
-    return f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"
+    encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
+    return f"Basic {encoded}"
 
 
 def retry_after_s(value: str, date: str = "") -> float | None:

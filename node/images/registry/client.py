@@ -43,6 +43,8 @@ STEPS_MAX = 16
 """The maximum number of round trips for one request, including authentication, redirects and retries."""
 PAUSE_S = 1.0
 TOKEN_LIFE_S = 60.0
+TOKEN_LIFE_S_MAX = 3600.0
+TOKEN_EXPIRY_MARGIN_S = 5.0
 TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0
 TOO_MANY_REQUESTS = 429
@@ -60,7 +62,8 @@ class _RegistryEndpoint(msgspec.Struct, frozen=True):
 
     def url(self, path: str) -> httpx.URL:
         scheme = "http" if self.registry.plain_http else "https"
-        return httpx.URL(f"{scheme}://{self.address}/v2/{f'{self.repository}/' if self.repository else ''}{path}")
+        prefix = f"{self.repository}/" if self.repository else ""
+        return httpx.URL(f"{scheme}://{self.address}/v2/{prefix}{path}")
 
 
 class RegistryClient:
@@ -85,9 +88,8 @@ class RegistryClient:
 
     async def check(self, registry: Registry) -> None:
         """Verify that a registry accepts the credentials. Raises RegistryRefused or RegistryUnavailable."""
-        response = await self._request(
-            _RegistryEndpoint(registry, _address(registry), ""), "GET", "", {}, retry_for_s=10.0
-        )
+        endpoint = _RegistryEndpoint(registry, _address(registry), repository="")
+        response = await self._request(endpoint, "GET", path="", headers={}, retry_for_s=10.0)
         await response.aclose()
 
     async def digest(self, origin: Origin, tag: str, retry_for_s: float) -> str:
@@ -105,14 +107,17 @@ class RegistryClient:
 
     async def blob(self, origin: Origin, digest: str, offset: int, retry_for_s: float) -> AsyncIterator[bytes]:
         """Yield a blob from `offset` onward, unverified."""
-        headers = {"accept-encoding": "identity"} | ({"range": f"bytes={offset}-"} if offset else {})
+        headers = {"accept-encoding": "identity"}
+        if offset:
+            headers["range"] = f"bytes={offset}-"
         async with self._open(origin, f"blobs/{digest}", headers, "GET", retry_for_s) as response:
-            skipped = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
+            # A registry that ignores the range sends the whole blob.
+            bytes_to_skip = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
             try:
                 async for chunk in response.aiter_raw():
-                    if len(chunk) > skipped:
-                        yield chunk[skipped:]
-                    skipped = max(0, skipped - len(chunk))
+                    if len(chunk) > bytes_to_skip:
+                        yield chunk[bytes_to_skip:]
+                    bytes_to_skip = max(0, bytes_to_skip - len(chunk))
             except httpx.HTTPError as error:
                 raise RegistryUnavailable(
                     f"The download from registry {origin.host} failed: {first_message(error)}."
@@ -125,7 +130,7 @@ class RegistryClient:
         self, origin: Origin, path: str, headers: Mapping[str, str], method: str, retry_for_s: float
     ) -> AsyncIterator[httpx.Response]:
         """Send a request to each mirror in turn, and then to the registry. Only the registry's error is raised."""
-        *mirrors, last = self._endpoints(origin)
+        *mirrors, registry_endpoint = self._endpoints(origin)
         response = None
         for endpoint in mirrors:
             try:
@@ -133,7 +138,7 @@ class RegistryClient:
                 break
             except (RegistryRefused, RegistryUnavailable) as error:
                 log.info("request to a mirror failed", mirror=endpoint.address, what=path, why=str(error))
-        response = response or await self._request(last, method, path, headers, retry_for_s)
+        response = response or await self._request(registry_endpoint, method, path, headers, retry_for_s)
         try:
             yield response
         finally:
@@ -163,10 +168,10 @@ class RegistryClient:
         for _ in range(STEPS_MAX):
             is_same_host = url.netloc == endpoint.url("").netloc
             if authorization and is_same_host:
-                sent = {**headers, "authorization": authorization}
+                request_headers = {**headers, "authorization": authorization}
             else:
-                sent = dict(headers)
-            response = await self._send(endpoint.registry, method, url, sent)
+                request_headers = dict(headers)
+            response = await self._send(endpoint.registry, method, url, request_headers)
             if response.is_success:
                 return response
             try:
@@ -210,27 +215,24 @@ class RegistryClient:
             raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.{hint}") from error
 
     async def _client(self, registry: Registry, proxy: str) -> httpx.AsyncClient:
-        known = self._clients.get((registry.host, proxy))
-        if known is not None and known[0] == registry:
-            return known[1]
+        cached_registry, cached_client = self._clients.get((registry.host, proxy), (None, None))
+        if cached_client is not None and cached_registry == registry:
+            return cached_client
         context = client_tls_context()
         timeout = httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S)
         if registry.authorities:
             context.load_verify_locations(cadata=registry.certificates)
         try:
             client = httpx.AsyncClient(verify=context, timeout=timeout, proxy=proxy or None, trust_env=False)
-        except (
-            ValueError,
-            ImportError,
-            httpx.InvalidURL,
-        ):  # The error is omitted, because the URL can have a password.
+        except (ValueError, ImportError, httpx.InvalidURL):
+            # The error is omitted, because the URL can have a password.
             raise RegistryRefused(
                 f"Cannot reach registry {registry.host}{self.node_suffix}: the proxy in the agent's environment is not "
                 "valid. Set HTTPS_PROXY and HTTP_PROXY to a URL such as http://proxy:3128."
             ) from None
         self._clients[registry.host, proxy] = registry, client
-        if known is not None:
-            await known[1].aclose()
+        if cached_client is not None:
+            await cached_client.aclose()
         return client
 
     # --- authentication
@@ -245,16 +247,16 @@ class RegistryClient:
             raise await self._refusal(endpoint, endpoint.repository, response)
         credentials = await self._credentials(endpoint)
         if challenge.scheme == "bearer":
-            login, life_s = await self._bearer(endpoint, challenge, credentials)
+            authorization, life_s = await self._bearer(endpoint, challenge, credentials)
         elif credentials is not None:
-            login = basic(credentials.username, credentials.secret)
-            life_s = 3600.0
+            authorization = basic(credentials.username, credentials.secret)
+            life_s = TOKEN_LIFE_S_MAX
         else:
             raise await self._refusal(endpoint, endpoint.repository, response)
         now_s = trio.current_time()
-        self._tokens = {key: token for key, token in self._tokens.items() if token[1] > now_s}
-        self._tokens[endpoint.registry, endpoint.repository] = login, now_s + life_s
-        return login
+        self._tokens = {key: (token, until_s) for key, (token, until_s) in self._tokens.items() if until_s > now_s}
+        self._tokens[endpoint.registry, endpoint.repository] = authorization, now_s + life_s
+        return authorization
 
     def _helper(self, endpoint: _RegistryEndpoint) -> str:
         """Return the credential helper for a request, or "". `check` has no repository, and tests the stored login."""
@@ -266,8 +268,10 @@ class RegistryClient:
         """Return the credentials from this node's helper, or else the cluster's stored login."""
         registry = endpoint.registry
         helper = self._helper(endpoint)
-        if helper and (credentials := await from_helper(helper, registry.host, self.node_suffix)) is not None:
-            return credentials
+        if helper:
+            credentials = await from_helper(helper, registry.host, self.node_suffix)
+            if credentials is not None:
+                return credentials
         if not registry.user:
             return None
         password = self._allowed.password(registry)
@@ -288,10 +292,9 @@ class RegistryClient:
         realm = httpx.URL(challenge.parameters.get("realm", ""))
         _require_allowed(endpoint, realm)
         # Some registries use their own scope names and require them in the token request.
-        scopes = [
-            challenge.parameters.get("scope", ""),
-            endpoint.repository and f"repository:{endpoint.repository}:pull",
-        ]
+        scopes = [challenge.parameters.get("scope", "")]
+        if endpoint.repository:
+            scopes.append(f"repository:{endpoint.repository}:pull")
         parameters = {"service": [challenge.parameters.get("service", "")], "scope": list(dict.fromkeys(scopes))}
         parameters = {key: list(filter(None, values)) for key, values in parameters.items()}
         if credentials is not None and credentials.is_identity_token:
@@ -319,7 +322,8 @@ class RegistryClient:
             ) from None
         finally:
             await response.aclose()
-        return f"Bearer {token.token or token.access_token}", max(0.0, min(token.expires_in, 3600.0) - 5.0)
+        life_s = max(0.0, min(token.expires_in, TOKEN_LIFE_S_MAX) - TOKEN_EXPIRY_MARGIN_S)
+        return f"Bearer {token.token or token.access_token}", life_s
 
 
 class _Token(msgspec.Struct):
@@ -400,10 +404,9 @@ async def _build_refusal(
         login = f"as {endpoint.registry.user}" if endpoint.registry.user else "without credentials"
         return RegistryRefused(f"Registry {host} denied access {login} ({detail}). Run `fofoca registry login {host}`.")
     if status == httpx.codes.NOT_FOUND:
-        _, _, wanted = path.rpartition("/")
-        return RegistryRefused(
-            f"Image {endpoint.repository}{'@' if ':' in wanted else ':'}{wanted} not found in registry {host}."
-        )
+        _, _, tag_or_digest = path.rpartition("/")
+        separator = "@" if ":" in tag_or_digest else ":"
+        return RegistryRefused(f"Image {endpoint.repository}{separator}{tag_or_digest} not found in registry {host}.")
     return RegistryRefused(f"Registry {host} rejected the request for {endpoint.repository}/{path}: {detail}.")
 
 

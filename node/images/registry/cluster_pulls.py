@@ -176,7 +176,8 @@ class ClusterPulls:
             else:
                 state = await self._peers.call(node, METHOD, request, CALL_TIMEOUT_S)
             if state.failure:
-                raise (ImageError if state.refused else FetchInterrupted)(state.failure)
+                error_type = ImageError if state.refused else FetchInterrupted
+                raise error_type(state.failure)
             if state.digest:
                 return state
             self._progress[reference] = f"{state.progress} (on {node})" if node != self._peers.name else state.progress
@@ -201,8 +202,8 @@ class ClusterPulls:
             await pull.finished.wait()
             return pull.state
         received_bytes, total_bytes = pull.download.progress
-        share = f": {min(99, 100 * received_bytes // total_bytes)} %" if total_bytes else ""
-        return PullState(progress=f"pulling image {split_pin(reference)[0]}{share}")
+        percent_text = f": {min(99, 100 * received_bytes // total_bytes)} %" if total_bytes else ""
+        return PullState(progress=f"pulling image {split_pin(reference)[0]}{percent_text}")
 
     def _download(self, reference: str, key: str) -> ImageDownload:
         name, digest = split_pin(reference)
@@ -229,9 +230,10 @@ class ClusterPulls:
         log.info("pulling image", image=reference)
         config, layers = await pull.download.run(self._store.free_space)
         image = await self._store.import_pulled(key, config, layers)
-        name = split_pin(reference)[0]
-        if ":" in name.rpartition("/")[2]:
-            await self._publish_name(image, str(parse_image_name(name)), reference.rpartition("@")[2])
+        name, registry_digest = split_pin(reference)
+        has_tag = ":" in name.rpartition("/")[2]
+        if has_tag:
+            await self._publish_name(image, str(parse_image_name(name)), registry_digest)
         return PullState(image.digest, image.size_bytes, image.stop_signal)
 
 

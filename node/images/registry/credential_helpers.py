@@ -54,7 +54,9 @@ async def from_helper(helper: str, host: str, node_suffix: str = "") -> Credenti
         return None
     if result.returncode:
         # Helpers print their errors to standard output. JSON there could contain the secret.
-        output = result.stderr.strip() or (b"" if b"{" in result.stdout else result.stdout.strip())
+        output = result.stderr.strip()
+        if not output and b"{" not in result.stdout:
+            output = result.stdout.strip()
         detail = printable(output.decode(errors="replace")[-300:]).removesuffix(".") or "no message"
         raise RegistryUnavailable(f"{failure} exited with code {result.returncode} ({detail}).")
     try:

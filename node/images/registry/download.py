@@ -82,7 +82,8 @@ class ImageDownload:
         for _ in range(oci.INDEX_DEPTH_MAX):
             if manifest.manifests is None:
                 break
-            manifest = oci.read_manifest(await self._manifest_file(oci.select_manifest(manifest.manifests).digest))
+            descriptor = oci.select_manifest(manifest.manifests)
+            manifest = oci.read_manifest(await self._manifest_file(descriptor.digest))
         return manifest
 
     async def _manifest_file(self, digest: str) -> ArchiveFile:
@@ -93,8 +94,7 @@ class ImageDownload:
             if actual_digest != digest:
                 raise ArchiveError(
                     f"Registry {self._origin.host} returned a manifest with the digest {actual_digest}, but {digest} "
-                    "was "
-                    "expected."
+                    "was expected."
                 )
             part = path.with_suffix(".part")
             await trio.to_thread.run_sync(part.write_bytes, content)
@@ -104,7 +104,7 @@ class ImageDownload:
     async def _download_blobs(self) -> dict[str, ArchiveFile]:
         """Download the missing blobs concurrently. If several fail, the first error is raised."""
         files: dict[str, ArchiveFile] = {}
-        failed: list[Exception] = []
+        errors: list[Exception] = []
         limiter = trio.CapacityLimiter(CONCURRENT_BLOBS_MAX)
 
         async def fetch(part: Descriptor) -> None:
@@ -112,14 +112,14 @@ class ImageDownload:
                 try:
                     files[part.digest] = await self._blob(part)
                 except (ImageError, OSError) as error:
-                    failed.append(error)
+                    errors.append(error)
                     nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             for part in self._parts.values():
                 nursery.start_soon(fetch, part)
-        if failed:
-            raise failed[0]
+        if errors:
+            raise errors[0]
         return files
 
     async def _blob(self, part: Descriptor) -> ArchiveFile:
@@ -134,8 +134,7 @@ class ImageDownload:
                 await trio.to_thread.run_sync(partial(partial_path.unlink, missing_ok=True))
                 raise ArchiveError(
                     f"Registry {self._origin.host} returned a layer with the digest {actual_digest}, but {part.digest} "
-                    "was "
-                    "expected."
+                    "was expected."
                 )
             partial_path.rename(path)
         return _archive_file(path, part.digest)

@@ -28,10 +28,13 @@ def proxy_for(scheme: str, host: str, port: int | None, environment: Mapping[str
 def _matches(entry: str, host: str, port: int) -> bool:
     """Return whether an entry of `NO_PROXY` covers a host. Host names are not resolved to match a range."""
     name = entry.rpartition("://")[2]
-    if name.startswith("[") or name.count(":") == 1:
-        name, _, only_port = name.removeprefix("[").partition("]:" if name.startswith("[") else ":")
-        if only_port not in ("", str(port)):
-            return False
+    only_port = ""
+    if name.startswith("["):
+        name, _, only_port = name.removeprefix("[").partition("]:")
+    elif name.count(":") == 1:  # With more colons, it is an IPv6 address without a port.
+        name, _, only_port = name.partition(":")
+    if only_port not in ("", str(port)):
+        return False
     name = name.replace("]", "").rstrip("./")
     with suppress(ValueError):  # Either the entry or the host is a name.
         return ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False)

@@ -57,27 +57,38 @@ def _version(version: str) -> Finding:
 
 def _transport(url: str) -> Finding:
     parts = urlsplit(url)
-    good = parts.scheme == "https" or parts.hostname in ("127.0.0.1", "::1", "localhost")
+    is_private = parts.scheme == "https" or parts.hostname in ("127.0.0.1", "::1", "localhost")
     meaning = "anyone on the network path can read every job's command and environment"
     fix = "configure TLS certificates for etcd, and set ledger.etcd_ca_file"
     return finding(
-        name="etcd transport", state=parts.scheme, passed=good, severity=Severity.WARNING, meaning=meaning, fix=fix
+        name="etcd transport",
+        state=parts.scheme,
+        passed=is_private,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
     )
 
 
 async def _members(etcd: EtcdClient) -> Finding:
     try:
-        count = len((await etcd.call("/v3/cluster/member/list", {})).get("members", ()))
+        response = await etcd.call("/v3/cluster/member/list", {})
+        count = len(response.get("members", ()))
     except EtcdError as error:
         return Finding("etcd members", Severity.NOTE, str(error))
     if count < MEMBERS_MIN:
         meaning = "losing a member makes the ledgers unavailable"
     else:
         meaning = "an even member count tolerates no additional failures"
-    good = count >= MEMBERS_MIN and count % 2 == 1
+    is_recommended_size = count >= MEMBERS_MIN and count % 2 == 1
     fix = "run three or five members on separate hosts"
     return finding(
-        name="etcd members", state=str(count), passed=good, severity=Severity.WARNING, meaning=meaning, fix=fix
+        name="etcd members",
+        state=str(count),
+        passed=is_recommended_size,
+        severity=Severity.WARNING,
+        meaning=meaning,
+        fix=fix,
     )
 
 

@@ -79,14 +79,16 @@ class EtcdClient:
         self.timeout_s = REQUEST_TIMEOUT_S
         self.member_failures = 0
         """How often a call was repeated on another member. The failed member may have executed it."""
-        self._tls = _tls(access), _tls(access)
-        self._connections = EtcdConnectionPool(self._tls[0])
+        gateway_tls = _tls(access)
+        grpc_tls = _tls(access)  # a separate context, because gRPC sets its ALPN protocol to HTTP/2
+        self._tls = gateway_tls, grpc_tls
+        self._connections = EtcdConnectionPool(gateway_tls)
         self._grpc: GrpcConnections | None = None
         """An external etcd may be reachable only through its gateway."""
         if access.cluster:
             from node.ledger.etcd.grpc import GrpcConnections
 
-            self._grpc = GrpcConnections(self._tls[1])
+            self._grpc = GrpcConnections(grpc_tls)
 
     @property
     def cluster(self) -> str:
@@ -97,7 +99,7 @@ class EtcdClient:
         """Switch to the members in `access`, and reload the certificate files. Raises OSError if loading fails."""
         self._access = access
         urls = [url.rstrip("/") for url in access.urls]
-        self._urls = sorted(urls, key=lambda url: url != self._urls[0])
+        self._urls = sorted(urls, key=lambda url: url != self._urls[0])  # The member in use stays first.
         self.reload_certificates()
 
     def reload_certificates(self) -> None:
@@ -116,8 +118,8 @@ class EtcdClient:
                 if not self._access.user or error.code != UNAUTHENTICATED:
                     raise
                 self._token = None
-                last = error
-        raise last
+                last_error = error
+        raise last_error
 
     async def close(self) -> None:
         """Close the connections."""
@@ -139,7 +141,7 @@ class EtcdClient:
 
     async def _call_any_member(self, path: str, body: Body, timeout_s: float | None = None) -> dict[str, Any]:
         """Try each member in turn until one is reachable. Callers must ensure that the call is safe to repeat."""
-        last = EtcdError("no etcd is configured")
+        last_error = EtcdError("no etcd is configured")
         for _ in range(len(self._urls)):
             url = self._urls[0]
             try:
@@ -147,11 +149,11 @@ class EtcdClient:
             except EtcdError as error:
                 if error.code not in (UNAVAILABLE, FAILED_PRECONDITION):
                     raise
-                last = error
+                last_error = error
             self.member_failures += 1
             if self._urls[0] == url:  # A concurrent call may have moved on already.
                 self._urls.append(self._urls.pop(0))
-        raise last
+        raise last_error
 
     async def _call_member(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:
         fields = {"authorization": self._token} if self._token else {}
@@ -213,17 +215,25 @@ def data(response: Body, name: str) -> bytes:
 def after_prefix(prefix: bytes) -> bytes:
     """Return the first key after all keys that start with `prefix`, or b"" if there is none."""
     prefix = prefix.rstrip(b"\xff")
-    return prefix and prefix[:-1] + bytes([prefix[-1] + 1])
+    if not prefix:
+        return b""
+    return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def put(key: bytes, value: bytes, lease: str = "") -> Body:
     """Return an operation that sets a key, attached to `lease` if one is given."""
-    return {"requestPut": {"key": key, "value": value, **({"lease": lease} if lease else {})}}
+    request: dict[str, bytes | str] = {"key": key, "value": value}
+    if lease:
+        request["lease"] = lease
+    return {"requestPut": request}
 
 
 def delete(key: bytes, end: bytes = b"") -> Body:
     """Return an operation that deletes a key, or the range from it up to but excluding `end`."""
-    return {"requestDeleteRange": {"key": key, **({"range_end": end} if end else {})}}
+    request = {"key": key}
+    if end:
+        request["range_end"] = end
+    return {"requestDeleteRange": request}
 
 
 def get(key: bytes) -> Body:

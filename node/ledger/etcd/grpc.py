@@ -23,6 +23,8 @@ from node.ledger.etcd.messages import Call
 
 READ_BYTES = 256 << 10
 WINDOW_BYTES = 1 << 30
+MESSAGE_PREFIX_BYTES = 5
+"""Each gRPC message starts with a compression flag and a four-byte length."""
 HEAD = (
     (":method", "POST"),
     (":scheme", "https"),
@@ -59,18 +61,22 @@ class GrpcConnection(BufferedStream):
         connection fails.
         """
         http = self._http
-        stream = http.get_next_available_stream_id()
-        http.send_headers(stream, ((":path", method), *HEAD))
+        stream_id = http.get_next_available_stream_id()
+        http.send_headers(stream_id, ((":path", method), *HEAD))
         unsent = memoryview(b"\0" + len(message).to_bytes(4) + message)
         response = bytearray()
         status: dict[str, str] = {}
         events: list[h2.events.Event] = []
         while True:
             must_send = bool(unsent) or not all(isinstance(event, CAN_WAIT) for event in events)
-            while unsent and (window := min(http.local_flow_control_window(stream), http.max_outbound_frame_size)):
-                http.send_data(stream, bytes(unsent[:window]), end_stream=len(unsent) <= window)
+            while unsent:
+                window = min(http.local_flow_control_window(stream_id), http.max_outbound_frame_size)
+                if not window:
+                    break
+                http.send_data(stream_id, bytes(unsent[:window]), end_stream=len(unsent) <= window)
                 unsent = unsent[window:]
-            if must_send and (to_send := http.data_to_send()):
+            to_send = http.data_to_send() if must_send else b""
+            if to_send:
                 await self.stream.send_all(to_send)
             received = await self.stream.receive_some(READ_BYTES)
             if not received:
@@ -79,14 +85,14 @@ class GrpcConnection(BufferedStream):
             for event in events:
                 if isinstance(event, h2.events.DataReceived):
                     response += event.data
-                    http.acknowledge_received_data(event.flow_controlled_length, stream)
+                    http.acknowledge_received_data(event.flow_controlled_length, stream_id)
                 elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                     status |= {str(name): str(value) for name, value in event.headers}
                 elif isinstance(event, h2.events.StreamReset | h2.events.ConnectionTerminated):
                     raise OSError(f"the member aborted the call: {event.error_code}")
                 elif isinstance(event, h2.events.StreamEnded):
                     _require_success(status)
-                    return bytes(response[5:])
+                    return bytes(response[MESSAGE_PREFIX_BYTES:])
 
     def is_reusable(self) -> bool:
         """Return whether the member has kept the connection open. HTTP/2 may send frames between calls."""
@@ -99,7 +105,8 @@ def _require_success(status: dict[str, str]) -> None:
     if "grpc-status" not in status:
         # The member has not refused the call, so the client must try another one.
         raise OSError("the member ended the call without a result")
-    if code := int(status["grpc-status"]):
+    code = int(status["grpc-status"])
+    if code != 0:
         raise GrpcError(status.get("grpc-message", f"gRPC status {code}"), code)
 
 
@@ -115,9 +122,8 @@ class GrpcConnections:
 
     async def call(self, url: str, call: Call, body: Mapping[str, Any]) -> dict[str, Any]:
         """Call the member at `url`. Raises GrpcError for an error response, and OSError on failure."""
-        response = call.response.decode(
-            await self._call(url, f"/etcdserverpb.{call.method}", call.request.encode(body))
-        )
+        encoded_response = await self._call(url, f"/etcdserverpb.{call.method}", call.request.encode(body))
+        response = call.response.decode(encoded_response)
         return {call.envelope: response} if call.envelope else response
 
     async def _call(self, url: str, method: str, message: bytes) -> bytes:

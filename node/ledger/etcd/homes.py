@@ -15,14 +15,19 @@ async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable
     etcd visits every key in a range even if the request has a limit, so the ledgers in `skip` are left out of the
     ranges.
     """
-    root = home_prefix(prefix, cluster, "")[:-1].encode()
-    known = sorted(root + f"{name}/".encode() for name in skip)
-    gaps = list(zip([root, *map(after_prefix, known)], [*known, after_prefix(root)], strict=True))
+    root = home_prefix(prefix, cluster, home="").removesuffix("/").encode()
+    skipped_prefixes = sorted(root + f"{name}/".encode() for name in skip)
+    # A gap is a key range that remains to be searched. Its first key names one more home.
+    gap_starts = [root, *map(after_prefix, skipped_prefixes)]
+    gap_ends = [*skipped_prefixes, after_prefix(root)]
+    gaps = list(zip(gap_starts, gap_ends, strict=True))
     homes = []
     while gaps := [(start, end) for start, end in gaps if start < end]:
         batch = gaps[:OPERATIONS_MAX]
         gaps = gaps[OPERATIONS_MAX:]
-        reads = [{"requestRange": {"key": a, "range_end": b, "limit": "1", "keys_only": True}} for a, b in batch]
+        reads = [
+            {"requestRange": {"key": start, "range_end": end, "limit": "1", "keys_only": True}} for start, end in batch
+        ]
         responses = (await etcd.call("/v3/kv/txn", {"success": reads}))["responses"]
         for (_, end), response in zip(batch, responses, strict=True):
             for row in response["response_range"].get("kvs", ()):

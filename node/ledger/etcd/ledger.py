@@ -127,11 +127,12 @@ class EtcdLedger:
 
     async def set_authoritative(self, *, authoritative: bool) -> None:
         """Mark this ledger as authoritative or as a copy. No commit may be in progress."""
-        await self._transact([], 0, copy=not authoritative)
+        await self._transact([], pending=0, copy=not authoritative)
 
     async def clear(self) -> None:
         """Delete all rows of a copy. No commit may be in progress."""
-        await self._transact([Write(b"rows/", end=b"rows0"), Write(b"parts/", end=b"parts0")], 0)
+        # "0" follows "/" in ASCII, so each range covers all keys with that prefix.
+        await self._transact([Write(b"rows/", end=b"rows0"), Write(b"parts/", end=b"parts0")], pending=0)
         self._split_rows = set()
 
     @property
@@ -193,37 +194,39 @@ class EtcdLedger:
     async def _stage(self, pieces: Sequence[bytes]) -> None:
         """Stage a batch next to the rows. It is durable once the last piece is written."""
         for number, piece in enumerate(pieces):
-            last = number == len(pieces) - 1
-            await self._transact([Write(_pending_key(number), piece)], len(pieces) if last else 0)
+            is_last = number == len(pieces) - 1
+            await self._transact([Write(_pending_key(number), piece)], len(pieces) if is_last else 0)
 
     async def _apply(self, planned: Sequence[Sequence[Write]]) -> None:
         """Write the rows of a batch. If it was staged, the last transaction deletes the staged pieces."""
         for number, writes in enumerate(planned):
-            last = number == len(planned) - 1
-            staged = self._tail.pending if not last else 0
-            clear = [_PENDING] if last and self._tail.pending else []
+            is_last = number == len(planned) - 1
+            staged = self._tail.pending if not is_last else 0
+            clear = [_PENDING] if is_last and self._tail.pending else []
             await self._transact([*writes, *clear], staged)
 
     async def _transact(self, writes: Iterable[Write], pending: int, *, copy: bool | None = None) -> None:
         """Execute one transaction exactly once and in order."""
-        before = self._tail
-        after = Tail(before.sequence + 1, pending, before.copy if copy is None else copy)
+        old_tail = self._tail
+        new_tail = Tail(old_tail.sequence + 1, pending, old_tail.copy if copy is None else copy)
         operations = list(map(self._operation, writes))
         if len(operations) > OPERATIONS_MAX:
             starts = range(0, len(operations), GROUP_WRITES)
             operations = [{"requestTxn": {"success": operations[start : start + GROUP_WRITES]}} for start in starts]
-        on_success = [put(self._tail_key, after.encoded()), *operations]
-        conditions = [self._lock.condition, is_value(self._tail_key, before.encoded())]
+        on_success = [put(self._tail_key, new_tail.encoded()), *operations]
+        conditions = [self._lock.condition, is_value(self._tail_key, old_tail.encoded())]
         reads = [self._lock.read_operation, get(self._tail_key)]
-        done, values = await self._retry(lambda: transact(self._etcd, conditions, on_success, reads))
-        if not done and values[0] != self._lock.stored:
-            raise taken_error(values[0])
-        if not done and values[1] != after.encoded():
-            raise LedgerCorrupt(
-                f"The ledger in etcd is inconsistent: its tail is {values[1]!r} instead of {before.encoded()!r}."
-            )
+        succeeded, values = await self._retry(lambda: transact(self._etcd, conditions, on_success, reads))
+        if not succeeded:
+            holder, tail = values
+            if holder != self._lock.stored:
+                raise taken_error(holder)
+            if tail != new_tail.encoded():
+                raise LedgerCorrupt(
+                    f"The ledger in etcd is inconsistent: its tail is {tail!r} instead of {old_tail.encoded()!r}."
+                )
         # If the condition failed but the tail has advanced as expected, an earlier copy of the request succeeded.
-        self._tail = after
+        self._tail = new_tail
         self._set_write_error("")
 
     def _operation(self, write: Write) -> Body:
@@ -244,18 +247,21 @@ class EtcdLedger:
                 raise LedgerCorrupt(f"Cannot decode a staged batch of the ledger in etcd: {error}") from None
             log.info("completing a ledger commit that a previous agent left unfinished", changes=len(changes))
             await self._apply(plan_transactions(changes, self._split_rows))
-        await self._transact([_PENDING], 0)
+        await self._transact([_PENDING], pending=0)
 
     async def _first_tail(self) -> Tail:
         """Return the ledger's tail. A ledger that does not exist yet is created as an empty copy."""
-        first = put(self._tail_key, Tail(copy=True).encoded())
+        create_tail = put(self._tail_key, Tail(copy=True).encoded())
         conditions = [self._lock.condition, is_value(self._tail_key, None)]
-        done, values = await transact(self._etcd, conditions, [first], [self._lock.read_operation, get(self._tail_key)])
-        if done:
+        created, values = await transact(
+            self._etcd, conditions, [create_tail], [self._lock.read_operation, get(self._tail_key)]
+        )
+        if created:
             return Tail(copy=True)
-        if values[0] != self._lock.stored or values[1] is None:
-            raise taken_error(values[0])
-        return read_tail(values[1])
+        holder, tail = values
+        if holder != self._lock.stored or tail is None:
+            raise taken_error(holder)
+        return read_tail(tail)
 
     async def _require_record(self) -> None:
         """Raise LedgerElsewhere unless etcd has the home node's authoritative record."""
@@ -276,8 +282,9 @@ class EtcdLedger:
                 result = await work()
             except EtcdError as error:
                 # A full etcd accepts writes only after all members have restarted, and this agent may be the first.
-                is_patient = error.code == RESOURCE_EXHAUSTED and self._waits_for_space
-                if error.code == BAD_REQUEST or (trio.current_time() + backoff_s > self._deadline_s and not is_patient):
+                waits_for_space = error.code == RESOURCE_EXHAUSTED and self._waits_for_space
+                has_timed_out = not waits_for_space and trio.current_time() + backoff_s > self._deadline_s
+                if error.code == BAD_REQUEST or has_timed_out:
                     raise LedgerError(str(error)) from error
                 self._set_write_error(str(error))
                 await trio.sleep(backoff_s)

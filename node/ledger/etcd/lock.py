@@ -119,23 +119,23 @@ class RecordLock:
         stays alive for `timeout_s`, and EtcdError if etcd fails.
         """
         deadline = trio.current_time() + timeout_s
-        logged = requested = False
+        logged = handback_requested = False
         while True:
             stored, alive = await self._read_keys()
             live_holder = read_holder(alive)
             if live_holder is None or live_holder.token == previous_token:
                 if await self._replace(stored, alive):
                     return
-                requested = False  # The attempt revoked the lease of the request.
+                handback_requested = False  # The attempt revoked the lease of the request.
                 continue
             if trio.current_time() >= deadline:
                 raise LedgerLocked(f"This node's ledger in etcd is locked by an agent on {live_holder.node}. {_ADVICE}")
             if not logged:
                 log.info("another agent holds the ledger; waiting for its lease to expire", node=live_holder.node)
                 logged = True
-            if live_holder.stand_in and not self._holder.stand_in and not requested:
+            if live_holder.stand_in and not self._holder.stand_in and not handback_requested:
                 await self._request_handback(timeout_s)
-                requested = True
+                handback_requested = True
             await trio.sleep(POLL_S)
 
     async def renew_forever(self, set_error: Callable[[str], None], has_error: Callable[[], bool]) -> None:
@@ -172,21 +172,22 @@ class RecordLock:
     async def _replace(self, stored: bytes | None, alive: bytes | None) -> bool:
         requested_s = trio.current_time()
         lease = await self._grant_lease(self._lease_s)
-        done, _ = await transact(
+        acquired, _ = await transact(
             self._etcd,
             [is_value(self._holder_key, stored), is_value(self._alive_key, alive)],
             [put(self._holder_key, self.stored), put(self._alive_key, self.stored, lease)],
         )
-        if not done:
+        if not acquired:
             # The request may have succeeded earlier and been repeated after a lost response.
-            done = await self._read_keys() == (self.stored, self.stored)
-        if done:
+            acquired = await self._read_keys() == (self.stored, self.stored)
+        if acquired:
             self._record_renewal(requested_s)
-        return done
+        return acquired
 
     async def _grant_lease(self, ttl_s: float) -> str:
         await self.release()
-        self._lease = str((await self._etcd.call("/v3/lease/grant", {"TTL": str(ceil(ttl_s))}))["ID"])
+        response = await self._etcd.call("/v3/lease/grant", {"TTL": str(ceil(ttl_s))})
+        self._lease = str(response["ID"])
         return self._lease
 
     async def _request_handback(self, timeout_s: float) -> None:
@@ -229,8 +230,8 @@ class RecordLock:
     async def _put_alive(self) -> None:
         """Write the `alive` key under the current lease."""
         alive = put(self._alive_key, self.stored, self._lease)
-        done, values = await transact(self._etcd, [self.condition], [alive], [self.read_operation])
-        if not done:
+        is_holder, values = await transact(self._etcd, [self.condition], [alive], [self.read_operation])
+        if not is_holder:
             raise taken_error(values[0])
 
 
@@ -240,8 +241,8 @@ def _term(response: Body) -> int:
 
 def taken_error(stored: bytes | None) -> LedgerTaken:
     """Return an error that names the current holder of the ledger."""
-    other = read_holder(stored)
-    holder = f"an agent on {other.node}" if other else "nobody"
+    current_holder = read_holder(stored)
+    holder = f"an agent on {current_holder.node}" if current_holder else "nobody"
     return LedgerTaken(f"This agent can no longer write its ledger in etcd, which is now held by {holder}.")
 
 

@@ -31,7 +31,9 @@ class Message:
 
     def add(self, number: int, field: Field) -> None:
         self._by_number[number] = field
-        self._by_name[field.name] = _varint(number << 3 | (VARINT if field.kind is int else BYTES)), field.kind
+        wire_type = VARINT if field.kind is int else BYTES
+        tag = _varint(number << 3 | wire_type)
+        self._by_name[field.name] = tag, field.kind
 
     def encode(self, body: Mapping[str, Any]) -> bytes:
         parts: list[bytes] = []
@@ -57,11 +59,12 @@ class Message:
             shift = 7
             offset += 2
             while value >> shift:  # The top bit of each byte announces another one.
+                # The `^ 1` clears the previous byte's top bit, which overlaps this byte's lowest bit.
                 value ^= (message[offset] ^ 1) << shift
-                offset = offset + 1
-                shift = shift + 7
+                offset += 1
+                shift += 7
             start = offset
-            if tag & 7 == BYTES:
+            if tag & 7 == BYTES:  # The low three bits are the wire type. For bytes, the value is their length.
                 offset += value
             field = self._by_number.get(tag >> 3)
             if field is None:

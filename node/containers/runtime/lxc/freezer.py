@@ -21,10 +21,10 @@ class CgroupFreezer(Freezer):
 
     async def freeze(self, name: str) -> None:
         self._warm.retire(name)  # If the task is just exiting, its warm container stays frozen.
-        await self._set_frozen(name, True)
+        await self._set_frozen(name, frozen=True)
 
     async def thaw(self, name: str) -> None:
-        await self._set_frozen(name, False)
+        await self._set_frozen(name, frozen=False)
 
     def is_frozen(self, name: str) -> bool:
         try:

@@ -69,7 +69,7 @@ def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[
             _make_parents(delta, target, spec.user_base)
             write_file(delta / target[1:], text.encode(), 0o644, spec.user_base)
         elif os.path.exists(target):  # /etc is read-only, so a file that the host lacks has no mount point
-            write_file(directory / name, text.encode(errors="surrogateescape"), 0o644, 0)
+            write_file(directory / name, text.encode(errors="surrogateescape"), mode=0o644, owner=0)
             mounts.append((directory / name, target))
     return mounts
 
@@ -110,8 +110,10 @@ def _other_hosts(spec: ContainerSpec) -> str:
     node/network/dns/names.py).
     """
     lines = read_text_or_empty(Path("/etc/hosts")).splitlines()
-    excluded = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}
-    return "".join(f"{line}\n" for line in lines if line[:1].isdigit() and not excluded & set(line.split()))
+    gang_nodes = dict(spec.env).get("FOFOCA_NODES", "").split(",")
+    excluded_names = {"localhost", spec.hostname, *gang_nodes}
+    entries = [line for line in lines if line[:1].isdigit()]
+    return "".join(f"{entry}\n" for entry in entries if excluded_names.isdisjoint(entry.split()))
 
 
 def _make_parents(delta: Path, target: str, owner: int) -> None:

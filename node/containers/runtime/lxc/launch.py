@@ -67,14 +67,13 @@ class Launches:
             # starts in. That must not be the host's.
             command = [str(self._files.launcher), "apart", *command]
         if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
-            join = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
-            command = [*launcher.writer_prefix(self._files.launcher, spec.session, join), *command]
+            procs_file = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
+            command = [*launcher.writer_prefix(self._files.launcher, spec.session, procs_file), *command]
         if spec.name.startswith(WARM_PREFIX):
             command = [str(self._files.launcher), "listen", SOCKET, *command]
-        return command + config.arguments(with_groups_launcher(spec)), {
-            "PATH": str(self._files.empty),
-            **self._joiner.variables(spec),
-        }
+        command += config.arguments(with_groups_launcher(spec))
+        environment = {"PATH": str(self._files.empty), **self._joiner.variables(spec)}
+        return command, environment
 
 
 def is_native(spec: ContainerSpec) -> bool:

@@ -16,7 +16,9 @@ LEFTOVER_FILES_MAX = 10_000
 def is_used_up(layer: Path) -> bool:
     """Return whether too much of a layer's own file system is used. Its size is the limit on what a task may write."""
     stats = os.statvfs(layer)
-    return min(stats.f_bfree / stats.f_blocks, stats.f_ffree / stats.f_files) < 1 - USED_MAX
+    free_block_fraction = stats.f_bfree / stats.f_blocks
+    free_inode_fraction = stats.f_ffree / stats.f_files
+    return min(free_block_fraction, free_inode_fraction) < 1 - USED_MAX
 
 
 def is_littered(layer: Path) -> bool:
@@ -24,13 +26,13 @@ def is_littered(layer: Path) -> bool:
 
     This call blocks while it counts.
     """
-    files = size_bytes = 0
+    file_count = size_bytes = 0
     # Walk by descriptor, because a process in the container may replace a directory with a symlink.
     for _, directories, names, directory_fd in os.fwalk(layer):
-        files += len(directories) + len(names)
+        file_count += len(directories) + len(names)
         for name in names:
             with suppress(FileNotFoundError):
                 size_bytes += os.stat(name, dir_fd=directory_fd, follow_symlinks=False).st_blocks * 512
-            if files > LEFTOVER_FILES_MAX or size_bytes > LEFTOVER_BYTES_MAX:
+            if file_count > LEFTOVER_FILES_MAX or size_bytes > LEFTOVER_BYTES_MAX:
                 return True
-    return files > LEFTOVER_FILES_MAX
+    return file_count > LEFTOVER_FILES_MAX

@@ -75,7 +75,7 @@ def _flags(library: Path) -> int:
     if not library.is_file():
         return 0
     with library.open("rb") as file:
-        header = file.read(20)
+        header = file.read(20)  # up to and including e_machine, the two bytes at offset 18
     if not header.startswith(b"\x7fELF"):
         return 0
     return FLAGS_BY_MACHINE.get(int.from_bytes(header[18:], "little"), 0)
@@ -99,30 +99,34 @@ def extended(cache: bytes, libraries: Sequence[tuple[str, int]]) -> bytes:
     if has_old_table:
         cache = cache[cache.index(MAGIC) :]
     data = bytearray(cache or HEADER.pack(MAGIC, 0, 0, 0, 0))
-    magic, count, _, byte_order, extensions = HEADER.unpack_from(data)
+    magic, count, _, byte_order, extensions_offset = HEADER.unpack_from(data)
     table_end = HEADER.size + count * ENTRY.size
     if magic != MAGIC or table_end > len(data):
         raise ValueError("the cache has an unknown format")
     entries = []
     for path, flags in libraries:
         encoded = os.fsencode(path)
-        entries.append(_Entry(flags, len(data) + encoded.rfind(b"/") + 1, len(data)))
+        path_offset = len(data)
+        name_offset = path_offset + encoded.rfind(b"/") + 1  # the name is the tail of the path
+        entries.append(_Entry(flags, name_offset, path_offset))
         data += encoded + b"\0"
     entries += map(_Entry._make, ENTRY.iter_unpack(data[HEADER.size : table_end]))
     entries.sort(key=lambda entry: _sort_key(data, entry.name_offset), reverse=True)
-    shift = len(libraries) * ENTRY.size
-    if extensions and not has_old_table:
-        extensions = _shift_extensions(data, extensions, shift)
+    shift = len(libraries) * ENTRY.size  # The table grows, which moves everything after it.
+    if extensions_offset and not has_old_table:
+        extensions_offset = _shift_extensions(data, extensions_offset, shift)
     else:
-        extensions = 0
-    header = HEADER.pack(MAGIC, len(entries), len(data) - table_end, byte_order, extensions)
+        extensions_offset = 0
+    header = HEADER.pack(MAGIC, len(entries), len(data) - table_end, byte_order, extensions_offset)
     table = b"".join(ENTRY.pack(flags, name + shift, path + shift, *rest) for flags, name, path, *rest in entries)
     return header + table + bytes(data[table_end:])
 
 
 def _sort_key(data: bytearray, offset: int) -> bytes:
     """Return the key for the loader's binary search, in which numbers compare by value and above other characters."""
-    name = bytes(data[offset : data.index(0, offset, offset + NAME_BYTES_MAX + 1)])
+    name_end = data.index(0, offset, offset + NAME_BYTES_MAX + 1)
+    name = bytes(data[offset:name_end])
+    # Each number loses its leading zeros, and is prefixed with 0xFF and its length.
     return re.sub(rb"0*(\d+)", lambda number: bytes((0xFF, len(number[1]))) + number[1], name)
 
 
@@ -136,6 +140,7 @@ def _shift_extensions(data: bytearray, start: int, shift: int) -> int:
         tag, flags, offset, size = SECTION.unpack_from(data, position)
         SECTION.pack_into(data, position, tag, flags, offset + shift, size)
         if tag == CPU_LEVELS_TAG:
-            for word in range(offset, offset + size, WORD.size):
-                WORD.pack_into(data, word, WORD.unpack_from(data, word)[0] + shift)
+            for word_offset in range(offset, offset + size, WORD.size):
+                (name_offset,) = WORD.unpack_from(data, word_offset)
+                WORD.pack_into(data, word_offset, name_offset + shift)
     return start + shift

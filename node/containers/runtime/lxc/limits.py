@@ -44,15 +44,16 @@ def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
 
     With the login profile, the user can raise both up to the agent's hard limits.
     """
-    hard = min(OPEN_FILES_HARD, open_files_max)
+    open_files_hard = min(OPEN_FILES_HARD, open_files_max)
     core = Rlimit(name="core", soft=0)
     if spec.login is not None:
-        hard = open_files_max
-        core_max = resource.getrlimit(resource.RLIMIT_CORE)[1]
+        open_files_hard = open_files_max
+        _, core_max = resource.getrlimit(resource.RLIMIT_CORE)
         core = Rlimit(name="core", soft=0, hard=UNLIMITED if core_max == resource.RLIM_INFINITY else core_max)
-    defaults = (core, Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
+    defaults = (core, Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, open_files_hard), hard=open_files_hard))
     requested = {rlimit.name for rlimit in spec.limits.rlimits}
-    return (*(rlimit for rlimit in defaults if rlimit.name not in requested), *spec.limits.rlimits)
+    remaining_defaults = [rlimit for rlimit in defaults if rlimit.name not in requested]
+    return (*remaining_defaults, *spec.limits.rlimits)
 
 
 def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:

@@ -83,6 +83,10 @@ def files_and_directories(extra: Iterable[str], root: Path = Path("/")) -> tuple
             continue
         if stat.S_ISLNK(mode):
             raise MaskError(f"cannot mask {path} because it is a symlink (mask its target instead)")
-        if not any(path.startswith(f"{directory}/") for directory in directories):
-            (directories if stat.S_ISDIR(mode) else files).append(path)
+        if any(path.startswith(f"{directory}/") for directory in directories):
+            continue  # A parent is already masked.
+        if stat.S_ISDIR(mode):
+            directories.append(path)
+        else:
+            files.append(path)
     return tuple(files), tuple(directories)

@@ -50,8 +50,9 @@ class MountPlan(msgspec.Struct, frozen=True):
 
         They are the working directory and the targets of nested mounts.
         """
-        others = (self.workdir, *self.staged, *(path for path, _ in (*self.in_memory, *self.over_image)))
-        return [path.removeprefix(target) for path in others if _is_below(path, target)]
+        tmpfs_targets = [path for path, _ in (*self.in_memory, *self.over_image)]
+        paths = (self.workdir, *self.staged, *tmpfs_targets)
+        return [path.removeprefix(target) for path in paths if _is_below(path, target)]
 
 
 def plan(spec: ContainerSpec) -> MountPlan:
@@ -67,38 +68,39 @@ def plan(spec: ContainerSpec) -> MountPlan:
         return f"/{resolved}"
 
     staged = tuple(map(resolve, rootfs_config.staged_targets(spec)))
-    memory = {
+    tmpfs_sizes = {
         resolve(target): size for target, size in systemd.in_memory(spec).items() if resolve(target) not in staged
     }
-    memory |= {resolve(tmpfs.target): tmpfs.size_bytes for tmpfs in spec.files.tmpfs}
+    tmpfs_sizes |= {resolve(tmpfs.target): tmpfs.size_bytes for tmpfs in spec.files.tmpfs}
     root_only = {resolve(target) for target in systemd.ROOT_ONLY_TMPFS if spec.systemd}
-    if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
-        memory[TEMPORARY] = tmp_bytes(spec)
-    memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // (1 if spec.login else 2) or SHM_BYTES
+    if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*tmpfs_sizes, *staged)):
+        tmpfs_sizes[TEMPORARY] = tmp_bytes(spec)
+    default_shm_bytes = spec.memory_bytes if spec.login else spec.memory_bytes // 2
+    tmpfs_sizes[SHARED_MEMORY] = spec.files.shm_bytes or default_shm_bytes or SHM_BYTES
     workdir = resolve(spec.workdir)
-    taken = (*KERNEL_MOUNTS, *staged, *memory)
+    mount_targets = (*KERNEL_MOUNTS, *staged, *tmpfs_sizes)
     workdir_exists = spec.session is not None or spec.host_folders is not None
-    if workdir_exists or any(_is_in(workdir, target) for target in taken):
+    if workdir_exists or any(_is_in(workdir, target) for target in mount_targets):
         new_workdir = []
     else:
         new_workdir = [workdir]
     job_files = [launcher.JOB_DIRECTORY] if spec.session or spec.script else []
     file_targets = tuple(resolve(file.target) for file in (*spec.host_files, *spec.files.configs))
     volume_file_targets = tuple(resolve(mount.target) for mount in spec.files.volume_files)
-    nested = {target for target in memory if any(_is_below(target, path) for path in (*staged, *memory))}
-    inner = (workdir, *staged, *memory, *file_targets, *volume_file_targets)
-    containing = {target for target in memory if any(_is_below(path, target) for path in inner)}
-    overlaid = nested | containing | root_only | {target for target in memory if _has_files(roots, target)}
+    nested = {target for target in tmpfs_sizes if any(_is_below(target, path) for path in (*staged, *tmpfs_sizes))}
+    inner = (workdir, *staged, *tmpfs_sizes, *file_targets, *volume_file_targets)
+    containing = {target for target in tmpfs_sizes if any(_is_below(path, target) for path in inner)}
+    overlaid = nested | containing | root_only | {target for target in tmpfs_sizes if _has_files(roots, target)}
     return MountPlan(
-        points=(TEMPORARY, *job_files, *(path for path in taken if not path.startswith("/dev/")), *new_workdir),
+        points=(TEMPORARY, *job_files, *(path for path in mount_targets if not path.startswith("/dev/")), *new_workdir),
         staged=staged,
-        in_memory=tuple((target, size_bytes) for target, size_bytes in memory.items() if target not in overlaid),
-        over_image=tuple((target, size_bytes) for target, size_bytes in memory.items() if target in overlaid),
+        in_memory=tuple((target, size_bytes) for target, size_bytes in tmpfs_sizes.items() if target not in overlaid),
+        over_image=tuple((target, size_bytes) for target, size_bytes in tmpfs_sizes.items() if target in overlaid),
         workdir=workdir,
         files=file_targets,
         volume_files=volume_file_targets,
         root_only=frozenset(root_only),
-        tmp_in_root=TEMPORARY not in taken,
+        tmp_in_root=TEMPORARY not in mount_targets,
     )
 
 
@@ -108,8 +110,12 @@ def tmp_bytes(spec: ContainerSpec) -> int:
     As in Podman, a read-only root and systemd get a tmpfs. So does a reused container, whose /tmp must be emptied
     quickly after each task. Jobs of host users are exempt from that, because their root contains no image files.
     """
-    needs_tmpfs = spec.files.read_only_root or spec.systemd or (spec.reuse != "" and spec.session is None)
-    return spec.tmpfs_bytes or ((spec.memory_bytes // 2 or SHM_BYTES) if needs_tmpfs else 0)
+    if spec.tmpfs_bytes:
+        return spec.tmpfs_bytes
+    needs_fast_cleanup = spec.reuse != "" and spec.session is None
+    if spec.files.read_only_root or spec.systemd or needs_fast_cleanup:
+        return spec.memory_bytes // 2 or SHM_BYTES
+    return 0
 
 
 def _is_in(path: str, target: str) -> bool:
@@ -121,4 +127,4 @@ def _is_below(path: str, target: str) -> bool:
 
 
 def _has_files(roots: tuple[Path, ...], path: str) -> bool:
-    return any(True for directory in merged_directories(roots, path) for _ in directory.iterdir())
+    return any(any(directory.iterdir()) for directory in merged_directories(roots, path))

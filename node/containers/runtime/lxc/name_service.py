@@ -41,9 +41,10 @@ def host_passwd(session: Session) -> dict[str, str]:
     The job's own name then does not depend on a name service that works inside a container.
     """
     text = read_text_or_empty(Path("/etc/passwd"), "surrogateescape")
+    # The uid is the third field. The slice tolerates lines with fewer fields.
     if any(line.split(":")[2:3] == [str(session.uid)] for line in text.splitlines()):
         return {}
-    entry = _passwd_entry(session, ())
+    entry = _passwd_entry(session, images=())
     return {"passwd": _with_entry(text, entry)} if entry else {}
 
 

@@ -84,9 +84,10 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     else:
         addresses = ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
-    gateway = (network and network.gateway) or "127.0.0.1"
-    special = {"": gateway, OWN_ADDRESS: addresses[0].partition("/")[0]}
-    hosts += "".join(f"{special.get(address, address)} {name}\n" for name, address in spec.hosts)
+    gateway = network.gateway if network and network.gateway else "127.0.0.1"
+    own_address, _, _ = addresses[0].partition("/")
+    placeholders = {"": gateway, OWN_ADDRESS: own_address}
+    hosts += "".join(f"{placeholders.get(address, address)} {name}\n" for name, address in spec.hosts)
     hosts_file = f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{hosts}"
     files = {"hosts": hosts_file, "hostname": f"{hostname}\n"}
     if network is not None and network.nameserver:
@@ -124,9 +125,8 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
             os.symlink("/proc/mounts", f"{delta}/etc/{name}")
         os.lchown(f"{delta}/etc/{name}", *owner)
     for name, text in files.items():
-        with closing_fd(
-            os.open(f"{delta}/etc/{name}", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC)
-        ) as file:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+        with closing_fd(os.open(f"{delta}/etc/{name}", flags)) as file:
             content = text.encode()
             os.write(file, content)
             os.ftruncate(file, len(content))

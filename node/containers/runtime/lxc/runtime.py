@@ -127,13 +127,13 @@ class LxcRuntime(Runtime):
 
         Each agent would treat the other's containers as leftovers and kill them.
         """
-        unknown = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
-        if not unknown:
+        unknown_names = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
+        if not unknown_names:
             return
         for lock in LXC_LOCKS.rglob(".*"):
             name = lock.name.removeprefix(".")
             directory = Path("/", lock.parent.relative_to(LXC_LOCKS))
-            if name in unknown and (directory / name).exists() and self._cgroups.processes(name):
+            if name in unknown_names and (directory / name).exists() and self._cgroups.processes(name):
                 raise CgroupError(
                     f"cgroup {self._cgroups.root} contains containers of another agent, whose files are in "
                     f"{directory}. Set runtime.cgroup_root to a different name"
@@ -335,8 +335,8 @@ class LxcRuntime(Runtime):
             return
         self._cgroups.remove(name)
         self._filesystems.clear(name)
-        for end in host_ends(f"{self._cgroups.root}/{name}"):
-            remove_interface(end)
+        for interface in host_ends(f"{self._cgroups.root}/{name}"):
+            remove_interface(interface)
         self._shared_networks.leave(name)
         (self._locks / f".{name}").unlink(missing_ok=True)
 

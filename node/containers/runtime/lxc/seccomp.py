@@ -119,10 +119,15 @@ def profile(allowed: frozenset[str] = frozenset()) -> str:
     """Return the text of a filter file. The calls in `allowed` are removed from the deny list."""
     lines = ["2", "denylist", "reject_force_umount", "[all]"]
     lines += [f"{call} errno 1" for call in sorted({*HOST, *MOUNTS, *ATTACK_SURFACE} - allowed)]
-    calls, denied = (
-        (("clone", "unshare"), NETWORK_AND_CGROUP_NAMESPACES) if "unshare" in allowed else (("clone",), NAMESPACES)
-    )
-    lines += [f"{call} errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for call in calls for bit in _bits(denied)]
+    if "unshare" in allowed:
+        namespace_calls = ["clone", "unshare"]
+        denied_flags = NETWORK_AND_CGROUP_NAMESPACES
+    else:
+        namespace_calls = ["clone"]
+        denied_flags = NAMESPACES
+    for call in namespace_calls:
+        # Each rule returns EPERM (1) if one flag is set in the call's first argument.
+        lines += [f"{call} errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for bit in _bits(denied_flags)]
     lines += [f"socket errno {NO_SUCH_FAMILY} [0,{family},SCMP_CMP_EQ]" for family in SOCKETS.values()]
     lines += [f"{call} errno 38" for call in ENOSYS_CALLS]
     return "\n".join(lines) + "\n"

@@ -66,7 +66,8 @@ class SharedNetworks:
             members.add(spec.name)
             holder = self._holders.get(group)
             if holder is None or holder.poll() is not None:
-                running_pid = next(filter(None, map(self._first_process, members)), None)
+                init_pids = (self._first_process(member) for member in members)
+                running_pid = next(filter(None, init_pids), None)
                 if running_pid is not None:
                     holder = _start_holder(running_pid)
                 else:

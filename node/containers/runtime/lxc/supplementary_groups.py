@@ -41,11 +41,12 @@ def groups_prefix(spec: ContainerSpec) -> tuple[str, ...]:
     Unless the job added groups, there is no prefix if the command lacks the capabilities to change groups, or if it
     runs as root, which gains nothing from them.
     """
-    from_image = spec.groups and spec.user[0] and set(spec.privileges.capabilities) >= REQUIRED_CAPABILITIES
-    if not from_image and not spec.added_groups:
-        return ()
     uid, gid = spec.user
-    return PROGRAM, "as", str(uid), str(gid), ",".join(map(str, sorted({gid, *spec.groups, *spec.added_groups})))
+    sets_image_groups = spec.groups and uid != 0 and set(spec.privileges.capabilities) >= REQUIRED_CAPABILITIES
+    if not sets_image_groups and not spec.added_groups:
+        return ()
+    groups = sorted({gid, *spec.groups, *spec.added_groups})
+    return PROGRAM, "as", str(uid), str(gid), ",".join(map(str, groups))
 
 
 def with_groups_launcher(spec: ContainerSpec) -> ContainerSpec:
@@ -58,10 +59,10 @@ def with_groups_launcher(spec: ContainerSpec) -> ContainerSpec:
     if not prefix:
         return spec
     capabilities = set(spec.privileges.capabilities)
-    if not spec.user[0] and "setgid" not in capabilities:
+    uid, _ = spec.user
+    if uid != 0:
+        capabilities |= REQUIRED_CAPABILITIES
+    elif "setgid" not in capabilities:
         raise StartError(spec.name, "adding groups for root requires the setgid capability, so do not drop it")
-    privileges = replace(
-        spec.privileges,
-        capabilities=tuple(sorted(capabilities | REQUIRED_CAPABILITIES if spec.user[0] else capabilities)),
-    )
+    privileges = replace(spec.privileges, capabilities=tuple(sorted(capabilities)))
     return replace(spec, argv=prefix + spec.argv, user=(0, 0), privileges=privileges)

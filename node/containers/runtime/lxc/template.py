@@ -54,7 +54,10 @@ def unsupported_reason(spec: ContainerSpec) -> str:
         "systemd": spec.systemd,
         "a tmpfs with initial content": mounts.plan(spec).over_image,
     }
-    return next((option for option, is_used in needs.items() if is_used), "")
+    for reason, applies in needs.items():
+        if applies:
+            return reason
+    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,12 +116,14 @@ class LxcTemplate(Template):
         name = path.removeprefix(f"{LAYER}/delta/etc/")
         if stat.S_ISDIR(status.st_mode):
             kind = "d"
-        else:
-            kind = "l" if stat.S_ISLNK(status.st_mode) else "e"
-        if kind == "e" and name in etc:
+        elif stat.S_ISLNK(status.st_mode):
+            kind = "l"
+        elif name in etc:
             kind = "f"
             self._own_files.append(name)
-        elif kind == "e" and (status.st_size or not stat.S_ISREG(status.st_mode)):
+        elif stat.S_ISREG(status.st_mode) and status.st_size == 0:
+            kind = "e"
+        else:
             raise StartError(self.name, f"a template cannot contain the file {path}")
         target = os.readlink(f"{top}/{path}") if kind == "l" else ""
         yield f"{kind} {stat.S_IMODE(status.st_mode):o} {status.st_uid} {status.st_gid}\0{path}\0{target}\0"
@@ -138,7 +143,7 @@ class LxcTemplate(Template):
         return list(self._directives)
 
     def task_fields(self, spec: ContainerSpec) -> Iterator[str]:
-        variables = [variable for variable in spec.env if variable[0] not in self._common_variables]
+        variables = [(name, value) for name, value in spec.env if name not in self._common_variables]
         yield f"n{spec.name}"
         yield f"C{config.task_text(spec, f'{self._cgroup_root}/{spec.name}', variables)}"
         etc = network.etc_files(spec)

@@ -57,9 +57,10 @@ class CgroupThrottler:
     def scale_weight(self, spec: ContainerSpec, permille: int) -> None:
         """Set a container's CPU weight to `permille` thousandths of its normal weight."""
         limits = group_limits(spec)
-        other = _with_scaled_weight(limits, 1000 if permille != 1000 else 500)
+        # `update` writes only the limits that differ, so assume an old weight that differs from the new one.
+        assumed_old = _with_scaled_weight(limits, 1000 if permille != 1000 else 500)
         self._warm.retire(spec.name)  # the container must not be reused
-        self._cgroups.update(self._warm.container_of(spec.name), other, _with_scaled_weight(limits, permille))
+        self._cgroups.update(self._warm.container_of(spec.name), assumed_old, _with_scaled_weight(limits, permille))
 
     def reset_weights(self, specs: Iterable[ContainerSpec]) -> None:
         """Reset the containers' CPU weights after a restart, because the previous agent's changes are unknown.

@@ -44,14 +44,16 @@ class LxcLimits(LimitUpdates):
         pids = self._cgroups.payload_processes(spec.name)
         if spec.session is not None:  # the command may already have applied the limits of the submitting shell
             pids = {pid for pid in pids if not is_command(pid)}
-        problem = next(filter(None, (find_rlimit_mismatch(expected, pid) for pid in pids)), None)
+        mismatches = (find_rlimit_mismatch(expected, pid) for pid in pids)
+        problem = next(filter(None, mismatches), None)
         if pids and not problem and len(self._verified_rlimits) < VERIFIED_RLIMITS_MAX:
             self._verified_rlimits.add(expected)
         return problem
 
     def _find_unenforced_limit(self, spec: ContainerSpec) -> str | None:
         limits = group_limits(spec)
-        if controller := self._cgroups.find_missing_controller(spec.name, limits, CONTAINER_GROUP):
+        controller = self._cgroups.find_missing_controller(spec.name, limits, CONTAINER_GROUP)
+        if controller:
             return f"LXC did not place it in the {controller} cgroup, so its limit would not be enforced"
         return self._cgroups.find_mismatch(spec.name, limits)
 

@@ -130,9 +130,11 @@ class WarmContainers:
             return False
         group = self._group_for(_reuse_key(spec))
         group.short |= short or spec.session is None
-        container = (
-            self._find_free(group) or await self._wait_for_free(spec.name, group) or await self._create(spec, group)
-        )
+        container = self._find_free(group)
+        if container is None:
+            container = await self._wait_for_free(spec.name, group)
+        if container is None:
+            container = await self._create(spec, group)
         if container is None:
             return False
         container.used_by = spec.name
@@ -151,10 +153,10 @@ class WarmContainers:
         return group
 
     def _find_free(self, group: ReuseGroup) -> WarmContainer | None:
-        free = (
-            container for container in self._containers.values() if container.group is group and not container.used_by
-        )
-        return next(filter(self._is_reusable, free), None)
+        for container in self._containers.values():
+            if container.group is group and not container.used_by and self._is_reusable(container):
+                return container
+        return None
 
     def _is_reusable(self, container: WarmContainer) -> bool:
         container.last = (
@@ -198,7 +200,7 @@ class WarmContainers:
         return not existing or starved_s >= self._set_up_s or group.used_s >= AMORTIZATION_FACTOR * self._set_up_s
 
     async def _create(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer | None:
-        group.setups_in_progress = group.setups_in_progress + 1
+        group.setups_in_progress += 1
         group.used_s = 0.0
         try:
             if not await trio.to_thread.run_sync(can_share, spec):
@@ -217,8 +219,8 @@ class WarmContainers:
     async def _set_up(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer:
         program = PROGRAM if spec.login is None else launcher.PROGRAM
         argv = (program, "keep", *_cleanup_arguments(spec))
-        pids_max = spec.pids_max and spec.pids_max + 1
-        # NOBODYS clears `reuse`, on which the default for /tmp depends.
+        pids_max = spec.pids_max + 1 if spec.pids_max else 0  # one more for the command runner
+        # NEUTRAL_TASK_FIELDS clears `reuse`, on which the default for /tmp depends.
         neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
         warm_spec = replace(spec, name=f"{WARM_PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
         until_s = inf if spec.host_folders is None else trio.current_time() + HOST_MOUNTS_TTL_S
@@ -254,7 +256,7 @@ class WarmContainers:
         sequential in any case.
         """
         group = self._guests[name].group
-        group.used_s = group.used_s + ran_s
+        group.used_s += ran_s
         group.freed_s = trio.current_time() + next_poll_s
         group.short = True
 
@@ -326,10 +328,10 @@ class WarmContainers:
 
         A warm container survives only until its current guest exits. The others are removed.
         """
-        others = [container for container in recovered if not container.name.startswith(WARM_PREFIX)]
+        task_containers = [container for container in recovered if not container.name.startswith(WARM_PREFIX)]
         guests = {
             container.spec.within: container.name
-            for container in others
+            for container in task_containers
             if container.running and container.spec is not None
         }
         for container in recovered:
@@ -342,7 +344,7 @@ class WarmContainers:
                 )
             else:
                 await self._runtime.remove(container.name)
-        return others
+        return task_containers
 
     def _retire_littered(self) -> None:
         """Retire containers with too many leftover files, which are deleted only with the container.
@@ -356,11 +358,11 @@ class WarmContainers:
         while self._containers:
             await trio.sleep(CLEANUP_INTERVAL_S)
             await trio.to_thread.run_sync(self._retire_littered)
-            since_s = trio.current_time() - max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
+            idle_cutoff_s = trio.current_time() - max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
             idle = [
                 name
                 for name, container in self._containers.items()
-                if not container.used_by and (container.last or container.since_s < since_s)
+                if not container.used_by and (container.last or container.since_s < idle_cutoff_s)
             ]
             for name in idle:
                 del self._containers[name]  # before any await, so that no task can enter it
@@ -402,7 +404,9 @@ def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
 
 def _user_session(session: Session | None) -> Session | None:
     """Return the part of a session that all tasks of a user share."""
-    return session and Session(session.uid, session.gid, session.groups)
+    if session is None:
+        return None
+    return Session(session.uid, session.gid, session.groups)
 
 
 def _wake_waiters(group: ReuseGroup) -> None:

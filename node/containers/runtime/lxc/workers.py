@@ -81,7 +81,6 @@ class LxcWorkers(Workers):
         self._warm.hand_over(name, container)
 
     def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
-        not_executed = exit_.exit_code == exec_failure.NOT_EXECUTED
-        if not not_executed:
+        if exit_.exit_code != exec_failure.NOT_EXECUTED:
             return exit_
         return exec_failure.explain_exec_failure(spec, exit_)
