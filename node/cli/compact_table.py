@@ -40,18 +40,18 @@ def table_width(wide: bool) -> int | None:
 def print_compact(head: Sequence[str], rows: Iterable[Sequence[Any]], width: int, reductions: Reductions) -> None:
     """Print a table in at most `width` character cells per line."""
     body = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
-    natural = [max(map(_cells, column)) for column in zip(head, *body, strict=True)]
-    widths = _fit(head, natural, width, reductions)
-    right = [bool(body) and all(output.is_number(row[column]) for row in body) for column in range(len(head))]
-    for line, row in enumerate([head, *body]):
+    natural_widths = [max(map(_cells, column)) for column in zip(head, *body, strict=True)]
+    widths = _fit(head, natural_widths, width, reductions)
+    right_aligned = [bool(body) and all(output.is_number(row[column]) for row in body) for column in range(len(head))]
+    for row_index, row in enumerate([head, *body]):
         cells = []
         remaining = width
-        for text, column_width, to_right in zip(row, widths, right, strict=True):
+        for text, column_width, to_right in zip(row, widths, right_aligned, strict=True):
             available = min(column_width, remaining)
             if available > 0:
                 shown = truncate(text, available)
                 padding = " " * (available - _cells(shown))
-                if line:
+                if row_index > 0:  # Headings are not coloured.
                     shown = output.coloured(shown)
                 cells.append(padding + shown if to_right else shown + padding)
                 remaining -= available + len(output.GAP)
@@ -79,9 +79,10 @@ def _fit(head: Sequence[str], natural: Sequence[int], width: int, reductions: Re
     for heading, smallest in reductions:
         if spare() >= 0:
             break
-        for column in (index for index, name in enumerate(head) if name == heading):
-            widths[column] = min(widths[column], smallest)
-            reduced.append(column)
+        for column, name in enumerate(head):
+            if name == heading:
+                widths[column] = min(widths[column], smallest)
+                reduced.append(column)
     for column in reversed(reduced):
         if widths[column]:
             widths[column] = min(natural[column], widths[column] + max(0, spare()))
@@ -92,4 +93,4 @@ def _cells(text: str) -> int:
     """Return the number of character cells that a terminal needs for the text."""
     if text.isascii():
         return len(text)
-    return sum(1 + (east_asian_width(char) in "WF") for char in text)
+    return sum(2 if east_asian_width(char) in ("W", "F") else 1 for char in text)  # wide or full-width

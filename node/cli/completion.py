@@ -54,13 +54,13 @@ class _Fish(_WholeWords, FishComplete):
 
 def rejoin_words(words: Iterable[str]) -> list[str]:
     """Rejoin words that bash split at "=". A word that starts with `--` always starts a new word."""
-    whole: list[str] = []
+    joined: list[str] = []
     for word in words:
-        if whole and (word == "=" or (whole[-1].endswith("=") and not word.startswith("--"))):
-            whole[-1] += word
+        if joined and (word == "=" or (joined[-1].endswith("=") and not word.startswith("--"))):
+            joined[-1] += word
         else:
-            whole.append(word)
-    return whole
+            joined.append(word)
+    return joined
 
 
 def register() -> None:

@@ -105,7 +105,9 @@ class Project:
         """
         meta = click.get_current_context().meta
         name = meta.get(PROJECT, "")
-        paths = meta[FILES] or (find_files() if needs_file or not name else [])
+        paths = meta[FILES]
+        if not paths and (needs_file or not name):
+            paths = find_files()
         outline = Outline(paths, name) if paths else None
         if outline:
             name = outline.project
@@ -138,11 +140,13 @@ class Project:
 
     def orphans(self) -> list[str]:
         """Return the deployed services that the file does not define."""
-        return [service for service in self.deployed if self.outline and service not in self.outline.services]
+        if self.outline is None:
+            return []
+        return [service for service in self.deployed if service not in self.outline.services]
 
     def select(self, typed: Sequence[str]) -> list[str]:
         """Return the services that the user named, or else all services of the file or of the deployed project."""
-        known = self.outline.services if self.outline else list(self.deployed)
+        all_names = self.outline.services if self.outline else list(self.deployed)
         for name in typed:
             if normalize_name(name) in self.deployed:
                 continue
@@ -151,7 +155,7 @@ class Project:
                     f"Project {self.name} has no service {name!r}. Run `fofoca compose -p {self.name} ps` to list them."
                 )
             self.outline.require(name)
-        return list(dict.fromkeys(map(normalize_name, typed))) or known
+        return list(dict.fromkeys(map(normalize_name, typed))) or all_names
 
     def deployment(self, name: str, words: Iterable[str] = ()) -> Deployment:
         """Translate one service of the file. `words` are further options of `fofoca service deploy`."""
@@ -178,7 +182,9 @@ class Project:
                 print(printable(f"image {build.name}: build"))
             else:
                 run_build(build._replace(use_cache=build.use_cache and cache))
-        return {name: builders[image] for name, image in images.items() if plan and image in builders}
+        if not plan:
+            return {}
+        return {name: builders[image] for name, image in images.items() if image in builders}
 
     def full_name(self, name: str) -> str:
         if name in self.deployed:

@@ -203,13 +203,14 @@ def plan_text(name: str, plan: ServiceDocument) -> str:
     """Format a deployment plan, with the service's name followed by one line per instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
     for instance in plan["instances"]:
-        to = f" with version {plan['version']}" if instance["action"] == "replace" else ""
+        replacement = f" with version {plan['version']}" if instance["action"] == "replace" else ""
         where = f" on {instance['node']}" if instance["node"] else ""
-        lines.append(
-            f"{instance['action']} {instance['job']}.{instance['index']}{where}, version {instance['version']}{to}"
-        )
+        task = f"{instance['job']}.{instance['index']}"
+        lines.append(f"{instance['action']} {task}{where}, version {instance['version']}{replacement}")
     if plan["starts"]:
         lines.append(f"start {plan['starts']} of version {plan['version']}")
     if plan["doing"]:
         lines.append(plan["doing"])
-    return "\n  ".join(map(printable, [f"{name}:", *lines] if lines else [f"{name}: no changes"]))
+    if not lines:
+        return printable(f"{name}: no changes")
+    return "\n  ".join(map(printable, [f"{name}:", *lines]))

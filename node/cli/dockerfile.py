@@ -64,7 +64,7 @@ def base_images(text: str, arguments: Mapping[str, str], machine: str = "") -> l
         elif instruction.keyword == "FROM" and instruction.arguments:
             words = instruction.arguments.split()
             refer(words[0])
-            stages.update(stage.lower() for stage in words[2:3])
+            stages.update(stage.lower() for stage in words[2:3])  # FROM IMAGE [AS STAGE]
             has_stage = True
         elif instruction.keyword in ("COPY", "RUN"):
             for word in _FROM_OPTION.findall(" ".join(instruction.flags)):
@@ -84,15 +84,16 @@ def instructions(text: str) -> Iterator[Instruction]:
         joined, end = _join_lines(lines, start, escape)
         match = _INSTRUCTION.fullmatch(joined.strip())
         assert match is not None, "every part of the pattern is optional"
+        keyword, flags, arguments = match.groups()
         following = end
-        for marker in _DOCUMENT.findall(match[3]):
+        for marker in _DOCUMENT.findall(arguments):
             if last_positions.get(marker, -1) < following:  # This "<<" is something else, such as a shift.
                 continue
             while lines[following].strip() != marker:
                 following += 1
             following += 1
         written = "".join(lines[start:end])
-        yield Instruction(match[1].upper(), match[2].split(), match[3], written, "".join(lines[end:following]))
+        yield Instruction(keyword.upper(), flags.split(), arguments, written, "".join(lines[end:following]))
         start = following
 
 
@@ -118,7 +119,10 @@ def context_paths(directory: Path, ignore_text: str) -> list[str]:
     has_exceptions = any(is_exception for is_exception, _ in rules)
 
     def is_included(name: str) -> bool:
-        return next((is_exception for is_exception, pattern in reversed(rules) if pattern.fullmatch(name)), True)
+        for is_exception, pattern in reversed(rules):  # The last matching rule decides.
+            if pattern.fullmatch(name):
+                return is_exception
+        return True
 
     def walk(prefix: str) -> Iterator[str]:
         for entry in sorted(os.scandir(directory / prefix), key=lambda entry: entry.name):
@@ -139,9 +143,14 @@ def path_pattern(text: str, origin: str) -> re.Pattern[str]:
     """
     wildcards = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
     parts = _WILDCARD.findall(os.path.normpath(text).lstrip("/"))
-    body = "".join(
-        wildcards.get(part) or (part if part[:-1].startswith("[") else re.escape(part[-1])) for part in parts
-    )
+    body = ""
+    for part in parts:
+        if part in wildcards:
+            body += wildcards[part]
+        elif len(part) > 1 and part.startswith("["):  # a character class
+            body += part
+        else:  # a single character, possibly after a backslash
+            body += re.escape(part[-1])
     try:
         return re.compile(f"({body})(?:/.*)?", re.DOTALL)
     except re.error as error:

@@ -21,7 +21,8 @@ def cause_lines(response: ExplanationDocument | ForecastDocument) -> list[str]:
     # A reason can itself contain the semicolon that separates the causes.
     part = "|".join([*(re.escape(reason) for reason in reasons if reason), "(?!; )."])
     causes = re.findall(f"((?:{part})+)(?:; )?", response["summary"], re.DOTALL)
-    return [printable(line) for line in (*causes, *(reason for reason in reasons if reason not in response["summary"]))]
+    omitted = [reason for reason in reasons if reason not in response["summary"]]
+    return [printable(line) for line in causes + omitted]
 
 
 def reason_text(reason: Any) -> str:

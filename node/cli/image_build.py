@@ -116,7 +116,7 @@ def run_build(build: Build) -> None:
         build = build._replace(use_cache=False)
     agents = connect.agents()
     builder = check_build(build)
-    (text, paths) = build.read()
+    text, paths = build.read()
     try:
         archives = {"build": pack_bytes({"Dockerfile": text.encode()}), "context": pack_selection(build.context, paths)}
     except OSError as error:
@@ -126,7 +126,8 @@ def run_build(build: Build) -> None:
     mounts = [{"digest": digest, "target": f"/var/lib/{name}"} for name, digest in digests.items()]
     accepted = agents.submit_job(_job(build, builder, text, mounts), attached=1).json()
     print(printable(f"fofoca: Building {build.name} in job {accepted['id']}."), file=sys.stderr, flush=True)
-    if follow_output(accepted, quiet=False, stdout_fd=2):
+    exit_code = follow_output(accepted, quiet=False, stdout_fd=2)
+    if exit_code != 0:
         raise CommandError(f"Cannot build {build.name}. See `fofoca logs {accepted['id']}`.", TASK_FAILED)
 
 

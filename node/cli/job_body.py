@@ -82,9 +82,9 @@ def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> 
     from node.cli.progress import transfer_progress
 
     if paths := body.get("files", {}).get("uploads"):
-        new = [path for path in dict.fromkeys(paths) if path not in uploaded]
+        new_paths = [path for path in dict.fromkeys(paths) if path not in uploaded]
         with transfer_progress("uploading") as progress:
-            uploaded.update(zip(new, upload(connect.agents(), new, progress, base), strict=True))
+            uploaded.update(zip(new_paths, upload(connect.agents(), new_paths, progress, base), strict=True))
         body["files"]["uploads"] = [uploaded[path] for path in paths]
 
 
@@ -116,8 +116,8 @@ def errors_with_option_names() -> Iterator[None]:
         yield
     except ApiProblem as problem:
         params = click.get_current_context().command.params
-        known = {name.removeprefix("--") for parameter in params for name in parameter.opts}
-        raise with_option_names(problem, known) from None
+        option_names = {name.removeprefix("--") for parameter in params for name in parameter.opts}
+        raise with_option_names(problem, option_names) from None
 
 
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
@@ -177,9 +177,12 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
             continue
         parsed = read(row.value.form, value, row.name)
         parent, _, last = row.field.rpartition(".")
-        if row.name not in MULTI_FIELD_OPTIONS:
-            parent, parsed = (row.field, parsed) if isinstance(parsed, dict) else (parent, {last: parsed})
-        _set_fields(body, parent, parsed)
+        if row.name in MULTI_FIELD_OPTIONS:
+            _set_fields(body, parent, parsed)
+        elif isinstance(parsed, dict):
+            _set_fields(body, row.field, parsed)
+        else:
+            _set_fields(body, parent, {last: parsed})
     return body
 
 

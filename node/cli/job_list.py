@@ -98,14 +98,14 @@ def print_compact_jobs(jobs: list[JobSummaryDocument], width: int) -> None:
 def _job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
-    since = output.age(entry["submitted_unix_s"])
+    age = output.age(entry["submitted_unix_s"])
     return [
         entry["id"],
         entry["name"],
         entry["owner"],
         entry["home"],
         entry["state"],
-        since,
+        age,
         tasks,
         *request_cells(entry.get("asked"), whole=whole),
     ]

@@ -11,6 +11,7 @@ from scheduler.model.formatting import abbreviate_list
 
 LAST = "last"
 JOBS_PER_PAGE = 200
+LISTED_MAX = 5
 UNFINISHED = "pending,running"
 
 
@@ -37,11 +38,13 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
             if len(matches) > 1 or not filters["after"]:  # Two jobs prove that a name is ambiguous.
                 return matches
 
-    ids = ([] if only_reads else newest(name=name, state=UNFINISHED)) or newest(name=name)
+    ids = [] if only_reads else newest(name=name, state=UNFINISHED)
+    if not ids:
+        ids = newest(name=name)
     if name == LAST:
         ids = list(dict.fromkeys(newest()[:1] + ids))
     if missing and not (only_reads and ids):
-        nodes = abbreviate_list(sorted(missing), 5)
+        nodes = abbreviate_list(sorted(missing), LISTED_MAX)
         raise CommandError(
             f"Cannot tell which job {name!r} is: {nodes} did not respond. Use its ID.", TEMPORARY_FAILURE
         )
@@ -49,7 +52,7 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
         subject = "no job" if name == LAST else f"no job named {name!r}"
         raise NoSuchJob(f"You have {subject}. Run `fofoca job ls`, or `fofoca service ls` for services.")
     if len(ids) > 1:
-        listed = abbreviate_list(list(map(str, ids)), 5)
+        listed = abbreviate_list(list(map(str, ids)), LISTED_MAX)
         if not only_reads:
             raise CommandError(f"{name!r} could mean several jobs: {listed}. Use an ID.")
         print(f"fofoca: {name!r} could mean the jobs {listed}. Using {ids[0]}.", file=sys.stderr)

@@ -55,7 +55,8 @@ def print_project_urls(project: str, names: set[str], owner: str | None) -> None
 def _node_port(published: str) -> str:
     """Convert a text such as `8088:80/tcp:local` to `8088/tcp`."""
     number, container_port = published.split(":")[:2]
-    return f"{number}/{container_port.partition('/')[2]}"
+    _, _, protocol = container_port.partition("/")
+    return f"{number}/{protocol}"
 
 
 def _wait_for_relay(ports: list[str]) -> dict[str, str]:

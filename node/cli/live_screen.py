@@ -29,10 +29,11 @@ def show_until_quit(print_once: Callable[[int, int], None]) -> None:
     with _keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
             text = io.StringIO()
-            (columns, lines) = console.size
+            columns, lines = console.size
+            body_lines = lines - 1  # The last line is the footer.
             with redirect_stdout(text):
-                print_once(columns, lines - 1)
-            shown = [*without_controls(text.getvalue()).splitlines()[: lines - 1], FOOTER]
+                print_once(columns, body_lines)
+            shown = [*without_controls(text.getvalue()).splitlines()[:body_lines], FOOTER]
             live.update(Text("\n".join(shown)), refresh=True)
             if _wait_for_quit(keyboard):
                 return
@@ -58,7 +59,8 @@ def _wait_for_quit(keyboard: int | None) -> bool:
     if keyboard is None:
         time.sleep(REFRESH_INTERVAL_S)
         return False
-    if not select.select([keyboard], [], [], REFRESH_INTERVAL_S)[0]:
+    readable, _, _ = select.select([keyboard], [], [], REFRESH_INTERVAL_S)
+    if not readable:
         return False
     keys = os.read(keyboard, 1024)
     return not keys or b"q" in keys.lower()

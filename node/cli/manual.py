@@ -108,16 +108,20 @@ def _job_options() -> Iterator[str]:
 def commands() -> Iterator[tuple[str, click.Command]]:
     """Yield each command once, with its main spelling, in the order of the help."""
     paths = dict(walk(program))
-    main = {command: path for path, command in reversed(paths.items())}
+    main_paths = {command: path for path, command in reversed(paths.items())}
     for noun, verbs in VERBS.items():
-        for path in (f"{noun} {verb}" for verb in verbs):
-            if main[paths[path]].startswith(f"{noun} "):
-                main[paths[path]] = path
-    yield from ((path, command) for path, command in paths.items() if main[command] == path)
+        for verb in verbs:
+            path = f"{noun} {verb}"
+            if main_paths[paths[path]].startswith(f"{noun} "):
+                main_paths[paths[path]] = path
+    yield from ((path, command) for path, command in paths.items() if main_paths[command] == path)
 
 
 def sections() -> dict[str, list[tuple[str, click.Command]]]:
-    return {title: [entry for entry in commands() if entry[0].split()[0] in words] for title, words in SECTIONS.items()}
+    by_title = {}
+    for title, first_words in SECTIONS.items():
+        by_title[title] = [(path, command) for path, command in commands() if path.split()[0] in first_words]
+    return by_title
 
 
 def _other_spellings(path: str, command: click.Command) -> list[str]:

@@ -28,8 +28,11 @@ def page() -> str:
             context = click.Context(command, info_name=f"fofoca {path}")
             usage = " ".join(command.collect_usage_pieces(context))
             parts.append(f".SS {_escape(f'fofoca {path} {usage}')}\n{_escape(command.help or '')}")
-            for record in filter(None, (parameter.get_help_record(context) for parameter in command.params)):
-                parts.append(f".TP\n.B {_escape(record[0])}\n{_escape(record[1]) or 'See above.'}")
+            for parameter in command.params:
+                record = parameter.get_help_record(context)
+                if record:
+                    flags, help_text = record
+                    parts.append(f".TP\n.B {_escape(flags)}\n{_escape(help_text) or 'See above.'}")
     return "\n".join(parts) + "\n"
 
 

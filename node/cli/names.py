@@ -60,7 +60,7 @@ def schedules() -> Iterable[tuple[str, str]]:
 
 def settings() -> Iterable[tuple[str, str]]:
     listed = _fetch(lambda agents: agents.list_settings(read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(f"{partition['kind']}/{partition['name']}", "") for partition in listed or ()]
+    return [(f"{setting['kind']}/{setting['name']}", "") for setting in listed or ()]
 
 
 def tokens() -> Iterable[tuple[str, str]]:

@@ -57,7 +57,11 @@ def json_option(
 
         @wraps(command)
         def run(*, as_json: bool, **options: Any) -> None:
-            (print_json if as_json else print_text)(command(**options))
+            result = command(**options)
+            if as_json:
+                print_json(result)
+            else:
+                print_text(result)
 
         return click.option("--json", "as_json", is_flag=True, help=help_text)(run)
 
@@ -91,16 +95,16 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """
     texts = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(len(row[column]) for row in [list(head), *texts]) for column in range(len(head))]
-    right = [bool(texts) and all(is_number(row[column]) for row in texts) for column in range(len(head))]
+    right_aligned = [bool(texts) and all(is_number(row[column]) for row in texts) for column in range(len(head))]
     columns = terminal_columns()
     if columns is not None:
         widths = _fit_widths(widths, columns)
-    for line, row in enumerate([list(head), *texts]):
+    for row_index, row in enumerate([list(head), *texts]):
         for pieces in zip_longest(*map(_wrap, row, widths), fillvalue=""):
             cells = []
-            for piece, width, to_right in zip(pieces, widths, right, strict=True):
+            for piece, width, to_right in zip(pieces, widths, right_aligned, strict=True):
                 cell = piece.rjust(width) if to_right else piece.ljust(width)
-                cells.append(coloured(cell) if line else cell)
+                cells.append(cell if row_index == 0 else coloured(cell))
             print(GAP.join(cells).rstrip())
 
 

@@ -23,11 +23,12 @@ def progress_line(slow_s: float = 0.0) -> Iterator[Callable[[str], None]]:
     it has changed.
     """
     if not sys.stderr.isatty():
-        with _slow_steps(slow_s) if slow_s else nullcontext(lambda text: None) as report:
+        reporter = _slow_steps(slow_s) if slow_s else nullcontext(lambda text: None)
+        with reporter as report:
             yield report
         return
     try:
-        yield lambda text: replace_line(text and f"{_truncate(printable(text))}{ELLIPSIS}")
+        yield lambda text: replace_line(f"{_truncate(printable(text))}{ELLIPSIS}" if text else "")
     finally:
         replace_line("")
 
@@ -39,20 +40,24 @@ def replace_line(text: str) -> None:
 
 @contextmanager
 def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
-    latest = [""]
+    current_step = ""
     stopped = threading.Event()
+
+    def set_step(text: str) -> None:
+        nonlocal current_step
+        current_step = text
 
     def report() -> None:
         last_reported = ""
         while not stopped.wait(every_s):
-            if latest[0] not in ("", last_reported):
-                last_reported = latest[0]
+            if current_step not in ("", last_reported):
+                last_reported = current_step
                 print(f"{printable(last_reported)}{ELLIPSIS}", file=sys.stderr, flush=True)
 
     reporter = threading.Thread(target=report, daemon=True)
     reporter.start()
     try:
-        yield lambda text: latest.__setitem__(0, text)
+        yield set_step
     finally:
         stopped.set()
         reporter.join()

@@ -49,15 +49,17 @@ def _rows() -> Iterator[tuple[str, Option]]:
         is_for_scripts = row.field.startswith("script.")
         if row.name and row.name not in COMMAND_LINE_ONLY and row.value != SAME_OPTION and not is_for_scripts:
             name = row.name.replace("-", "_")
-            yield name + "_" * keyword.iskeyword(name), row
+            if keyword.iskeyword(name):
+                name += "_"
+            yield name, row
 
 
 def _type_of(row: Option) -> str:
     """Return an option's annotation. An option with its own text syntax takes that text or the API's value."""
-    known = TYPES_BY_NAME.get(row.name) or TYPES_BY_FORM.get(row.value.form)
-    if row.value.many and known in ("str", None):
-        return f"Sequence[{known or 'Any'}]"
-    return known or "Any"
+    annotation = TYPES_BY_NAME.get(row.name) or TYPES_BY_FORM.get(row.value.form)
+    if row.value.many and annotation in ("str", None):
+        return f"Sequence[{annotation or 'Any'}]"
+    return annotation or "Any"
 
 
 def source() -> str:

@@ -24,8 +24,8 @@ def find_quick_command(args: Sequence[str]) -> Command | None:
             return _version
         case ["jobs"] | ["jobs", "--json"] | ["job", "ls"] | ["job", "ls", "--json"]:
             return _jobs
-        case ["agent", "--config", path, *rest] if os.path.isfile(path) and (not rest or rest[0] == "--first-start"):
-            return _agent if len(rest) in (0, 2) else None
+        case ["agent", "--config", path] | ["agent", "--config", path, "--first-start", _] if os.path.isfile(path):
+            return _agent
     return None
 
 
@@ -49,5 +49,7 @@ def _agent(args: list[str]) -> int:
 
     from node.cli.run_agent import run_agent
 
-    run_agent(Path(args[2]), Path(args[4]) if args[4:] else None)
+    _, _, config, *first_start_args = args
+    first_start = Path(first_start_args[-1]) if first_start_args else None
+    run_agent(Path(config), first_start)
     return DONE

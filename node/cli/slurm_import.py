@@ -27,40 +27,34 @@ def site_settings(
     conf: str, dump: str | None, qos: str | None, tree: AccountTree, nodes: Sequence[NodeDocument] = ()
 ) -> tuple[Settings, list[str]]:
     """Return a site's settings merged with the cluster's own, and what they lack. Raises CommandError."""
-    site = read_site(conf, None, qos)
-    named = {
-        (setting.pop("kind"), setting.pop("name")): setting for setting in site.settings if setting["kind"] != "account"
-    }
-    path = conf
+    site = read_site(conf, assoc=None, qos=qos)
+    imported = {}
+    for setting in site.settings:
+        if setting["kind"] != "account":
+            key = setting.pop("kind"), setting.pop("name")
+            imported[key] = setting
+    path = conf  # The file that is being read, for error messages.
     try:
-        skipped = [*add_live_rules(site, named), *_retained_rules(site.rules, named, tree)]
-        skipped += add_default_memory(site, named, tree, nodes)
+        skipped = [*add_live_rules(site, imported), *_retained_rules(site.rules, imported, tree)]
+        skipped += add_default_memory(site, imported, tree, nodes)
         skipped += missing_nodes(site, nodes)
-        settings: Settings = {key: _merged(key[0], tree.fields(*key), fields) for key, fields in named.items()}
-        for (kind, name), fields in named.items():
-            kept = [
-                field for field, value in settings[kind, name].items() if value and field not in (*fields, *OWN_FIELDS)
-            ]
-            for switch in ("preemptible", "requeue"):
-                if settings[kind, name].get(switch) is False and switch not in fields:
-                    skipped.append(
-                        Hazard(f"partition {name}: {switch}=true (an import removes nothing, so set it yourself)")
-                    )
-            if kind == "partition" and kept:
-                skipped.append(f"partition {name}: the absence of {', '.join(kept)} (an import removes nothing)")
+        settings: Settings = {
+            (kind, name): _merged(kind, tree.fields(kind, name), fields) for (kind, name), fields in imported.items()
+        }
+        skipped += _retained_fields(imported, settings)
         if dump is not None:
             path = dump
-            merged = (
-                {"kind": key[0], "name": key[1], **fields} for key, fields in {**tree.settings, **settings}.items()
-            )
-            of_dump, notes = read_dump(read_text(dump), AccountTree(merged))
-            settings = settings | of_dump
+            all_settings = {**tree.settings, **settings}
+            merged = ({"kind": kind, "name": name, **fields} for (kind, name), fields in all_settings.items())
+            dump_settings, notes = read_dump(read_text(dump), AccountTree(merged))
+            settings = settings | dump_settings
             skipped = skipped + notes
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
     if site.rules.get("preempttype", "").lower() != "preempt/qos":
-        lists = [name for (_, name), fields in settings.items() if fields.pop("preempts", None)]
-        skipped += [f"the Preempt list of QOS {qos_name} (PreemptType is not preempt/qos)" for qos_name in lists]
+        for (_, qos_name), fields in settings.items():
+            if fields.pop("preempts", None):
+                skipped.append(f"the Preempt list of QOS {qos_name} (PreemptType is not preempt/qos)")
     has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
     if settings["policy", "default"]["require_association"] and not has_members:
         skipped.append(Hazard("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)"))
@@ -68,10 +62,26 @@ def site_settings(
     skipped += close_references(settings, tree.settings)
     attach_to_root(settings, tree)
     if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
-        for name in (partition for partition in tree.names("partition") if ("partition", partition) not in settings):
-            settings["partition", name] = tree.fields("partition", name) | {"default": False}
+        for name in tree.names("partition"):
+            if ("partition", name) not in settings:
+                settings["partition", name] = tree.fields("partition", name) | {"default": False}
     skipped += _refused_services(settings, tree)
     return settings, skipped
+
+
+def _retained_fields(imported: Settings, settings: Settings) -> list[str]:
+    """Return notes about the fields that the merged `settings` have although the import lacks them."""
+    notes: list[str] = []
+    for (kind, name), fields in imported.items():
+        retained = [
+            field for field, value in settings[kind, name].items() if value and field not in (*fields, *OWN_FIELDS)
+        ]
+        for switch in ("preemptible", "requeue"):
+            if settings[kind, name].get(switch) is False and switch not in fields:
+                notes.append(Hazard(f"partition {name}: {switch}=true (an import removes nothing, so set it yourself)"))
+        if kind == "partition" and retained:
+            notes.append(f"partition {name}: the absence of {', '.join(retained)} (an import removes nothing)")
+    return notes
 
 
 def _refused_services(settings: Settings, tree: AccountTree) -> Iterator[Hazard]:
@@ -131,13 +141,10 @@ def import_warnings(settings: Settings) -> Iterator[str]:
 def _ensure_default_partition(settings: Settings, tree: AccountTree) -> Iterator[str]:
     """Choose a default partition if there is none. A job without a partition could use the nodes of all of them."""
     imported = {name: fields for (kind, name), fields in settings.items() if kind == "partition"}
-    earlier = [name for name in tree.names("partition") if tree.fields("partition", name).get("default")]
-    if (
-        imported
-        and not any(partition["default"] for partition in imported.values())
-        and set(earlier) <= imported.keys()
-    ):
-        name = next(iter(earlier or imported))
+    earlier_defaults = [name for name in tree.names("partition") if tree.fields("partition", name).get("default")]
+    has_default = any(partition["default"] for partition in imported.values())
+    if imported and not has_default and set(earlier_defaults) <= imported.keys():
+        name = next(iter(earlier_defaults or imported))
         imported[name]["default"] = True
         yield f"the lack of a default partition (jobs without a partition use {name}, instead of being rejected)"
 

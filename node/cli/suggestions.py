@@ -46,7 +46,8 @@ def for_option(word: str, available: Collection[str]) -> str:
     """Return the equivalent of an unknown option for a command with the `available` options, or "" if there is none."""
     from scheduler.model.options import OPTIONS as ROWS  # most commands do not need the table
 
-    if word in JOB_OPTIONS and "--export" in available:
+    creates_job = "--export" in available
+    if word in JOB_OPTIONS and creates_job:
         return JOB_OPTIONS[word]
     foreign = {f"--{name}": f"--{row.name}" for row in ROWS for name in (row.docker, row.slurm) if name}
     equivalent = (foreign | OPTIONS).get(word, "")

@@ -63,9 +63,8 @@ def job_rows(tasks: Sequence[HeldTaskDocument]) -> list[list[object]]:
     by_job: dict[int, list[HeldTaskDocument]] = {}
     for task in tasks:
         by_job.setdefault(task["job"], []).append(task)
-    return [
-        [group[0]["job"], len(group), *usage_cells(group)] for group in sorted(by_job.values(), key=_used, reverse=True)
-    ]
+    busiest_first = sorted(by_job, key=lambda job: _used(by_job[job]), reverse=True)
+    return [[job, len(by_job[job]), *usage_cells(by_job[job])] for job in busiest_first]
 
 
 def usage_cells(tasks: Sequence[HeldTaskDocument]) -> list[str]:

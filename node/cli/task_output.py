@@ -90,6 +90,7 @@ class Stream:
     """True if some output is missing."""
     last_response_at: float | None = None
     together: Sequence[Stream] = ()
+    """The streams that are being followed with this one. All get keepalives while a write waits for the reader."""
     others: Sequence[Stream] = field(default=(), repr=False, compare=False)
     """The other streams printed by the same command."""
     given_up: bool = False
@@ -122,7 +123,7 @@ class Stream:
         """Print the next chunk of existing output, retrying if the agent has stopped."""
         while True:
             try:
-                return self.copy(None)
+                return self.copy(wait_s=None)
             except (AgentUnreachable, ApiProblem) as error:
                 if not self._should_retry(error):
                     self.give_up(error)
@@ -163,7 +164,7 @@ class Stream:
     def hold(self) -> None:
         """Notify the node that this reader is still active, so that the task's command keeps waiting."""
         try:
-            self._request(1, None)
+            self._request(limit=1, wait_s=None)
         except (AgentUnreachable, ApiProblem):
             return  # the next read reports the error
 
@@ -202,7 +203,8 @@ class Stream:
             text = f"{count:,} bytes of {output} between byte {gap['start']:,} and byte {gap['end']:,} are missing: "
             text += gap["why"]
         print(f"fofoca: {text}", file=sys.stderr, flush=True)
-        self.incomplete |= gap["end"] is not None or self.alone or gap["attempt"] == self.newest
+        if gap["end"] is not None or self.alone or gap["attempt"] == self.newest:
+            self.incomplete = True
 
     def _print(self, data: bytes) -> None:
         if self.prefixed:
@@ -236,13 +238,14 @@ def write_with_keepalive(descriptor: int, data: bytes, keepalive: Callable[[], N
     writable pipe accepts PIPE_BUF bytes at once.
     """
     remaining = memoryview(data)
-    ready = select.poll()
-    done_at = time.monotonic()
-    ready.register(descriptor, select.POLLOUT)
+    poller = select.poll()
+    last_keepalive_at = time.monotonic()
+    poller.register(descriptor, select.POLLOUT)
     while remaining:
-        writable = bool(ready.poll(KEEPALIVE_INTERVAL_S * 1000))
+        writable = bool(poller.poll(KEEPALIVE_INTERVAL_S * 1000))
         if writable:
-            remaining = remaining[os.write(descriptor, remaining[: select.PIPE_BUF]) :]
-        if (writable or always) and time.monotonic() - done_at >= KEEPALIVE_INTERVAL_S:
+            written = os.write(descriptor, remaining[: select.PIPE_BUF])
+            remaining = remaining[written:]
+        if (writable or always) and time.monotonic() - last_keepalive_at >= KEEPALIVE_INTERVAL_S:
             keepalive()
-            done_at = time.monotonic()
+            last_keepalive_at = time.monotonic()

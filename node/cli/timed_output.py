@@ -76,7 +76,7 @@ class TimedStream(Stream):
 
     def read(self) -> list[Line]:
         """Return the next lines, or an empty list if none are available yet."""
-        self.copy(None)
+        self.copy(wait_s=None)
         return self._take_lines()
 
     def _take_lines(self) -> list[Line]:
@@ -91,7 +91,8 @@ class TimedStream(Stream):
         end = 0
         while True:
             self.copy_next()
-            yield from (lines := self._take_lines())
+            lines = self._take_lines()
+            yield from lines
             if self.attempt != attempt:
                 attempt = self.attempt
                 end = self.size or 0
@@ -127,7 +128,8 @@ class Printer:
 
     def _text(self, line: Line) -> bytes:
         label = f"[{line.stream.label}] ".encode() if line.stream.label else b""
-        return label + (line.time + b" " if self.timestamps and line.time else b"") + line.text
+        timestamp = line.time + b" " if self.timestamps and line.time else b""
+        return label + timestamp + line.text
 
 
 def print_existing(streams: Sequence[TimedStream], printer: Printer) -> None:
@@ -158,8 +160,9 @@ def follow(
             last_poll_s = time.monotonic()
             more = poll_new_streams()
             expect_more = more is not None
-            all_streams += (new := list(more or ()))
-            active += new
+            new_streams = list(more or ())
+            all_streams += new_streams
+            active += new_streams
         lines = [line for stream in active for line in stream.read_if_reachable()]
         printer.print(sorted(lines, key=lambda line: line.time))
         active = [stream for stream in active if not stream.ended]

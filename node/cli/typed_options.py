@@ -32,7 +32,10 @@ def typed_name(option: click.Parameter, args: Sequence[str]) -> str:
     """Return the name under which `option` appears in `args`, or "" if it does not."""
     words = args[: args.index("--")] if "--" in args else args
     typed = {word.partition("=")[0] if word.startswith("--") else word[:2] for word in words}
-    return next((name for name in option.opts if name in typed), "")
+    for name in option.opts:
+        if name in typed:
+            return name
+    return ""
 
 
 def reword(root: click.Command, args: Sequence[str], error: Exception) -> str:
@@ -47,9 +50,9 @@ def reword(root: click.Command, args: Sequence[str], error: Exception) -> str:
     if isinstance(value, str):  # Nodes format values as JSON.
         text = text.replace(f"{field}: {json.dumps(value, ensure_ascii=False)}", f"{field}: {value!r}", 1)
     name = field.partition(" ")[0]  # A qualifier can follow, as in `extra gpu`.
-    wanted = "--" + name.removeprefix("--").replace("_", "-")
+    flag = "--" + name.removeprefix("--").replace("_", "-")
     for option in find_command(root, args).params:
-        if wanted in option.opts:
+        if flag in option.opts:
             return (typed_name(option, args) or name) + text.removeprefix(name)
     return text
 

@@ -67,9 +67,10 @@ class Transfer:
     def receive(self, write: Callable[[bytes], object]) -> None:
         """Pass an export's archive to `write`. Raises CommandError if the archive is incomplete."""
         offset = 0
-        while (
-            response := self._post(API.read_node_transfer(self.node, self.id, offset=offset), b"")
-        ).status != HTTPStatus.NO_CONTENT:
+        while True:
+            response = self._post(API.read_node_transfer(self.node, self.id, offset=offset), b"")
+            if response.status == HTTPStatus.NO_CONTENT:
+                break
             write(response.body)
             offset += len(response.body)
             self._show(offset)
@@ -83,11 +84,11 @@ class Transfer:
             chunk = bytearray()
             while len(chunk) < CHUNK_BYTES and (block := read(CHUNK_BYTES - len(chunk))):
                 chunk += block
+            # Repeat the chunk until the agent's byte count shows that it was accepted.
             while chunk and self.status["bytes"] == offset and self.status["state"] == "running":
-                self.status = self._post(
-                    API.write_node_transfer(self.node, self.id, offset=offset), bytes(chunk)
-                ).json()
-            offset = offset + len(chunk)
+                request = API.write_node_transfer(self.node, self.id, offset=offset)
+                self.status = self._post(request, bytes(chunk)).json()
+            offset += len(chunk)
             is_last = len(chunk) < CHUNK_BYTES
             self._show(offset)
         if self.status["state"] == "running":

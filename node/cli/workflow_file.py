@@ -57,8 +57,8 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str,
     try:
         for key, value in step.options.items():
             if key not in options:
-                known = ["command", "needs", "artifacts", *options]
-                raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, known)}")
+                valid_keys = ["command", "needs", "artifacts", *options]
+                raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, valid_keys)}")
             option = options[key]
             values[option.name or ""] = option.type_cast_value(context, option_value(location, key, value, option))
         job_body.reject_empty_values(context, values)

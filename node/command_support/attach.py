@@ -55,12 +55,12 @@ def _raw_terminal(enabled: bool) -> Iterator[None]:
         yield
         return
     descriptor = sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
+    saved_attributes = termios.tcgetattr(descriptor)
     terminals.setraw(descriptor, termios.TCSANOW)  # The default would discard what was typed ahead.
     try:
         yield
     finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attributes)
 
 
 @contextlib.contextmanager
@@ -78,11 +78,11 @@ def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
         size = shutil.get_terminal_size()
         session.control(rows=size.lines, columns=size.columns)
 
-    handlers = {number: signal.signal(number, forward) for number in FORWARDED_SIGNALS}
+    previous_handlers = {number: signal.signal(number, forward) for number in FORWARDED_SIGNALS}
     if tty:
-        handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
+        previous_handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
     try:
         yield
     finally:
-        for number, handler in handlers.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -71,7 +71,9 @@ def ca_file() -> str | None:
 
 
 def _selection() -> Selection:
-    return Selection(tuple(filter(None, [_option_value("--node-api")])), ca_file=_option_value("--ca-file"))
+    address = _option_value("--node-api")
+    addresses = (address,) if address else ()
+    return Selection(addresses, ca_file=_option_value("--ca-file"))
 
 
 def agents() -> Agents:
@@ -97,8 +99,10 @@ def lab_runtime() -> str:
 
 def login_override() -> str:
     """Return the setting that selects a cluster instead of the current login, or "" if there is none."""
-    variable = next((name for name in ("FOFOCA_API", CONTEXT) if os.environ.get(name)), "")
-    return variable or ("The running lab" if _lab() else "")
+    for variable in ("FOFOCA_API", CONTEXT):
+        if os.environ.get(variable):
+            return variable
+    return "The running lab" if _lab() else ""
 
 
 def _lab() -> LabAccess | None:

@@ -87,20 +87,20 @@ class ExecSession:
 
         The exit code is None except in the last chunk.
         """
-        stdout = stderr = 0
+        stdout_offset = stderr_offset = 0
         while True:
-            response = self._fetch_output(stdout, stderr)
+            response = self._fetch_output(stdout_offset, stderr_offset)
             size = int(response.headers["x-stdout-bytes"])
             out = response.body[:size]
             err = response.body[size:]
-            stdout = stdout + len(out)
-            stderr = stderr + len(err)
+            stdout_offset += len(out)
+            stderr_offset += len(err)
             code = response.headers.get("x-exit-code")
             if code is not None:
                 self.close()
-            yield out, err, int(code) if code is not None else None
-            if code is not None:
+                yield out, err, int(code)
                 return
+            yield out, err, None
             if self._input_error is not None:
                 raise self._input_error
 

@@ -26,13 +26,13 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
     last_response_at = began_at if known else None
     while True:
         if deadline is None:
-            left = LONG_POLL_S
+            wait_s = LONG_POLL_S
         else:
-            left = max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
+            wait_s = max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
         if last_response_at is None:
-            left = 0.0
+            wait_s = 0.0
         try:
-            response = agents.get_job(job_id, read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
+            response = agents.get_job(job_id, read_timeout_s=wait_s + READ_MARGIN_S, wait_s=round(wait_s, 3))
             last_response_at = time.monotonic()
             job: JobDocument = response.json()
             if job["state"] in FINAL_STATES:

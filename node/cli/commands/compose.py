@@ -155,13 +155,14 @@ def _deploy(
 ) -> None:
     file = project.file
     named = [file.require(service) for service in services]
-    names = [
-        service for service in file.with_dependencies(named) if service in named or not flags["no_deps"]
-    ] or file.enabled()
-    replicas = {name: file.replicas(name) for name in names} | dict(
-        _scale(project, names, assignment) for assignment in scale
-    )
-    flags["detach"] &= not flags["wait"]
+    selected = file.with_dependencies(named)
+    if flags["no_deps"]:
+        selected = [service for service in selected if service in named]
+    names = selected or file.enabled()
+    replicas = {name: file.replicas(name) for name in names}
+    replicas.update(_scale(project, names, assignment) for assignment in scale)
+    if flags["wait"]:
+        flags["detach"] = False
     rolls_back = flags["rollback_on_failure"]
     if rolls_back and flags["detach"]:
         raise CommandError("--rollback-on-failure must wait for the services. Omit --detach, or add --wait.")
@@ -170,8 +171,9 @@ def _deploy(
     for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
         _note(f"warning: {warning}")
     substitutes = project.build(names, always=flags["build"], plan=plan)
-    for deployment in (deployment for deployment in deployments if deployment.name in substitutes):
-        deployment.body["image"] = substitutes[deployment.name]
+    for deployment in deployments:
+        if deployment.name in substitutes:
+            deployment.body["image"] = substitutes[deployment.name]
     if not remove_orphans and not flags["shared_volumes"]:
         _refuse_volumes_of_orphans(project, deployments)
     removed = project.orphans() if remove_orphans else []
@@ -197,8 +199,10 @@ def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]
 
 def _refuse_volumes_of_orphans(project: Project, deployments: Sequence[Deployment]) -> None:
     """Raise CommandError if a service was renamed in the file, and would run twice on the same files."""
-    for orphan in (orphan for orphan in project.orphans() if project.deployed[orphan]["replicas"]):
-        for new in (deployment for deployment in deployments if deployment.name not in project.deployed):
+    running_orphans = (orphan for orphan in project.orphans() if project.deployed[orphan]["replicas"])
+    for orphan in running_orphans:
+        new_deployments = (deployment for deployment in deployments if deployment.name not in project.deployed)
+        for new in new_deployments:
             if shared := sorted(new.written_volumes.intersection(project.deployed[orphan].get("volumes", ()))):
                 raise CommandError(
                     f"Cannot deploy {new.name}: {orphan} still uses its volume {shared[0]}, although the file no "
@@ -242,8 +246,8 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
     names = list(project.select(()))
     if remove_orphans:
         names += project.orphans()
-    listed = volumes_by_name(None) if volumes else {}
-    disposable = _disposable_volumes(project, names, listed) if volumes else []
+    existing_volumes = volumes_by_name(None) if volumes else {}
+    disposable = _disposable_volumes(project, names, existing_volumes) if volumes else []
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
     project.control("remove", names, volumes=disposable, force=force, lost=lost)
@@ -322,9 +326,9 @@ def rollback(version: int | None) -> None:
         VERSION=lambda project: project["version"] or "-",
         STORED=lambda project: " ".join(str(version["number"]) for version in project["versions"]),
         READY=lambda project: "/".join(
-            str(sum(one[key] for one in project["services"])) for key in ("ready", "replicas")
+            str(sum(service[key] for service in project["services"])) for key in ("ready", "replicas")
         ),
-        SERVICES=lambda project: " ".join(one["name"] for one in project["services"]),
+        SERVICES=lambda project: " ".join(service["name"] for service in project["services"]),
     )
 )
 def list_projects(owner: str | None) -> list[ProjectDocument]:
@@ -389,11 +393,12 @@ def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str |
     project = Project.selected()
     agents = connect.agents()
     outputs = log_command.output_names(follow, only_stdout=False, only_stderr=False)
-    options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), 0, follow)
-    tasks = log_command.ProjectTasks([], [])
+    options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), attempt=0, follow=follow)
+    tasks = log_command.ProjectTasks(services=[], job_streams=[])
     for name in project.select(services):
         if name in project.deployed:
-            tasks.services.append(log_command.ServiceTasks(options, project.deployed[name]["name"], None, f"{name} "))
+            full_name = project.deployed[name]["name"]
+            tasks.services.append(log_command.ServiceTasks(options, full_name, owner=None, prefix=f"{name} "))
             continue
         query: dict[str, Any] = {
             "name": qualified_name(project.name, name),
@@ -458,9 +463,9 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     tty = tty and not no_tty
     if command[:1] == ("--",):
         command = command[1:]
-    copies = ["--copy-folders"] if given["copy_folders"] else []
+    copy_flags = ["--copy-folders"] if given["copy_folders"] else []
     words = [f"--{key}={given[key]}" for key in ("user", "workdir") if given[key] is not None]
-    deployment = project.deployment(name, [*copies, *words])
+    deployment = project.deployment(name, [*copy_flags, *words])
     body = _job_body(project, deployment, command, given["entrypoint"])
     body["env"] = {**body.get("env", {}), **variables((), given["env"])}
     agents = connect.agents()
@@ -468,7 +473,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     with deployment.errors():  # A refused job must not leave its dependencies or copied directories behind.
         agents.submit_job(body, test_only=1)
     if not given["no_deps"]:
-        _start_dependencies(project, name, copies)
+        _start_dependencies(project, name, copy_flags)
     deployment.copy_folders({}, validate=False)
     if interactive or tty:
         resolve = partial(_session_command, project, dict(body), is_typed=bool(command))
@@ -517,7 +522,10 @@ def _job_body(
         if override is not None:
             entrypoint = _typed_entrypoint(override, command)
         body = {key: value for key, value in body.items() if key not in ("argv", "arguments")}
-        body["arguments" if entrypoint is None else "argv"] = [*(entrypoint or ()), *command]
+        if entrypoint is None:
+            body["arguments"] = list(command)
+        else:
+            body["argv"] = [*entrypoint, *command]
     return body
 
 

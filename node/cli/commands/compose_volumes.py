@@ -32,18 +32,22 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     declared = [declaration.partition("=") for declaration in named]
     if not declared:
         return {}
-    own = volume_nodes(owner)
+    own_volumes = volume_nodes(owner)
     nodes = connect.agents().list_nodes().json()
-    offered = {name for node in nodes for name in (node.get("labels") or {}).get("volumes", "").split(",")} - {OWN}
+    offered: set[str] = set()
+    for node in nodes:
+        labels = node.get("labels") or {}
+        offered.update(labels.get("volumes", "").split(","))
+    offered.discard(OWN)
     locations = {}
     for key, _, text in declared:
         name, _, external = text.partition(":")
         # Earlier releases ignored `name` and `external`, so a service that they deployed has its data here.
         former = _in_project(project, key)
-        has_former = former != name and former in own
+        has_former = former != name and former in own_volumes
         warning = ""
         location = Location(name, "") if name in offered else Location(OWN, name)
-        if name in offered or name in own:
+        if name in offered or name in own_volumes:
             if has_former:
                 warning = f"volumes.{key} is the volume {name}. The data in the volume {former} is not used."
         elif has_former:
@@ -64,25 +68,30 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
 def use_named_volumes(body: dict[str, Any], named: Sequence[str], project: str, owner: str | None) -> None:
     """Point the mounts in a request at the volumes that the Compose file names. Raises CommandError."""
     locations = locate(named, project, owner)
-    for warning in filter(None, (warning for _, warning in locations.values())):
-        print(f"fofoca: {warning}", file=sys.stderr)
+    for _, warning in locations.values():
+        if warning:
+            print(f"fofoca: {warning}", file=sys.stderr)
     for mount in _mounts(body):
         if mount["name"] in locations:
             location, _ = locations[mount["name"]]
             mount["name"] = location.name
             if folder := "/".join(filter(None, (location.folder, mount.get("folder")))):
                 mount["folder"] = folder
-    external = (
-        locations[declaration.partition("=")[0]][0] for declaration in named if declaration.endswith(":external")
-    )
-    if names := sorted({volume.folder for volume in external if volume.name == OWN}):
-        body.setdefault("files", {})["external_volumes"] = names
+    external_names = set()
+    for declaration in named:
+        key, _, _ = declaration.partition("=")
+        location, _ = locations[key]
+        if declaration.endswith(":external") and location.name == OWN:
+            external_names.add(location.folder)
+    if external_names:
+        body.setdefault("files", {})["external_volumes"] = sorted(external_names)
 
 
 def add_contents(body: dict[str, Any], contents: Sequence[str]) -> dict[str, Archive]:
     """Mount local paths, each given as `TARGET=PATH`, by content. Return the archives to upload, by path."""
     archives = {}
-    for target, _, text in (assignment.partition("=") for assignment in contents):
+    for assignment in contents:
+        target, _, text = assignment.partition("=")
         path = Path(text)
         name = "" if path.is_dir() else path.name
         try:
@@ -108,12 +117,12 @@ def copy_folders(
     `always`. `validate` runs first, because a deploy that is then refused would leave an outdated copy behind.
     `planned` has the nodes that were chosen for new volumes.
     """
-    given = [(assignment.partition("="), assignment in always) for assignment in dict.fromkeys((*once, *always))]
-    copies = [
-        (_in_project(project, name), path, refresh)
-        for (name, _, path), refresh in given
-        if path and Path(path).exists()
-    ]
+    copies = []
+    for assignment in dict.fromkeys((*once, *always)):
+        name, _, path = assignment.partition("=")
+        if path and Path(path).exists():
+            refresh = assignment in always
+            copies.append((_in_project(project, name), path, refresh))
     if not copies:
         return
     existing = volume_nodes()

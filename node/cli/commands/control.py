@@ -188,7 +188,10 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
         evaluate(volumes.warn_about_volumes(names))
         _send_node_action(agents, names, "drain", deadline_s=deadline_s)
     last_reasons: dict[str, str] = {}
-    while wait and (busy_nodes := [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]):
+    while wait:
+        busy_nodes = [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]
+        if not busy_nodes:
+            break
         for node in busy_nodes:
             if node["state"] == "alive":
                 reason = node.get("trouble")

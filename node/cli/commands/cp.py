@@ -178,12 +178,15 @@ class TarExtractor(threading.Thread):
                     self._unpack(pipe)
             except (OSError, TarError) as error:
                 self.failed = error
-            while pipe.read(BLOCK_BYTES):
+            while pipe.read(BLOCK_BYTES):  # Drain the pipe, so that its writer can finish.
                 pass
 
     def _unpack(self, pipe: io.BufferedReader) -> None:
         target = Path(os.path.realpath(self._target))
-        directory, name = (str(target), "") if target.is_dir() else (str(target.parent), target.name)
+        if target.is_dir():
+            directory, name = str(target), ""
+        else:
+            directory, name = str(target.parent), target.name
         links: list[ArchiveMember] = []
         for member in TarReader(pipe).members():
             if name:
@@ -222,7 +225,7 @@ def _link(link: ArchiveMember, directory: str) -> None:
     """Create a symbolic link. Links are created last, so that no file is written through them."""
     if link.target.startswith(b"/"):
         raise PathEscapeError(format_name(link.name))
-    path_inside(directory, os.path.join(os.path.dirname(link.name), link.target))
+    path_inside(directory, os.path.join(os.path.dirname(link.name), link.target))  # raises if the target is outside
     copy_into(directory, link, _set_attributes)
 
 

@@ -64,7 +64,9 @@ def events(
     filters: Query = {"kind": kind, **_subject_filter(agents, about)}
     if since is not None:
         filters["since"] = parse_since(since, time.time())
-    past, after = _fetch_past_events(agents, filters, limit or (None if since else DEFAULT_LIMIT))
+    if not limit:
+        limit = None if since else DEFAULT_LIMIT
+    past, after = _fetch_past_events(agents, filters, limit)
     for event in past:
         _print(event, as_json=as_json)
     if follow:
@@ -80,7 +82,7 @@ def _subject_filter(agents: Agents, subject: str | None) -> dict[str, str | int]
     """Return the query filter for a job ID, node name or service name."""
     if subject is None:
         return {}
-    if subject[:1].isdigit() and subject.isdigit():
+    if subject.isdigit():
         return {"job": parse_job(subject)[0]}
     nodes = {node["name"] for node in agents.list_nodes().json()}
     return {"node" if subject in nodes else "service": subject}
@@ -113,9 +115,8 @@ def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[Event
     failures = 0
     while True:
         try:
-            for line in iter_lines(
-                agents.get_stream(API.list_events(follow=1, after=after, **filters), READ_TIMEOUT_S)
-            ):
+            chunks = agents.get_stream(API.list_events(follow=1, after=after, **filters), READ_TIMEOUT_S)
+            for line in iter_lines(chunks):
                 failures = 0
                 name, _, value = line.partition(": ")
                 if name == "id":

@@ -41,9 +41,11 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     else:
         for path in paths:
             print(printable(str(path)))
-    others = transfers.unsuccessful_tasks(counts)
-    if others and not job.tasks:
-        output.print_warnings({"warnings": [f"the artifacts may be incomplete, because of these tasks: {others}"]})
+    unsuccessful = transfers.unsuccessful_tasks(counts)
+    if unsuccessful and not job.tasks:
+        output.print_warnings(
+            {"warnings": [f"the artifacts may be incomplete, because of these tasks: {unsuccessful}"]}
+        )
 
 
 @click.command(short_help="Run a finished job or workflow again.")
@@ -107,11 +109,10 @@ def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
     """
     agents = connect.agents()
     chosen = []
-    known = [file["digest"] for file in agents.list_files(owner=owner).json()]
+    stored_digests = [file["digest"] for file in agents.list_files(owner=owner).json()]
     for prefix in digests:
-        matches = [
-            digest for digest in known if prefix and digest.startswith(f"sha256:{prefix.removeprefix('sha256:')}")
-        ]
+        full_prefix = f"sha256:{prefix.removeprefix('sha256:')}"
+        matches = [digest for digest in stored_digests if prefix and digest.startswith(full_prefix)]
         if len(matches) != 1:
             raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca file ls`.")
         chosen += matches

@@ -23,6 +23,8 @@ from node.command_support.exit_codes import CommandError
 if TYPE_CHECKING:
     from scheduler.home.history import EndedPage, EndedTask
 
+DAY_S = 86_400.0
+FAR_FUTURE_UNIX_S = 1e12
 CLOCK_SKEW_S = 3600.0
 """A task can seem to finish before its submission, because the times come from different hosts."""
 
@@ -46,12 +48,13 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     Replay the file with `fofoca sim run` to see how another policy or fewer nodes would affect wait times.
     """
     check_writable("--output", output)
-    days = _parse_day("--first", first, 0.0), _parse_day("--last", last, 1e12) + 86_400.0
+    start_s = _parse_day("--first", first, default=0.0)
+    end_s = _parse_day("--last", last, default=FAR_FUTURE_UNIX_S) + DAY_S
     agents = connect.agents()
     nodes = agents.list_nodes().json()
-    export = TaskExport(agents, owner=owner, active_since=_as_bound(days[0]), until=_as_bound(days[1] + CLOCK_SKEW_S))
+    export = TaskExport(agents, owner=owner, active_since=_as_bound(start_s), until=_as_bound(end_s + CLOCK_SKEW_S))
     tasks = export.tasks([node["name"] for node in nodes])
-    selected = (task for task in tasks if days[0] <= task.ended_unix_s < days[1])
+    selected = (task for task in tasks if start_s <= task.ended_unix_s < end_s)
     # The first page of each home node has been read, and has reported any expiry.
     _write(selected, output, _processors(nodes), " ".join(export.notes))
     for note in export.notes:
@@ -102,13 +105,14 @@ class TaskExport:
         """Return each task once, in the order of job IDs. After a restore, two home nodes can list the same job."""
         homes = list(nodes)
         streams = []
-        for home in homes:
-            page = self._page(home, (0, 0))
+        for home in homes:  # The list grows as pages name removed hosts.
+            page = self._page(home, after=(0, 0))
             if page is not None:
                 homes += (name for name in page.removed_hosts if name not in homes)
                 streams.append(self._tasks_from(home, page))
         position = attrgetter("job", "index")
-        return (next(same) for _, same in groupby(heapq.merge(*streams, key=position), position))
+        merged = heapq.merge(*streams, key=position)
+        return (next(duplicates) for _, duplicates in groupby(merged, position))
 
     def _tasks_from(self, home: str, page: EndedPage | None) -> Iterator[EndedTask]:
         while page is not None:

@@ -74,7 +74,7 @@ def start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: boo
         host_setup.stop_service()
         removal.leave(previous_config, forget=joins)
         host_setup.start_service()
-        _wait_until_ready(2 if joins else 1)
+        _wait_until_ready(nodes_min=2 if joins else 1)
         click.echo("The agent is running. To list the nodes, run: fofoca node ls", err=as_json)
         return True
     click.echo(f"Start the agent: fofoca agent --config {path}", err=as_json)

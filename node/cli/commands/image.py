@@ -130,7 +130,8 @@ def build(name: str, suite: str | None, include: tuple[str, ...], variant: str |
     fofoca image build shop -f Dockerfile
     fofoca image build web:1 --suite bookworm --include nginx-light,ca-certificates
     """
-    if (suite and any(given.values())) or (not suite and (include or variant)):
+    has_conflict = any(given.values()) if suite else bool(include or variant)
+    if has_conflict:
         raise click.UsageError("Use either --suite with --include and --variant, or the options for a Dockerfile.")
     if suite:
         return _build_suite(name, suite, include, variant)

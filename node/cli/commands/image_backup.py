@@ -38,7 +38,9 @@ def save_images(directory: Path, imported: Collection[str]) -> None:
             f"Cannot save the image {missing[0]}: no reachable node has it. The backup file is complete."
         )
     directory.mkdir(mode=0o700, exist_ok=True)
-    for digest in (digest for digest in dict.fromkeys(digests.values()) if not _archive(directory, digest).exists()):
+    for digest in dict.fromkeys(digests.values()):
+        if _archive(directory, digest).exists():
+            continue
         chunks = agents.get_stream(API.get_image_export(digest), TIMEOUT_S)
         output.write_atomically(_archive(directory, digest), with_progress(chunks), 0o600)
     output.write_atomically(directory / INDEX, [json.dumps(digests, indent=1).encode()], 0o600)

@@ -218,11 +218,13 @@ def remove(hosts: tuple[str, ...]) -> None:
     routes = connect.agents().list_host_names().json()
     for host in hosts:
         connect.agents().remove_host_name(host)
-        own = [route for route in routes if route["host"] == host]
+        host_routes = [route for route in routes if route["host"] == host]
         effects = [
-            f"{route['owner']}'s {route['service']} no longer gets its requests" for route in own if route["service"]
+            f"{route['owner']}'s {route['service']} no longer gets its requests"
+            for route in host_routes
+            if route["service"]
         ]
-        if any(route["issuer"] == "operator" for route in own):
+        if any(route["issuer"] == "operator" for route in host_routes):
             effects.append("its uploaded certificate was deleted")
         print(f"{host}: {', '.join(('released', *dict.fromkeys(effects)))}")
 

@@ -21,7 +21,8 @@ Item = TypeVar("Item", bound=Mapping[str, object])
 
 def _print_fields(item: Mapping[str, object]) -> None:
     for name, value in item.items():
-        print(printable(f"{name}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"))
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        print(printable(f"{name}: {text}"))
 
 
 def _show_command(

@@ -63,8 +63,8 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     else:
         response = agents.get_job(job.selector, count=TASKS_SHOWN_MAX).json()
     state = output.coloured(response["state"])
-    run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
-    print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")
+    origin = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
+    print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{origin}")
     count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
     on_terminal = table_width(wide=False) is not None
     is_whole_job = not job.tasks and job.id == response["id"]
@@ -77,7 +77,8 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
         print(*failure_lines(failure), sep="\n  ")
     failed = list(_tasks_in(FAILED_STATES, agents, job, response))
-    tasks = [*failed, *(task for task in response["tasks"] if task["state"] not in FAILED_STATES)][:TASKS_SHOWN_MAX]
+    not_failed = [task for task in response["tasks"] if task["state"] not in FAILED_STATES]
+    tasks = [*failed, *not_failed][:TASKS_SHOWN_MAX]
     shown = tasks
     if is_short and count > ROWS_MAX:
         running = _tasks_in(("running",), agents, job, response)
@@ -92,8 +93,8 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
         print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
     if response.get("asked"):
         print(_describe_request(response["asked"], response.get("full_command", ()), is_short))
-        if response["state"] not in ("pending", "running") and (use := summarize_usage(tasks)):
-            for line in advice(response["asked"], use):
+        if response["state"] not in ("pending", "running") and (usage := summarize_usage(tasks)):
+            for line in advice(response["asked"], usage):
                 print(f"The job {line}")
     output.print_warnings(response)
 
@@ -210,10 +211,10 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
             if result.status not in WITHOUT_HOME or job.tasks or not _stop_orphans(agents, job.id):
                 raise result
             return True
-        ended = not job.tasks and result not in ("cancelled", "pending", "running")
-        if ended:
+        had_finished = not job.tasks and result not in ("cancelled", "pending", "running")
+        if had_finished:
             print(f"fofoca: Job {job.id} has already finished ({result}).", file=sys.stderr)
-        return not ended
+        return not had_finished
 
     change_each(agents, "cancel", ids, report)
 
@@ -224,7 +225,7 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
         nodes = agents.list_nodes().json()
     except ApiProblem:
         return False  # The caller reports why the cancellation failed, which matters more.
-    ended = False
+    stopped_any = False
     for node in nodes:
         if node.get("orphans"):
             with suppress(ApiProblem):  # its orphans belong to other jobs
@@ -232,8 +233,8 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
                 print(
                     f"fofoca: The record of job {job} is lost. Stopping its tasks on {node['name']}.", file=sys.stderr
                 )
-                ended = True
-    return ended
+                stopped_any = True
+    return stopped_any
 
 
 def failure_lines(failure: FailureDocument) -> list[str]:

@@ -103,15 +103,19 @@ def up(
     context = click.get_current_context()
     if protected and not ha and context.get_parameter_source("ha") is click.core.ParameterSource.COMMANDLINE:
         raise click.UsageError("Cannot use --protected with --no-ha.", context)
-    protected = protected or (nodes >= HOSTS_MIN and has_etcd() if ha is None else ha)
+    if ha is not None:
+        protected = protected or ha
+    elif not protected:
+        protected = nodes >= HOSTS_MIN and has_etcd()
     if catalogue is not None:
-        read_catalogue(catalogue)
+        read_catalogue(catalogue)  # Reject an invalid file before any node starts.
         catalogue = str(Path(catalogue).resolve())
     shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue)
     with progress_line(SLOW_S) as progress:
         started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected, online=online), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}. {description(started_lab)} {'The lab is highly available. ' * protected}Try: fofoca node ls")
+    ha_note = "The lab is highly available. " if protected else ""
+    print(f"{count}. {description(started_lab)} {ha_note}Try: fofoca node ls")
     if ha is None and not protected and nodes >= HOSTS_MIN:
         print("The lab is not highly available, because etcd is not installed (on Debian: etcd-server).")
 
@@ -211,16 +215,16 @@ def execute(name: str, command: tuple[str, ...]) -> None:
             raise LabFailure(f"Node {name} is starting or stopping. Try again in a moment.") from None
         host_process.set_node_identity(Path(node.data))
     environment = {**os.environ, "FOFOCA_API": node.api_url, connect.IN_LAB: name}
-    users = layout.users_socket(node.name)
-    if users.parent.is_dir():  # the socket itself is missing while the agent restarts
-        environment[connect.LAB_USERS] = f"{running.owner_uid}:unix://{users}"
+    users_socket = layout.users_socket(node.name)
+    if users_socket.parent.is_dir():  # the socket itself is missing while the agent restarts
+        environment[connect.LAB_USERS] = f"{running.owner_uid}:unix://{users_socket}"
     if Path(command[0]).name not in SWITCH_USER_COMMANDS and "FOFOCA_TOKEN" not in environment:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
     environment["FOFOCA_DOOR"] = node.gateway_url
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory = str(Path(sys.executable).parent)
-    public_directory = str(users.parent / PROGRAMS_DIRECTORY)
+    public_directory = str(users_socket.parent / PROGRAMS_DIRECTORY)
     # One of the two may be private to root and the other public.
     interpreter_is_public = is_public(interpreter_directory) and is_public(sys.executable)
     path = os.environ.get("PATH", os.defpath)
@@ -234,7 +238,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     try:
         os.execvpe(program or command[0], command, environment)  # noqa: S606 - an argument list, no shell
     except OSError as error:
-        exit_code = 127 if isinstance(error, FileNotFoundError) else 126
+        exit_code = 127 if isinstance(error, FileNotFoundError) else 126  # as in a shell
         raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
 
 
@@ -269,10 +273,8 @@ def cut(name: str, others: tuple[str, ...]) -> None:
     """Cut the network links between NODE and each OTHER node, in both directions. The default is all other nodes."""
     from node.lab import control
 
-    print(
-        f"{name} can no longer reach {', '.join(control.cut(name, others))}. "
-        "Run `fofoca lab heal` to restore the links."
-    )
+    peers = control.cut(name, others)
+    print(f"{name} can no longer reach {', '.join(peers)}. Run `fofoca lab heal` to restore the links.")
 
 
 @lab.command(short_help="Restore all cut network links.")
@@ -329,7 +331,7 @@ def _status_of(running: Lab, node: LabNode) -> dict[str, str]:
 
     on = state.is_on(node)
     view = lab_status.view_of(running, node) if on else None
-    alive = None if view is None else sum(other.get("state") == "alive" for other in view)
+    alive = None if view is None else sum(member.get("state") == "alive" for member in view)
     return {
         "name": node.name,
         "host": "on" if on else "off",

@@ -91,7 +91,10 @@ def logs(
     status = None
     if isinstance(source, str) and ":" not in source:
         target = job_unless_service(agents, source, owner, only_reads=True)
-        source, status = (JOB_TASKS.convert(target, None, None), None) if isinstance(target, str) else (source, target)
+        if isinstance(target, str):
+            source = JOB_TASKS.convert(target, param=None, ctx=None)
+        else:
+            status = target
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
         agents=agents,
@@ -141,8 +144,9 @@ class LogOptions:
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
         # With --since, earlier attempts may also have output after that time.
-        alone = bool(self.attempt) or not (self.follow or self.since_unix_s is not None)
-        make = partial(
+        spans_attempts = self.follow or self.since_unix_s is not None
+        alone = bool(self.attempt) or not spans_attempts
+        new_stream = partial(
             TimedStream,
             self.agents,
             job_id,
@@ -152,7 +156,7 @@ class LogOptions:
             alone=alone,
             label=label,
         )
-        return [make(name=name, since_unix_s=self.since_unix_s, lines_max=self.tail) for name in self.outputs]
+        return [new_stream(name=name, since_unix_s=self.since_unix_s, lines_max=self.tail) for name in self.outputs]
 
 
 class Instances(NamedTuple):
@@ -257,7 +261,8 @@ class SiteTasks(ServiceTasks):
     def _fetch_instances(self) -> Instances:
         site = self.options.agents.get_site(self.name).json()
         self._last_response_at = time.monotonic()
-        return Instances(site["owner"], [site["job"]] if site["job"] else [], [])
+        jobs = [site["job"]] if site["job"] else []
+        return Instances(site["owner"], jobs, waiting_reasons=[])
 
     def _job_filter(self) -> dict[str, str]:
         return {"name": "-".join(("site", *self.name.split(":")[2:]))}
@@ -315,17 +320,17 @@ def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
 
     If the attempt was selected automatically and is not the newest, print a notice.
     """
-    chosen: dict[int, int | str] = {}
+    attempt_by_task: dict[int, int | str] = {}
     for stream in streams:
-        stream.attempt = chosen.get(stream.task, stream.attempt)
+        stream.attempt = attempt_by_task.get(stream.task, stream.attempt)
         stream.copy_existing()
-        if auto_selected and stream.task not in chosen and 0 < int(stream.attempt) < stream.newest:
+        if auto_selected and stream.task not in attempt_by_task and 0 < int(stream.attempt) < stream.newest:
             task_text = f" of task {stream.task}" if stream.prefixed else ""
             print(
                 f"fofoca: Attempt {stream.newest}{task_text} has no output yet. Showing attempt {stream.attempt}.",
                 file=sys.stderr,
             )
-        chosen[stream.task] = stream.attempt
+        attempt_by_task[stream.task] = stream.attempt
 
 
 def since_option(text: str | None) -> float | None:
@@ -348,7 +353,8 @@ def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]
     Prints one line for each unreachable node, because a request for each of its tasks would have to time out.
     """
     if size(job.tasks) == 1:
-        return [job.tasks[0][0]], 0
+        index, _ = job.tasks[0]
+        return [index], 0
     tasks = fetch_full_job(options.agents, job.selector)["tasks"]
     # An earlier or later attempt can be on another node.
     other_attempts = len(tasks) == 1 or options.attempt or options.since_unix_s is not None
@@ -374,5 +380,5 @@ def _unreachable_nodes(agents: Agents) -> set[str]:
         identities = {node["name"]: {node.get("number"), node.get("address")} - {None, ""} for node in nodes}
         reachable = {node["name"] for node in nodes if node["state"] in ("alive", "suspect")}
         in_use = {identity for name in reachable for identity in identities[name]}
-        return {name for name, known in identities.items() if name not in reachable and not known & in_use}
+        return {name for name in identities if name not in reachable and identities[name].isdisjoint(in_use)}
     return set()

@@ -32,6 +32,7 @@ from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 
 WATCH_INTERVAL_S = 1.0
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
 BAR_WIDTH = 5  # lets a typical row fit in 80 columns
 NODE_REDUCTIONS = (("NOTE", 18), ("", OMIT), ("NOTE", 10), ("USED", OMIT), ("NODE", 12))
 TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
@@ -119,7 +120,8 @@ def _current_node_row(node: NodeDocument) -> list[Any]:
     row = _node_row(node)
     if node["state"] in ("alive", "suspect"):
         return row
-    return [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
+    name, state, *_, notes = row
+    return [name, state, "-", "", "-", "-", "", "-", "-", notes]
 
 
 def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
@@ -134,7 +136,8 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     print(printable(f"capacity: {', '.join(amounts)}"))
     if node["state"] == "alive":
         print(node_summary(node))
-    if notes := _node_row(node)[-1]:
+    *_, notes = _node_row(node)
+    if notes:
         print(printable(f"notes: {notes}"))
     if node["state"] != "alive":
         print_tasks(agents, name, width)
@@ -390,7 +393,7 @@ def _print_or_watch(watch: bool, print_table: Callable[[], None]) -> None:
         return
     while True:
         if sys.stdout.isatty():
-            sys.stdout.write(verbatim("\x1b[H\x1b[2J"))
+            sys.stdout.write(verbatim(CLEAR_SCREEN))
         print_table()
         sys.stdout.flush()
         time.sleep(WATCH_INTERVAL_S)

@@ -168,7 +168,8 @@ def _are(names: Sized) -> str:
 
 
 def _is_majority_healthy(status: ClusterDocument) -> bool:
-    return 2 * sum(bool(member["well"]) for member in status["members"]) > len(status["members"])
+    healthy = [member for member in status["members"] if member["well"]]
+    return 2 * len(healthy) > len(status["members"])
 
 
 def _has_leader(status: ClusterDocument) -> bool:

@@ -17,6 +17,7 @@ from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, 
 from node.cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, active_first, print_compact_jobs, request_cells
 from node.command_support import connect
 
+MS_PER_HOUR = 3_600_000
 SHOWN_IN_TOP = 15
 TOP_FRAME_LINES = 8
 """The lines of `top` that hold headings, gaps and the counts of omitted rows."""
@@ -77,9 +78,9 @@ def print_queue(response: QueueDocument, count: int, width: int | None) -> None:
         head = ["POS", "JOB", "NAME", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "REASON"]
         rows = (_compact_queue_row(row, whole=width == UNLIMITED) for row in jobs)
         print_compact([*head, *REQUEST_COLUMNS], rows, width, QUEUE_REDUCTIONS)
-    left = response["waiting"] - len(jobs)
-    if left > 0:
-        print(truncate(f"... and {left} more in the queue of leader {response['leader']}", width or UNLIMITED))
+    omitted = response["waiting"] - len(jobs)
+    if omitted > 0:
+        print(truncate(f"... and {omitted} more in the queue of leader {response['leader']}", width or UNLIMITED))
 
 
 def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
@@ -88,9 +89,14 @@ def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
         note = note.replace("unschedulable: the job requests", "unschedulable: needs")
         if row["quota"] and not row.get("unschedulable"):
             note = f"limit of {row['quota'].replace('/', ' ')}"
-    reason = note or {None: "no suitable node yet", 1: "waiting for resources"}.get(
-        row["position"], "behind other jobs"
-    )
+    if note:
+        reason = note
+    elif row["position"] is None:
+        reason = "no suitable node yet"
+    elif row["position"] == 1:
+        reason = "waiting for resources"
+    else:
+        reason = "behind other jobs"
     request = request_cells(row.get("asked"), whole=whole)
     return [position, job, row.get("name"), owner, account, priority, age, tasks, starts, reason, *request]
 
@@ -98,14 +104,15 @@ def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
 def _queue_row(row: WaitingDocument) -> list[Any]:
     position = row["position"] if row["position"] is not None else "-"
     age = output.duration(row["waiting_s"])
-    when = [age, row["wanted"], starts_in(row.get("start_in_s"))]
     return [
         position,
         row["job"],
         row["owner"],
         row["account"],
         row["priority"],
-        *when,
+        age,
+        row["wanted"],
+        starts_in(row.get("start_in_s")),
         _note(row),
         *request_cells(row.get("asked")),
     ]
@@ -121,11 +128,11 @@ def _note(row: WaitingDocument) -> str:
         return f"unschedulable: {row['unschedulable']}"
     if row["quota"]:
         return f"the quota of {row['quota'].replace('/', ' ')} is exhausted"
-    nodes = row.get("making_room", 0)
-    if not nodes:
+    node_count = row.get("making_room", 0)
+    if not node_count:
         return ""
-    noun = "node" if nodes == 1 else "nodes"
-    return f"preempting lower tiers on {nodes} {noun}"
+    noun = "node" if node_count == 1 else "nodes"
+    return f"preempting lower tiers on {node_count} {noun}"
 
 
 @click.command()
@@ -156,11 +163,12 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     queue_count = SHOWN_IN_TOP
     job_count = SHOWN_IN_TOP
     if lines is not None:
-        rows = max(3, lines - TOP_FRAME_LINES - bool(response.missing))
+        warning_lines = 1 if response.missing else 0
+        rows = max(3, lines - TOP_FRAME_LINES - warning_lines)
         node_count = min(len(nodes), max(rows // 3, rows - len(jobs) - len(waiting["jobs"])))
         queue_count = min(len(waiting["jobs"]), (rows - node_count) // 2)
         job_count = rows - node_count - queue_count
-    if node_count < len(nodes):
+    if node_count < len(nodes):  # Not all nodes fit, so those with problems come first.
         nodes.sort(key=lambda node: node["state"] == "alive" and not node.get("trouble"))
     print_nodes(nodes[:node_count], width)
     if len(nodes) > node_count:
@@ -269,19 +277,23 @@ def _print_usage(keys: list[str], sums: list[dict[str, Any]]) -> None:
     head = [*(key.upper() for key in keys), "TASKS", "OK", "RUN", "CORE HOURS", "GIB HOURS", "CHARGED", "CPU USED"]
     extras = _extra_counters(keys, sums)
     head += [f"{counter.removesuffix('_ms').upper()} HOURS" for counter in extras]
-    hours = ([f"{row[counter] / 3_600_000:.2f}" for counter in extras] for row in sums)
-    output.print_table(
-        head, [[row[key] for key in keys] + _usage_cells(row) + more for row, more in zip(sums, hours, strict=True)]
-    )
+    rows = []
+    for totals in sums:
+        key_cells = [totals[key] for key in keys]
+        extra_hours = [f"{totals[counter] / MS_PER_HOUR:.2f}" for counter in extras]
+        rows.append(key_cells + _usage_cells(totals) + extra_hours)
+    output.print_table(head, rows)
 
 
 def _extra_counters(keys: list[str], sums: list[dict[str, Any]]) -> list[str]:
     """Return the counters of custom resources, such as `gpu_ms`. All rows have the same ones."""
-    return [column for row in sums[:1] for column in row if column not in (*keys, *COUNTERS)]
+    if not sums:
+        return []
+    return [column for column in sums[0] if column not in (*keys, *COUNTERS)]
 
 
 def _usage_cells(row: dict[str, Any]) -> list[Any]:
-    hours = [row[name] / 3_600_000 for name in ("core_ms", "charged_ms", "cpu_ms")]
+    hours = [row[name] / MS_PER_HOUR for name in ("core_ms", "charged_ms", "cpu_ms")]
     gib_hours = row["memory_mib_s"] / 1024 / 3600
     run = output.duration(row["run_ms"] / 1000)
     core, charged, used = (f"{amount:.2f}" for amount in hours)

@@ -113,12 +113,13 @@ def _put(host: str, body: RegistryOrderBody) -> None:
     agents = connect.agents()
     name = _checked_host(host)
     if "beside" in body:  # append, because a registry reveals its redirect hosts one at a time and needs all of them
-        known = (
-            registry["beside"]
-            for registry in agents.list_registries().json()
-            if registry["host"] == registry_host(host)
-        )
-        body["beside"] = list(dict.fromkeys([*next(known, []), *(body["beside"] or ())]))
+        hosts: list[str] = []
+        for registry in agents.list_registries().json():
+            if registry["host"] == name:
+                hosts += registry["beside"]
+                break
+        hosts += body["beside"] or ()
+        body["beside"] = list(dict.fromkeys(hosts))
     agents.put_registry(name, body)
 
 

@@ -97,7 +97,8 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
     agents = connect.agents()
     previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     outputs = [
-        _OutputThread(agents, job_id, name, descriptor) for name, descriptor in (("stdout", stdout_fd), ("stderr", 2))
+        _OutputThread(agents, job_id, "stdout", descriptor=stdout_fd),
+        _OutputThread(agents, job_id, "stderr", descriptor=2),
     ]
     try:
         for output in outputs:
@@ -175,7 +176,8 @@ def _print_pending_reason(agents: Agents, job_id: int) -> JobDocument | None:
         explained = agents.explain_job(job_id).json()
         if explained["state"] != "pending":
             return None
-        activity = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
+        activities = [task["doing"] for task in explained["tasks"] if task.get("doing")]
+        activity = activities[0] if activities else ""
         text = activity or last_printed or explained["summary"]
         if text != last_printed:
             state = "pending" if explained["pending_tasks"] else "starting"
@@ -248,10 +250,10 @@ class _OutputThread(threading.Thread):
 
     def _streams(self) -> list[Stream]:
         tasks = fetch_full_job(self._agents, self._job_id)["tasks"]
-        several = len(tasks) > 1
+        prefixed = len(tasks) > 1
         return [
             Stream(
-                self._agents, self._job_id, task["index"], self._name, several, self._descriptor, attempt=1, held=True
+                self._agents, self._job_id, task["index"], self._name, prefixed, self._descriptor, attempt=1, held=True
             )
             for task in tasks
         ]

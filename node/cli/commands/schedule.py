@@ -130,7 +130,8 @@ def create(
 
     Without --name, an existing schedule for the same command is never changed.
     """
-    body = {**job_body.build_submission(command, options), **{name: value for name, value in times.items() if value}}
+    given_times = {name: value for name, value in times.items() if value}
+    body = job_body.build_submission(command, options) | given_times
     body.setdefault("timezone", local_timezone())
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}

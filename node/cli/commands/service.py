@@ -136,7 +136,9 @@ def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
     agents = connect.agents()
     with contextlib.suppress(ApiProblem, AgentUnreachable):  # The deployment itself has succeeded.
         listed = [service for service in agents.list_services().json() if project and service.get("project") == project]
-        owner = listed and (deployments[0].owner or agents.get_identity().json()["user"])
+        if not listed:
+            return
+        owner = deployments[0].owner or agents.get_identity().json()["user"]
         names = {service["name"] for service in listed if service["owner"] == owner}
         if others := sorted(names - {qualified_name(project, deployment.name) for deployment in deployments}):
             advice = "To remove those that the file no longer defines, run `fofoca compose up --remove-orphans`."
@@ -274,13 +276,7 @@ def _deployment(context: click.Context) -> Deployment:
         body["project"] = project
     if EXPORTED not in context.meta and _has_reserved_names(body):
         body["literal_labels"] = True
-    if given["owner"] and (
-        given["contents"]
-        or any(
-            Path(assignment.partition("=")[2]).exists()
-            for assignment in (*given["folders"], *given["read_only_folders"])
-        )
-    ):
+    if given["owner"] and _has_local_paths(given):
         raise CommandError(
             "Local directories cannot be deployed for another user. Deploy as that user, without --owner."
         )
@@ -303,6 +299,16 @@ def _deployment(context: click.Context) -> Deployment:
     )
 
 
+def _has_local_paths(options: dict[str, Any]) -> bool:
+    if options["contents"]:
+        return True
+    for assignment in (*options["folders"], *options["read_only_folders"]):
+        _, _, path = assignment.partition("=")
+        if Path(path).exists():
+            return True
+    return False
+
+
 def _refuse_job_options(context: click.Context) -> None:
     for parameter in context.command.params:
         name = parameter.name or ""
@@ -317,9 +323,10 @@ def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
     access = {match[1]: match for match in matches if match}
     for secret in body.get("files", {}).get("secrets", ()):
         if match := access.get(secret["name"]):
-            ids = {"user_id": match[2], "group_id": match[3]}
+            _, uid, gid, readers = match.groups()
+            ids = {"user_id": uid, "group_id": gid}
             secret |= {field: int(text) for field, text in ids.items() if text}
-            if match[4] == "all":
+            if readers == "all":
                 secret |= {"world_readable": True}
 
 
@@ -330,9 +337,9 @@ def _has_reserved_names(body: dict[str, Any]) -> bool:
     """
     labels = body.get("placement", {}).get("labels", ())
     variables = body.get("env", {})
-    return any(label.startswith(migrations.RESERVED_PREFIXES) for label in labels) or bool(
-        variables.keys() & migrations.VOLUME_VARIABLES
-    )
+    if any(label.startswith(migrations.RESERVED_PREFIXES) for label in labels):
+        return True
+    return bool(variables.keys() & migrations.VOLUME_VARIABLES)
 
 
 @service.command("ls", short_help="List services.")
@@ -380,7 +387,10 @@ def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
     reasons = (instance["reason"] for instance in service["instances"])
     activity = service["doing"] if not service["instances"] and service["replicas"] else ""
     final_failure = service.get("final_failure", "")
-    return next(filter(None, (_describe_failed_deployment(service), *reasons, activity, final_failure)), "")
+    for problem in (_describe_failed_deployment(service), *reasons, activity, final_failure):
+        if problem:
+            return problem
+    return ""
 
 
 def _describe_failed_deployment(service: ServiceDocument) -> str:

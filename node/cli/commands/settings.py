@@ -59,7 +59,10 @@ FIELDS = {
     "memory_max": "memory_bytes_max",
     "size_max": "size_bytes_max",
     "user_images_max": "user_images_bytes_max",
-    **{f"memory_per_{unit}{end}": f"memory_per_{unit}_bytes{end}" for unit in ("cpu", "node") for end in ("", "_max")},
+    "memory_per_cpu": "memory_per_cpu_bytes",
+    "memory_per_cpu_max": "memory_per_cpu_bytes_max",
+    "memory_per_node": "memory_per_node_bytes",
+    "memory_per_node_max": "memory_per_node_bytes_max",
     "priority_worth": "priority_s",
     "share_worth": "share_s",
     **{name: f"{name}_s" for name in DURATIONS},
@@ -106,12 +109,11 @@ def settings() -> None:
 @connect.connection_options
 def show_settings(name: str | None) -> list[SettingDocument]:
     """Show all settings of the cluster, those of one kind, or one setting."""
-    known = connect.agents().list_settings().json()
-    selected = [
-        partition
-        for partition in known
-        if name in (None, partition["kind"], f"{partition['kind']}/{partition['name']}")
-    ]
+    selected = []
+    for setting in connect.agents().list_settings().json():
+        full_name = f"{setting['kind']}/{setting['name']}"
+        if name is None or name in (setting["kind"], full_name):
+            selected.append(setting)
     if name is not None and not selected:
         raise CommandError(f"There is no setting {name!r}. Run `fofoca settings ls` to list the settings.")
     return selected
@@ -221,8 +223,8 @@ def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
     advice = "Services will move, but batch tasks can run to completion. Use `fofoca node drain` to set a deadline."
     for node in agents.list_nodes().json():
         if node["name"] in nodes and (count := node["containers"]):
-            run = f"{count} task{'s are' if count != 1 else ' is'} running on {node['name']}"
-            print(f"fofoca: {run}. {advice}", file=sys.stderr)
+            subject = "1 task is" if count == 1 else f"{count} tasks are"
+            print(f"fofoca: {subject} running on {node['name']}. {advice}", file=sys.stderr)
 
 
 def _kind_and_name(name: str) -> tuple[str, str]:
@@ -288,9 +290,17 @@ def _parse_amount(name: str, field: str, value: str) -> float:
 
 def _has_effect(field: str, value: Any) -> bool:
     """Return whether a field has any effect. Most limits of 0 have none."""
-    allows_none = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max", "grace_max_s"))
-    is_unset = value == 0 and (field.endswith("_max") or field == "usage_reset_unix_s") and not allows_none
+    zero_is_limit = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max", "grace_max_s"))
+    is_unset = value == 0 and (field.endswith("_max") or field == "usage_reset_unix_s") and not zero_is_limit
     return value not in ("", [], {}, None) and not is_unset
+
+
+def _format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit that divides it exactly."""
+    for unit, unit_s in (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)):
+        if seconds % unit_s == 0:
+            return f"{seconds // unit_s:.0f}{unit}"
+    return f"{seconds}s"
 
 
 def _format_field(field: str, value: Any) -> str:
@@ -305,8 +315,7 @@ def _format_field(field: str, value: Any) -> str:
     elif "_bytes" in field:
         text = output.size(value)
     elif field in NAMES:
-        units = (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1))
-        text = next((f"{value // length:.0f}{unit}" for unit, length in units if value % length == 0), f"{value}s")
+        text = _format_duration(value)
     else:
         text = value if isinstance(value, str) else json.dumps(value)
     return f"{NAMES.get(field, field)}={shlex.quote(text)}"

@@ -21,9 +21,9 @@ def completion(shell: str) -> None:
 
     from node.cli.program import program
 
-    kind = get_completion_class(shell)
-    if kind is None:
+    completion_class = get_completion_class(shell)
+    if completion_class is None:
         raise click.UsageError(f"Completion is not available for {shell}.")
-    print(kind(program, {}, "fofoca", "_FOFOCA_COMPLETE").source())
+    print(completion_class(program, {}, "fofoca", "_FOFOCA_COMPLETE").source())
     if shell == "bash":  # otherwise bash splits `busybox:la` at the colon
         print("COMP_WORDBREAKS=${COMP_WORDBREAKS//:}")

@@ -42,7 +42,9 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     by_node: dict[str, list[str]] = {}
     lost = [f"{copy['name']} (was on {copy['node']})" for copy in copies if copy.get("lost")]
     behind = [f"{copy['name']} ({copy['backup']})" for copy in copies if copy.get("backup") in ("late", "failing")]
-    for copy in (copy for copy in copies if not copy.get("lost") and not copy.get("backup_unix_s")):
+    for copy in copies:
+        if copy.get("lost") or copy.get("backup_unix_s"):
+            continue
         kind = KIND_TEXTS.get(copy["kind"], copy["kind"])
         by_node.setdefault(copy["node"], []).append(f"{kind} {copy['name']}")
     lines = ["Losing a host's disk loses the task logs and events that are stored there."]

@@ -72,7 +72,8 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     if not plan:
         settings_writer.replace_all(agents, changes)
     for key, fields in changes:
-        reopened = " (it was closed)" * (fields.get("open") is True and tree.fields(*key).get("open") is False)
+        is_reopened = fields.get("open") is True and tree.fields(*key).get("open") is False
+        reopened = " (it was closed)" if is_reopened else ""
         verb = "change" if tree.has(*key) else "create"
         print(printable(f"{verb} {'/'.join(key)} {format_fields(fields)}{reopened}"))
     print(f"{len(changes)} of {len(settings)} settings {'would be' if plan else 'were'} changed.")

@@ -62,8 +62,13 @@ def submit(
     if pip and (workflow is not None or every is not None):
         raise click.UsageError("--pip cannot be combined with --file or --every. Use an image with the packages.")
     if workflow is not None:
-        others = {"a command": command, "--name": given["name"], "--test-only": test_only, "--export": given["export"]}
-        _submit_workflow(workflow, given, others | {f"--{name}": value for name, value in times.items()}, as_json)
+        incompatible = {
+            "a command": command,
+            "--name": given["name"],
+            "--test-only": test_only,
+            "--export": given["export"],
+        }
+        _submit_workflow(workflow, given, incompatible | {f"--{name}": value for name, value in times.items()}, as_json)
         return
     if every is not None:
         from node.cli.commands.schedule import create, summary
@@ -74,8 +79,9 @@ def submit(
         else:
             print(summary(schedule_status, dry_run=test_only))
         return
-    if schedule_option := next((name for name, value in times.items() if value is not None), None):
-        raise click.UsageError(f"--{schedule_option} requires --every.")
+    for name, value in times.items():
+        if value is not None:
+            raise click.UsageError(f"--{name} requires --every.")
     if test_only:
         forecast = job_body.submit_job(command, given, test_only=1)
         if as_json:
@@ -94,8 +100,9 @@ def submit(
 def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> None:
     from node.cli.workflow_file import submit_workflow
 
-    if other := next((name for name, value in incompatible.items() if value), None):
-        raise click.UsageError(f"--file cannot be combined with {other}.")
+    for name, value in incompatible.items():
+        if value:
+            raise click.UsageError(f"--file cannot be combined with {name}.")
     accepted = submit_workflow(path, given)
     output.print_warnings(accepted)
     if as_json:
@@ -123,4 +130,5 @@ def forecast_text(forecast: ForecastDocument) -> str:
         ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"]
     else:
         ahead = []
-    return "\n  ".join([*(conclusion_lines(forecast) or [when, *ahead]), *cause_lines(forecast)])
+    conclusion = conclusion_lines(forecast) or [when, *ahead]
+    return "\n  ".join([*conclusion, *cause_lines(forecast)])

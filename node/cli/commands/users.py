@@ -52,10 +52,10 @@ def _print_user(document: UserStatusDocument) -> None:
 @connect.connection_options
 def show(name: str) -> UserStatusDocument:
     """Show whether a user is suspended, and list the user's schedules, services, sites and unfinished jobs."""
-    answer = connect.agents().get_user(name)
-    if answer.missing:
-        print(f"fofoca: {answer.missing} did not respond, so the list may be incomplete", file=sys.stderr)
-    return answer.json()
+    response = connect.agents().get_user(name)
+    if response.missing:
+        print(f"fofoca: {response.missing} did not respond, so the list may be incomplete", file=sys.stderr)
+    return response.json()
 
 
 @user.command("suspended", short_help="List the suspended users.")
@@ -79,7 +79,8 @@ def suspend(name: str, as_json: bool) -> None:
     `fofoca job cancel`.
     Tokens with the role admin stay valid, so revoke those.
     """
-    if not describe_workloads(_change(name, "suspend", as_json=as_json)["workloads"]):
+    status = _change(name, "suspend", as_json=as_json)
+    if not describe_workloads(status["workloads"]):
         print(
             f"fofoca: warning: {printable(name)} has no workloads. If the name is misspelled, undo the suspension with "
             f"`fofoca user resume {printable(name)}`.",
@@ -97,12 +98,15 @@ def resume(name: str, as_json: bool) -> None:
 
 
 def _change(name: str, action: Literal["suspend", "resume"], *, as_json: bool) -> UserStatusDocument:
-    answer = connect.agents().control_user(name, action)
-    (output.print_json if as_json else _print_user)(answer.json())
-    if answer.missing:
+    response = connect.agents().control_user(name, action)
+    if as_json:
+        output.print_json(response.json())
+    else:
+        _print_user(response.json())
+    if response.missing:
         raise CommandError(
-            f"the change is stored, but {answer.missing} did not confirm it. An unreachable node applies it when it "
+            f"the change is stored, but {response.missing} did not confirm it. An unreachable node applies it when it "
             "returns",
             TASK_FAILED,
         )
-    return answer.json()
+    return response.json()

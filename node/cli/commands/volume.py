@@ -24,7 +24,7 @@ from node.operations import volumes
 from scheduler.model.risk import RiskCode
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
 
-EMPTY_ARCHIVE = bytes(1024)
+EMPTY_ARCHIVE = bytes(1024)  # A tar archive ends with two 512-byte blocks of zeros.
 
 
 @click.group()
@@ -217,8 +217,9 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
     nodes = volume_nodes(owner)
     for service in connect.agents().list_services(owner=owner or caller()).json():
         mounted = service.get("volumes", ())
-        if set(names) & set(mounted) and (others := [volume for volume in mounted if nodes.get(volume, node) != node]):
-            _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
+        elsewhere = [volume for volume in mounted if nodes.get(volume, node) != node]
+        if elsewhere and set(names) & set(mounted):
+            _warn(f"{service['name']} cannot start until you also move {', '.join(elsewhere)} to {node}.")
     for container in sorted(set(map(container_of, names)) - {""}):
         if len({location for volume, location in nodes.items() if container_of(volume) == container}) > 1:
             _warn(
@@ -249,7 +250,7 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
         return chunk
 
     target_node = node if is_new else ""
-    _import(name, target_node, None, read, overwrite=True)
+    _import(name, target_node, owner=None, read=read, overwrite=True)
     os.close(reader)
 
 

@@ -109,10 +109,16 @@ def list_(name: str | None, owner: str | None, as_json: bool) -> None:
     agents = connect.agents()
     if name:
         backups = agents.list_volume_backups(name, owner=owner).json()
-        (output.print_json if as_json else _print_backups)(backups)
+        if as_json:
+            output.print_json(backups)
+        else:
+            _print_backups(backups)
     else:
         policies = agents.list_backup_policies(owner=owner).json()
-        (output.print_json if as_json else _print_policies)(policies)
+        if as_json:
+            output.print_json(policies)
+        else:
+            _print_policies(policies)
 
 
 @backup.command("create", short_help="Back up a volume now.")

@@ -31,17 +31,17 @@ def wait(ids: tuple[int, ...], timeout: str | None, as_json: bool) -> None:
     deadline = time.monotonic() + parse_duration(timeout, "timeout") if timeout else None
     agents = connect.agents()
     _check_ids(agents, ids)
-    ended = []
+    finished_jobs = []
     for job_id in ids:
         job = wait_for(agents, job_id, deadline)
         if job is None:
             raise CommandError(_timeout_message(agents, job_id, str(timeout)), TIMED_OUT)
-        ended.append(job)
+        finished_jobs.append(job)
         if job["state"] != "succeeded":
             print(f"fofoca: {describe_outcome(job)}", file=sys.stderr)
     if as_json:
-        output.print_json(ended)
-    if any(job["state"] != "succeeded" for job in ended):
+        output.print_json(finished_jobs)
+    if any(job["state"] != "succeeded" for job in finished_jobs):
         raise click.exceptions.Exit(TASK_FAILED)
 
 

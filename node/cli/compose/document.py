@@ -43,11 +43,11 @@ def read_documents(path: str, overrides: Sequence[str]) -> tuple[Any, Table]:
     reader = _Reader()
     document = reader.document(path)
     services = reader.services(path, document)
-    for other_path in overrides:
-        other = reader.document(other_path)
-        services = _merge("", services, reader.services(other_path, other, required=False))
+    for override_path in overrides:
+        override = reader.document(override_path)
+        services = _merge("", services, reader.services(override_path, override, required=False))
         first = {VARIABLES: [str(Path(path).with_name(".env"))], **document}
-        document = _merge("", first, other)
+        document = _merge("", first, override)
     if len(services) > SERVICES_MAX:
         raise CommandError(f"{path}: The file has {len(services):,} services, and the limit is {SERVICES_MAX:,}.")
     return document, services
@@ -59,7 +59,7 @@ class _Reader:
     def __init__(self) -> None:
         self._documents: dict[str, Table] = {}
         self._paths: set[str] = set()
-        self._size = Size(0, 0)
+        self._size = Size(values=0, characters=0)
 
     def document(self, path: str, ancestors: tuple[str, ...] = ()) -> Table:
         """Return a file merged with the files that it includes. `ancestors` is the chain of including files."""
@@ -92,20 +92,20 @@ class _Reader:
             )
         document = _with_tags_of(original, {key: value for key, value in original.items() if key != "include"})
         variables = [str(Path(path).with_name(".env"))]
-        for other_path in dict.fromkeys(_included(path, original["include"])):
-            if other_path in (path, *ancestors):
+        for included_path in dict.fromkeys(_included(path, original["include"])):
+            if included_path in (path, *ancestors):
                 raise CommandError(f"{path}: include: The files include each other in a cycle.")
-            if other_path in self._documents:
-                self._count(path, size_of(self._documents[other_path]))
-            other = self.document(other_path, (*ancestors, path))
-            directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
-            parts = {name: other.get(name) or {} for name in SECTIONS}
-            parts["services"] = self.services(other_path, other, required=False)
+            if included_path in self._documents:
+                self._count(path, size_of(self._documents[included_path]))
+            included = self.document(included_path, (*ancestors, path))
+            directory = os.path.relpath(Path(included_path).parent, Path(path).parent)
+            parts = {name: included.get(name) or {} for name in SECTIONS}
+            parts["services"] = self.services(included_path, included, required=False)
             rebased = {}
             for name, part in parts.items():
                 rebased[name] = {key: _rebase_paths(directory, definition) for key, definition in part.items()}
             document = _merge("", rebased, document)
-            variables += other.get(VARIABLES) or [str(Path(other_path).with_name(".env"))]
+            variables += included.get(VARIABLES) or [str(Path(included_path).with_name(".env"))]
         return {**document, VARIABLES: [*dict.fromkeys(variables)]}
 
     def services(self, path: str, document: Table, *, required: bool = True) -> Table:
@@ -121,29 +121,26 @@ class _Reader:
             return service
         field = f"{path}: services.{name}.extends"
         original = service["extends"]
-        other = original if isinstance(original, dict) else {"service": original}
-        if other.keys() - {"file", "service"}:
-            raise CommandError(f"{field}: {other!r} is not valid. Use only the keys `service` and `file`.")
-        if other.get("file"):
-            other_path = os.path.normpath(Path(path).parent / str(other["file"]))
+        reference = original if isinstance(original, dict) else {"service": original}
+        if reference.keys() - {"file", "service"}:
+            raise CommandError(f"{field}: {reference!r} is not valid. Use only the keys `service` and `file`.")
+        if reference.get("file"):
+            base_path = os.path.normpath(Path(path).parent / str(reference["file"]))
         else:
-            other_path = path
-        base = str(other.get("service"))
-        if (other_path, base) in (*ancestors, (path, name)):
+            base_path = path
+        base = str(reference.get("service"))
+        if (base_path, base) in (*ancestors, (path, name)):
             raise CommandError(f"{field}: The services extend each other in a cycle.")
         if len(ancestors) >= CHAIN_MAX:
             raise CommandError(f"{field}: The chain has more than {CHAIN_MAX} steps, which is the limit.")
-        known = services if other_path == path else self.document(other_path).get("services") or {}
-        if not isinstance(known.get(base), dict):
-            raise CommandError(f"{field}: {other_path} has no service {base}.")
-        self._count(path, size_of(known[base]))
+        base_services = services if base_path == path else self.document(base_path).get("services") or {}
+        if not isinstance(base_services.get(base), dict):
+            raise CommandError(f"{field}: {base_path} has no service {base}.")
+        self._count(path, size_of(base_services[base]))
         override = _with_tags_of(service, {key: value for key, value in service.items() if key != "extends"})
-        directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
-        return _merge(
-            "",
-            _rebase_paths(directory, self._resolve_extends(other_path, known, base, (*ancestors, (path, name)))),
-            override,
-        )
+        directory = os.path.relpath(Path(base_path).parent, Path(path).parent)
+        resolved_base = self._resolve_extends(base_path, base_services, base, (*ancestors, (path, name)))
+        return _merge("", _rebase_paths(directory, resolved_base), override)
 
 
 def _checked(path: str, document: Any) -> Table:
@@ -152,7 +149,9 @@ def _checked(path: str, document: Any) -> Table:
         if document.get("kind") != "CronJob":
             raise CommandError(f"{path}: This is a Kubernetes manifest. Use a Compose file with `services`.")
         spec = document.get("spec")
-        times = (isinstance(spec, dict) and spec.get("schedule")) or "day@03:00"
+        times = "day@03:00"
+        if isinstance(spec, dict) and spec.get("schedule"):
+            times = spec["schedule"]
         raise CommandError(
             f"{path}: This is a Kubernetes manifest. For a CronJob, use `fofoca submit --every '{times}' -- COMMAND`."
         )
@@ -168,10 +167,10 @@ def _checked(path: str, document: Any) -> Table:
 
 def _included(path: str, included: Any) -> Iterator[str]:
     for include in list_of(included):
-        if isinstance(include, dict) and (others := [key for key in include if key != "path"]):
+        if isinstance(include, dict) and (unsupported := [key for key in include if key != "path"]):
             raise CommandError(
-                f"{path}: include: {others[0]} is not supported. An included file always uses its own directory and "
-                "the .env file there."
+                f"{path}: include: {unsupported[0]} is not supported. An included file always uses its own directory "
+                "and the .env file there."
             )
         for name in list_of(include.get("path") if isinstance(include, dict) else include):
             yield os.path.normpath(Path(path).parent / str(name))
@@ -181,14 +180,14 @@ def _rebase_paths(directory: str, declared: Any) -> Any:
     """Prefix the relative paths of a service, config or secret with `directory`."""
     if directory == "." or not isinstance(declared, dict):
         return declared
-    moved = {name: _rebase_path(directory, declared[name]) for name in ("file", "env_file") if declared.get(name)}
+    rebased = {name: _rebase_path(directory, declared[name]) for name in ("file", "env_file") if declared.get(name)}
     if build := declared.get("build"):
         table = build if isinstance(build, dict) else {"context": build}
         context = str(table.get("context") or ".")
-        moved["build"] = table | {"context": context if "://" in context else os.path.join(directory, context)}
+        rebased["build"] = table | {"context": context if "://" in context else os.path.join(directory, context)}
     if declared.get("volumes"):
-        moved["volumes"] = [_rebase_mount(directory, mount) for mount in list_of(declared["volumes"])]
-    return declared | moved
+        rebased["volumes"] = [_rebase_mount(directory, mount) for mount in list_of(declared["volumes"])]
+    return declared | rebased
 
 
 def _rebase_path(directory: str, path: Any) -> Any:
@@ -204,8 +203,8 @@ def _rebase_mount(directory: str, mount: Any) -> Any:
     is_bind = isinstance(mount, dict) and mount.get("type") == "bind" and not source.startswith(("/", "~", "$"))
     if not source.startswith(".") and not is_bind:
         return mount
-    moved = f"./{os.path.join(directory, source)}"
-    return mount | {"source": moved} if isinstance(mount, dict) else moved
+    rebased = f"./{os.path.join(directory, source)}"
+    return mount | {"source": rebased} if isinstance(mount, dict) else rebased
 
 
 def _with_tags_of(original: Table, changed: Table) -> Table:
@@ -230,7 +229,8 @@ def _merge(name: str, base: Any, override: Any) -> Any:
             merged[key] = _merge(key, merged[key], value) if key in merged else value
         return merged
     if name == "volumes" and isinstance(base, list):
-        return [*{_target(mount): mount for mount in (*base, *list_of(override))}.values()]
+        by_target = {_target(mount): mount for mount in (*base, *list_of(override))}
+        return list(by_target.values())
     if isinstance(base, list) and name not in REPLACED_LISTS:
         present = {_identity(element) for element in base}
         return base + [element for element in list_of(override) if _identity(element) not in present]
@@ -246,7 +246,8 @@ def _target(mount: Any) -> str:
     """Return the path at which a volume is mounted. Colons inside variable references are not separators."""
     if isinstance(mount, dict):
         return str(mount.get("target"))
-    return re.split(r":(?![^{]*\})", str(mount), maxsplit=2)[:2][-1]
+    parts = re.split(r":(?![^{]*\})", str(mount), maxsplit=2)  # [SOURCE:]TARGET[:OPTIONS]
+    return parts[1] if len(parts) > 1 else parts[0]
 
 
 def _table(value: Any) -> Any:

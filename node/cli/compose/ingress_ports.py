@@ -25,11 +25,11 @@ def move_ports_to_ingress(bodies: Mapping[str, Table], values: Sequence[str]) ->
             continue
         deploy = bodies[name].setdefault("deploy", {})
         deploy["ingress"] = list(dict.fromkeys([*deploy.get("ingress", ()), *rules]))
-        moved = {port for port, _ in routes}
-        if HTTPS_PORT in ports.keys() - moved:
-            moved.add(HTTPS_PORT)
+        ingress_ports = {port for port, _ in routes}
+        if HTTPS_PORT in ports.keys() - ingress_ports:
+            ingress_ports.add(HTTPS_PORT)
             warnings.append(f"port 443 of {name} is not published, because the ingress serves HTTPS for it")
-        removed = [entry for port, entry in ports.items() if port in moved]
+        removed = [entry for port, entry in ports.items() if port in ingress_ports]
         networking = bodies[name]["networking"]
         networking["publish"] = [entry for entry in networking["publish"] if entry not in removed]
     return warnings
@@ -42,7 +42,8 @@ def _parse(text: str) -> tuple[int, str]:
             f"--ingress: {text!r} is not valid. Use [PORT=]HOST[/PATH] with a lowercase host name, such as "
             "shop.example or 81=admin.example."
         )
-    return int(match[1] or HTTP_PORT), match[2]
+    port, address = match.groups()
+    return int(port or HTTP_PORT), address
 
 
 def _tcp_ports(body: Table) -> dict[int, Table]:

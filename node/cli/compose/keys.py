@@ -69,8 +69,8 @@ def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> No
         if path in SERVICE_KEYS:
             file.ignored += _left_out(shown, table, SERVICE_KEYS[path])
         for key, inner in table.items():
-            for below in {f"{path}.{key}", f"{path}.*"} & SERVICE_KEYS.keys():
-                check_field(below, inner, file, f"{shown}.{key}")
+            for inner_path in {f"{path}.{key}", f"{path}.*"} & SERVICE_KEYS.keys():
+                check_field(inner_path, inner, file, f"{shown}.{key}")
 
 
 def check_declaration(section: str, name: str, table: Mapping[str, Any], file: ComposeFile) -> None:

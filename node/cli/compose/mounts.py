@@ -60,7 +60,7 @@ def volumes(value: Any, file: ComposeFile) -> Table:
     """Translate a service's mounts. An anonymous volume becomes a volume that only this service uses."""
     options: dict[str, list[str]] = defaultdict(list)
     mounts = [_mount(entry) for entry in list_of(value)]
-    outer = tuple(f"{mount.target}/" for mount in mounts if mount.source)
+    mounted_prefixes = tuple(f"{mount.target}/" for mount in mounts if mount.source)
     for mount in mounts:
         _check_options(mount, file)
         if mount.kind == "tmpfs":
@@ -69,11 +69,12 @@ def volumes(value: Any, file: ComposeFile) -> Table:
             pairs = list(_bind(mount, file))
         elif mount.source:
             pairs = list(_named_volume(mount, file))
-        elif mount.target.startswith(outer) or _has_one_instance(file):
+        elif mount.target.startswith(mounted_prefixes) or _has_one_instance(file):
             pairs = [("volume", f"{_private_volume_name(file.service, mount.target)}:{mount.destination}")]
         else:
             pairs = [("instance-volume", mount.target)]
-            file.ignored += [f"read-only access to {mount.target}"] if mount.read_only else []
+            if mount.read_only:
+                file.ignored.append(f"read-only access to {mount.target}")
             file.warnings.append(f"each instance has its own anonymous volume {mount.target}. {LIFETIME}.")
         for option, text in pairs:
             options[option].append(text)
@@ -145,7 +146,8 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         raise ComposeFieldError(
             f"{mount.target}: volume.subpath: {subpath!r} is not valid. Use a path inside the volume."
         )
-    yield "volume", f"{mount.source}{'' if subpath == '.' else f'/{subpath}'}:{mount.destination}"
+    source = mount.source if subpath == "." else f"{mount.source}/{subpath}"
+    yield "volume", f"{source}:{mount.destination}"
 
 
 def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
@@ -164,7 +166,8 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     if not parse_bool(mount.settings.get("create_host_path", "true")) and not local_path.exists():
         raise ComposeFieldError(f"{source} does not exist, and bind.create_host_path is false")
     if local_path.is_file() and local_path.stat().st_size <= INLINE_BYTES_MAX:
-        file.ignored += [] if mount.read_only else [f"write access to {target}"]
+        if not mount.read_only:
+            file.ignored.append(f"write access to {target}")
         yield "config", f"{target}=@{local_path}"
         return
     in_project = not source.startswith(("/", "~"))
@@ -187,7 +190,8 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     option, name = _copy(mount, file)
     yield option, f"{name}={local_path}"
     if local_path.is_file():
-        yield from (("volume", f"{name}/{local_path.name}:{mount.destination}"), ("volume-file", target))
+        yield "volume", f"{name}/{local_path.name}:{mount.destination}"
+        yield "volume-file", target
     else:
         yield "volume", f"{name}:{mount.destination}"
 
@@ -196,15 +200,16 @@ def _is_content(mount: Mount, file: ComposeFile) -> bool:
     """Return whether a local path never changes in the cluster, and needs no mount points inside it."""
     targets = (_mount(entry).target for entry in file.services[file.service].get("volumes", ()))
     is_nested = any(target.startswith(f"{mount.target}/") for target in targets)
-    is_unwritten = _copy(mount, file)[0] == "read-only-folder"
+    copy_option, _ = _copy(mount, file)
+    is_unwritten = copy_option == "read-only-folder"
     return is_unwritten and not is_nested and _local_path(mount, file).exists()
 
 
 def _is_empty(path: Path) -> bool:
     """Return whether there is nothing to copy. Docker would create a missing directory."""
-    return not path.exists() or (
-        path.is_dir() and all(child.name in (".gitkeep", ".gitignore") for child in path.iterdir())
-    )
+    if not path.exists():
+        return True
+    return path.is_dir() and all(child.name in (".gitkeep", ".gitignore") for child in path.iterdir())
 
 
 def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
@@ -220,17 +225,17 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     if not writers:
         digest = zlib.crc32(os.fsencode(os.path.normpath(mount.source))) & 0xFFFFFF
         return "read-only-folder", f"{_volume_name(mount.source)[:22]}-ro-{digest:06x}".lstrip("-")
+    service, writer = writers[0] if mount.read_only else (file.service, mount)
     if local_path.is_file():
-        service, writer = writers[0] if mount.read_only else (file.service, mount)
         return "folder", _private_volume_name(service, writer.target)
-    name = _volume_name_for_directory(writers[0][1] if mount.read_only else mount)
-    others = [other.source for _, other in mounts if other.kind == "volume" and other.source == name]
+    name = _volume_name_for_directory(writer)
+    conflicts = [other.source for _, other in mounts if other.kind == "volume" and other.source == name]
     for _, other in writable:
         path = _local_path(other, file)
         if _volume_name_for_directory(other) == name and path != local_path and not path.is_file():
-            others.append(other.source)
-    if others:
-        raise ComposeFieldError(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
+            conflicts.append(other.source)
+    if conflicts:
+        raise ComposeFieldError(f"{mount.source} and {conflicts[0]} would share the volume {name}. Rename one of them.")
     return "folder", name
 
 
@@ -244,8 +249,10 @@ def _volume_name_for_directory(mount: Mount) -> str:
 
 def _private_volume_name(service: str, target: str) -> str:
     """Return a volume name that is specific to one service and mount target."""
-    words = _volume_name(f"{service}/{target.rpartition('/')[2].partition('.')[0]}")
-    return f"{words[:25]}-{zlib.crc32(f'{service}:{target}'.encode()) & 0xFFFFFF:06x}".lstrip("-")
+    stem, _, _ = os.path.basename(target).partition(".")
+    words = _volume_name(f"{service}/{stem}")
+    digest = zlib.crc32(f"{service}:{target}".encode()) & 0xFFFFFF
+    return f"{words[:25]}-{digest:06x}".lstrip("-")
 
 
 def _volume_name(path: str) -> str:
@@ -260,8 +267,8 @@ def _mount(entry: Any) -> Mount:
         source, _, rest = str(entry).partition(":")
         target, _, options = rest.partition(":")
         if not target:
-            return Mount("volume", "", _strip_trailing_slash(source), [], {})
-        return Mount(_kind(source), source, _strip_trailing_slash(target), options.split(","), {})
+            return Mount("volume", source="", target=_strip_trailing_slash(source), options=[], settings={})
+        return Mount(_kind(source), source, _strip_trailing_slash(target), options.split(","), settings={})
     source = str(entry.get("source") or "")
     target = _strip_trailing_slash(str(entry.get("target") or ""))
     kind = entry.get("type") or _kind(source)
@@ -269,10 +276,9 @@ def _mount(entry: Any) -> Mount:
         raise ComposeFieldError(f"{target}: type: {kind!r} is not supported. Use volume, bind or tmpfs.")
     if not target or (kind == "bind" and not source):
         raise ComposeFieldError(f"{entry!r} is not valid. Specify a {'source' if target else 'target'}.")
-    if other := next(
-        (other_kind for other_kind in ("volume", "bind", "tmpfs") if other_kind != kind and entry.get(other_kind)), None
-    ):
-        raise ComposeFieldError(f"{target}: `{other}` does not apply to a mount of type {kind}")
+    for other_kind in ("volume", "bind", "tmpfs"):
+        if other_kind != kind and entry.get(other_kind):
+            raise ComposeFieldError(f"{target}: `{other_kind}` does not apply to a mount of type {kind}")
     settings = table_of(entry.get(kind) or {})
     mode = "ro" if parse_bool(entry.get("read_only") or "false") else "rw"
     return Mount(kind, source, target, [mode, settings.get("propagation") or ""], settings)
@@ -291,7 +297,10 @@ def tmpfs(value: Any, file: ComposeFile) -> Table:
     mounts = []
     for entry in list_of(value):
         target, _, text = str(entry).partition(":")
-        options = {name: setting for name, _, setting in (option.partition("=") for option in text.split(","))}
+        options = {}
+        for option in text.split(","):
+            name, _, setting = option.partition("=")
+            options[name] = setting
         mounts.append(f"{target}:{options.pop('size', TMPFS_SIZE)}")
         file.ignored += [f"the option {name} of {target}" for name in options if name not in ("", "rw")]
     return {"tmpfs": mounts}
@@ -307,9 +316,8 @@ def secrets(value: Any, file: ComposeFile) -> Table:
             source = f"@{path}"
         else:
             source = f"{STORED}{text}" if key == "external" else f"${text}"
-        if target.startswith("/") and not (
-            os.path.dirname(target) == SECRETS_TARGET and reference.keys() & _ACCESS_KEYS
-        ):
+        stays_secret = os.path.dirname(target) == SECRETS_TARGET and reference.keys() & _ACCESS_KEYS
+        if target.startswith("/") and not stays_secret:
             options["config"].append(f"{target}={source}")
             _report_access("secrets", reference, file)
             continue
@@ -341,7 +349,8 @@ def _secret_access(name: str, reference: Table, file: ComposeFile, *, is_private
         return f"{uid}:{gid}:all"
     if mode & stat.S_IRGRP:
         return f"{uid}:{gid or 0}:owner"
-    file.ignored += ["secrets.gid (the mode gives the group no access)"] if gid else []
+    if gid:
+        file.ignored.append("secrets.gid (the mode gives the group no access)")
     return f"{uid}::owner"
 
 

@@ -12,19 +12,21 @@ from node.cli.options.project import VARIABLE
 
 def networks(file: ComposeFile) -> Table:
     """Return the options for a service's networks. They are left out if they could not separate anything."""
-    joined = {name: list(service.get("networks") or ["default"]) for name, service in file.services.items()}
-    declared = {key: _checked(key, file) for key in joined[file.service]}
-    shared = {
+    networks_by_service = {
+        name: list(service.get("networks") or ["default"]) for name, service in file.services.items()
+    }
+    declared = {key: _checked(key, file) for key in networks_by_service[file.service]}
+    explicit_names = {
         key: resource_name(key, network)
         for key, network in declared.items()
         if is_external(network) or network.get("name")
     }
-    distinct = {frozenset(network_names) for network_names in joined.values()}
+    distinct = {frozenset(network_names) for network_names in networks_by_service.values()}
     separates = any(first.isdisjoint(second) for first, second in combinations(distinct, 2))
     isolate = project_flag(file, "isolate")
-    segments = [shared.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]
+    segments = [explicit_names.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]
     return {
-        "segment": segments if separates or shared else None,
+        "segment": segments if separates or explicit_names else None,
         "isolated": None if isolate is None else str(isolate),
         **_internal(declared, file),
     }

@@ -36,11 +36,11 @@ def find_files() -> list[str]:
     here = Path.cwd()
     for path in (directory / name for directory in (here, *here.parents) for name in DEFAULT_FILES):
         if os.path.isfile(path):
-            overrides = (path.with_suffix(f".override{suffix}") for suffix in COMPOSE_SUFFIXES)
-            return [
-                os.path.relpath(file)
-                for file in (path, *[override for override in overrides if override.is_file()][:1])
-            ]
+            for suffix in COMPOSE_SUFFIXES:
+                override = path.with_suffix(f".override{suffix}")
+                if override.is_file():
+                    return [os.path.relpath(path), os.path.relpath(override)]
+            return [os.path.relpath(path)]
     return []
 
 
@@ -48,8 +48,8 @@ class Outline:
     """The structure of a project. The constructor and all methods raise CommandError for an invalid file."""
 
     def __init__(self, paths: Sequence[str], in_project: str) -> None:
-        if other := next((path for path in paths if not path.lower().endswith(COMPOSE_SUFFIXES)), None):
-            raise CommandError(f"{other}: The name of a Compose file must end in .yaml or .yml.")
+        if misnamed := next((path for path in paths if not path.lower().endswith(COMPOSE_SUFFIXES)), None):
+            raise CommandError(f"{misnamed}: The name of a Compose file must end in .yaml or .yml.")
         self.paths = list(paths)
         with self._errors():
             self._loaded = translation.load_project(paths, in_project)

@@ -73,7 +73,7 @@ DOCKER_HEALTH_DEFAULTS = {
 """Docker's defaults for health check settings that the file omits."""
 _PORT = re.compile(
     r"(?:(\[[^]]*\]|[^:]*):(?=[^:]*:))?(?:(?:(\d{1,5})(?:-(\d{1,5}))?)?:)?(\d{1,5})(?:-(\d{1,5}))?(/\w+)?", re.ASCII
-)
+)  # [[ADDRESS:][HOST[-HOST]]:]PORT[-PORT][/PROTOCOL]
 _CONSTRAINT = re.compile(r"node\.(?:labels\.([\w.-]+)|(hostname))\s*(==|!=)\s*(.+)", re.ASCII)
 
 _ALWAYS_MET = re.compile(r"node\.role\s*[=!]=\s*(manager|worker)|node\.platform\.os\s*(==\s*linux|!=\s*windows)")
@@ -125,7 +125,7 @@ def read_compose(
     OSError, BadText or CommandError.
     """
     path = paths[0]
-    document, entry, services, variables = load_project(paths, in_project)
+    document, declared, services, variables = load_project(paths, in_project)
     original_names = {normalize_name(original_name): original_name for original_name in services}
     project_name = str(variables[project.VARIABLE])
     duplicates = (original for original in services if original_names[normalize_name(original)] != original)
@@ -146,7 +146,7 @@ def read_compose(
     if chosen not in original_names:
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
-    fields = entry[original_names[chosen]]
+    fields = declared[original_names[chosen]]
     name_in_file = str(original_names[chosen])
     file = ComposeFile(Path(path).parent, document, services, variables, name_in_file, copy_directories)
     if isinstance(fields, dict):
@@ -195,17 +195,17 @@ def _variables(paths: list[str]) -> dict[str, str | None]:
 
     The environment takes precedence, followed by earlier files. The files of --env-file replace the first one.
     """
-    known: dict[str, str | None] = dict(os.environ)
-    named = project.selected(project.ENV_FILES) or list(
-        filter(None, os.environ.get("COMPOSE_ENV_FILES", "").split(","))
-    )
-    for path in named:
-        known = {**known, **_read_variables(Path(path), known), **os.environ}
-    if named:
+    variables: dict[str, str | None] = dict(os.environ)
+    from_environment = [path for path in os.environ.get("COMPOSE_ENV_FILES", "").split(",") if path]
+    env_files = project.selected(project.ENV_FILES) or from_environment
+    for path in env_files:
+        variables = {**variables, **_read_variables(Path(path), variables), **os.environ}
+    if env_files:
         paths = paths[1:]
     for path in paths:
-        known = {**(_read_variables(Path(path), known) if Path(path).is_file() else {}), **known}
-    return known
+        if Path(path).is_file():
+            variables = _read_variables(Path(path), variables) | variables
+    return variables
 
 
 def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, str | None]:
@@ -214,9 +214,8 @@ def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, st
 
     def fill(value: str, above: Mapping[str, str | None]) -> str:
         try:
-            return str(
-                interpolate(value.replace("\\$", "$$"), ChainMap[str, Any](outer, cast(Table, above)), blank=True)
-            )
+            variables = ChainMap[str, Any](outer, cast(Table, above))
+            return str(interpolate(value.replace("\\$", "$$"), variables, blank=True))
         except ComposeFieldError as error:
             raise BadText(f"cannot be interpolated: {error}") from None
 
@@ -292,7 +291,7 @@ def sort_by_dependencies(path: str, services: Table) -> list[str]:
 
 def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     options: Table = {"stop-grace": "10s"}  # Docker's default for stop_grace_period
-    field_name = ""
+    field_name = ""  # The field that is being translated, for error messages.
     try:
         field_name = "environment"
         declared = interpolate(table_of(service).get(field_name) or {}, file.variables)
@@ -300,9 +299,8 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             variable.split("=", 1) for variable in _environment(declared, file)["env"] if "=" in variable
         )
         for field_name, entry in table_of(service).items():
-            field = (
-                None if field_name.startswith("x-") and field_name not in FIELDS else interpolate(entry, file.variables)
-            )
+            is_unknown_extension = field_name.startswith("x-") and field_name not in FIELDS
+            field = None if is_unknown_extension else interpolate(entry, file.variables)
             check_field(field_name, field, file)
             _check_templates(field_name, field, file)
             for option, value in _field(field_name, field, file).items():
@@ -360,7 +358,8 @@ def _built_image(service: Table, file: ComposeFile) -> str:
 
 
 def _build(_value: Any, file: ComposeFile) -> Table:
-    file.ignored += [] if project.is_compose_command() else ["build (run `fofoca compose build` first)"]
+    if not project.is_compose_command():
+        file.ignored.append("build (run `fofoca compose build` first)")
     return {}
 
 
@@ -435,11 +434,11 @@ def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
 
 
 def _env_file(value: Any, file: ComposeFile) -> Table:
-    long = [entry if isinstance(entry, dict) else {"path": entry} for entry in list_of(value)]
-    if len(long) > FILES_MAX:
-        raise ComposeFieldError(f"lists {len(long):,} files, and the limit is {FILES_MAX}")
+    entries = [entry if isinstance(entry, dict) else {"path": entry} for entry in list_of(value)]
+    if len(entries) > FILES_MAX:
+        raise ComposeFieldError(f"lists {len(entries):,} files, and the limit is {FILES_MAX}")
     variables: dict[str, str | None] = {}
-    for entry in long:
+    for entry in entries:
         path = file.directory / str(entry.get("path"))
         if parse_bool(entry.get("required", "true")) or path.exists():
             known = {**variables, **file.variables, **file.environment}
@@ -455,18 +454,18 @@ def _ports(value: Any, _: ComposeFile) -> Table:
 def _published(entry: Any) -> Iterator[str]:
     """Yield the `--publish` values for one entry of `ports`."""
     if isinstance(entry, dict):
-        local = ":local" if entry.get("mode") == "host" else ""
+        scope = ":local" if entry.get("mode") == "host" else ""
         parts = [entry.get(name) for name in ("host_ip", "published", "target")]
         text = ":".join(str(part) for part in parts if part) + f"/{entry.get('protocol') or 'tcp'}"
     else:
         text = str(entry)
-        local = ""
+        scope = ""
     match = _PORT.fullmatch(text)
     if match is None:
         raise ComposeFieldError(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
     address, host, host_end, first, last, protocol = match.groups()
     if address in ("127.0.0.1", "[::1]", "localhost"):
-        local = ":loopback"
+        scope = ":loopback"
     elif address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - only compares the address
         raise ComposeFieldError(
             f"{text!r} binds only to {address}, but the service can run on any node. Use 127.0.0.1 for each node's "
@@ -479,7 +478,7 @@ def _published(entry: Any) -> Iterator[str]:
         )
     for offset in range(count):
         outside = f"{int(host) + offset}:" if host else ""
-        yield f"{outside}{int(first) + offset}{(protocol or '').replace('/tcp', '')}{local}"
+        yield f"{outside}{int(first) + offset}{(protocol or '').replace('/tcp', '')}{scope}"
 
 
 def _ingress(value: Any, _: ComposeFile) -> Table:
@@ -560,7 +559,8 @@ def _constraint(text: str) -> str:
         raise ComposeFieldError(
             f"The constraint {text!r} is not supported. Use node.labels.NAME == VALUE, or node.hostname."
         )
-    return f"{match[1] or 'node'}{'=' if match[3] == '==' else '!='}{match[4]}"
+    label, _, operator, value = match.groups()
+    return f"{label or 'node'}{'=' if operator == '==' else '!='}{value}"
 
 
 def _resources(declared: Table) -> Table:
@@ -599,7 +599,8 @@ def _bound(value: Any) -> str:
 def _hostname(value: Any, file: ComposeFile) -> Table:
     """Translate `hostname`, using only its first label and replacing underscores with hyphens."""
     label, dot, _ = str(value).partition(".")
-    file.ignored += ["the domain part of hostname"] if dot else []
+    if dot:
+        file.ignored.append("the domain part of hostname")
     return {"hostname": label.replace("_", "-")}
 
 

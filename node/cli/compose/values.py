@@ -16,8 +16,8 @@ Table = dict[str, Any]
 INTERPOLATED_MAX = 1 << 20
 """The most characters that variables may insert into one field."""
 _BRACE = re.compile(r"[{}]")
-_VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)
-_IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)
+_VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)  # $$, $NAME or ${
+_IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)  # such as NAME:-default
 # The conditions that `depends_on` supports.
 STARTED = "service_started"
 HEALTHY = "service_healthy"
@@ -111,8 +111,11 @@ def _interpolated(text: str, known: Mapping[str, str | None], variable: Callable
     while match := _VARIABLE.search(text, position):
         parts.append(text[position : match.start()])
         position = match.end()
-        if match[1] or match[2]:
-            parts.append(match[1] or variable(match[2]))
+        dollar, name = match.groups()
+        if dollar:
+            parts.append(dollar)
+        elif name:
+            parts.append(variable(name))
         else:
             end = _find_closing_brace(text, position)
             parts.append(_expand_braces(text[position:end], known, variable))
@@ -157,9 +160,8 @@ def _expand_braces(text: str, known: Mapping[str, str | None], variable: Callabl
     if not operator or (is_set and not operator.endswith("+")):
         return variable(name)
     if operator.endswith("?"):
-        raise ComposeFieldError(
-            f"The variable {name} is not set in the environment or in .env{operand and f': {operand}'}."
-        )
-    if is_set != operator.endswith("+"):
+        detail = f": {operand}" if operand else ""
+        raise ComposeFieldError(f"The variable {name} is not set in the environment or in .env{detail}.")
+    if operator.endswith("+") and not is_set:
         return ""
     return _interpolated(operand, known, variable)

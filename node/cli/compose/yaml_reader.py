@@ -41,6 +41,11 @@ class TaggedTable(dict[Any, Any]):
     """The keys tagged `!reset` or `!override`, whose values are not merged with those of the base file or service."""
 
 
+class _Measurement(NamedTuple):
+    size: Size
+    depth: int
+
+
 class _StringLoader(yaml.SafeLoader):
     """A YAML loader that reads scalars as strings and rejects duplicate keys.
 
@@ -50,32 +55,33 @@ class _StringLoader(yaml.SafeLoader):
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
-        self.size = Size(0, 0)
+        self.size = Size(values=0, characters=0)
         self._level = 0
-        self._measured: dict[yaml.Node, tuple[Size, int]] = {}
+        self._measured: dict[yaml.Node, _Measurement] = {}
         """The expanded size and the depth of each complete node."""
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
         event = self.peek_event()  # type: ignore[no-untyped-call]
         before = self.size
         is_collection = isinstance(event, yaml.CollectionStartEvent)
-        self._level += is_collection
-        self._check(event, 0)
+        own_depth = 1 if is_collection else 0
+        self._level += own_depth
+        self._check(event, depth=0)
         node = super().compose_node(parent, index)
         assert node is not None
-        self._level -= is_collection
+        self._level -= own_depth
         if isinstance(event, yaml.ScalarEvent) and "\0" in event.value:
             raise _error(event, "a value contains a NUL character, which no path, argument or variable can hold")
         if not isinstance(event, yaml.AliasEvent):
-            self.size = self.size.plus(Size(1, 0 if is_collection else len(node.value)))
-            own = Size(self.size.values - before.values, self.size.characters - before.characters)
-            below = max((self._measured[child][1] for child in _children(node)), default=0)
-            self._measured[node] = own, below + is_collection
+            self.size = self.size.plus(Size(values=1, characters=0 if is_collection else len(node.value)))
+            node_size = Size(self.size.values - before.values, self.size.characters - before.characters)
+            child_depth = max((self._measured[child].depth for child in _children(node)), default=0)
+            self._measured[node] = _Measurement(node_size, child_depth + own_depth)
         elif node in self._measured:
-            self.size = self.size.plus(self._measured[node][0])
+            self.size = self.size.plus(self._measured[node].size)
         else:
             raise _error(event, f"the alias *{event.anchor} is inside its own anchor")
-        self._check(event, self._measured[node][1])
+        self._check(event, self._measured[node].depth)
         return node
 
     def _check(self, event: yaml.Event, depth: int) -> None:
@@ -93,8 +99,9 @@ class _StringLoader(yaml.SafeLoader):
         table = TaggedTable(super().construct_mapping(node, deep))
         tags = {key.value: value.tag for key, value in node.value if value.tag in (RESET, OVERRIDE)}
         table.replaced = frozenset(tags)
-        for name in (name for name, tag in tags.items() if tag == RESET):
-            table.pop(name, None)
+        for name, tag in tags.items():
+            if tag == RESET:
+                table.pop(name, None)
         return table
 
     def construct_plain(self, node: yaml.Node) -> Any:
@@ -110,8 +117,8 @@ for _tag in (RESET, OVERRIDE, *(_STANDARD + name for name in ("map", "int", "flo
 for _tag in ("binary", "omap", "pairs", "set"):
     del _StringLoader.yaml_constructors[_STANDARD + _tag]  # add_constructor has given this class its own table
 _StringLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
-    for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    first: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":merge", ":null"))]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
 
 

@@ -151,8 +151,8 @@ class JobCommand(click.Command):
         for option in self.get_params(ctx):
             if isinstance(option, click.Option) and (record := option.get_help_record(ctx)):
                 records[option.name] = record
-        known = {name for names in groups().values() for name in names}
-        ungrouped = [name for name in records if name not in known]
+        grouped = {name for names in groups().values() for name in names}
+        ungrouped = [name for name in records if name not in grouped]
         sections = {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}
         if not ctx.meta.get(FULL_HELP):
             names = [*groups()[COMMON], *self.also_in_short_help, *ungrouped]

@@ -58,8 +58,8 @@ def script_body(
     """
     try:
         text = check_script(path.read_bytes())
-        parsed, *others = script_components(text)
-        for component in (parsed, *others):
+        parsed, *later_components = script_components(text)
+        for component in (parsed, *later_components):
             check_support(component, SBATCH)
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
@@ -67,7 +67,7 @@ def script_body(
         raise CommandError(f"{path}: {error}") from None
     options = {**parsed.values, "export": export} if export else parsed.values
     _warn(path, options, overrides, strict)
-    if not others and not has_memory:
+    if not later_components and not has_memory:
         options = _with_partition_memory(options, partition)
     submission = Submission(
         text=text,
@@ -81,7 +81,7 @@ def script_body(
         limits=current_limits(),
     )
     first_component = expand_host_files(options)
-    other_components = [expand_host_files(component.values) for component in others]
+    other_components = [expand_host_files(component.values) for component in later_components]
     return job_body(first_component, submission, other_components)
 
 

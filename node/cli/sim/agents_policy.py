@@ -58,7 +58,7 @@ def to_settings(entries: object, path: str) -> Settings:
 
     if not isinstance(entries, list):
         raise CommandError(f"{path}: {EXPECTED}")
-    read: list[tuple[str, AnySetting]] = []
+    settings: list[tuple[str, AnySetting]] = []
     for number, entry in enumerate(entries, 1):
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
         kind = str(fields.pop("kind", ""))
@@ -75,8 +75,8 @@ def to_settings(entries: object, path: str) -> Settings:
             check_setting(f"{kind}/{name}", value)
         except (InvalidValue, InvalidSpec) as error:
             raise CommandError(f"{path}: {kind}/{name}: {error}") from None
-        read.append((f"{kind}/{name}", value))
-    return read
+        settings.append((f"{kind}/{name}", value))
+    return settings
 
 
 def cluster_options(scenario: Scenario) -> dict[str, Any]:
@@ -129,7 +129,7 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
 
     jobs = source.workload.details
     recorded = {"memory": source.knows_memory, "GPUs": any(job.gpus for job in jobs)}
-    ignored = " and ".join(name for name, known in recorded.items() if known)
+    ignored = " and ".join(name for name, is_recorded in recorded.items() if is_recorded)
     pooled = [policy for policy in policies if policy != AGENTS or not on_nodes]
     if ignored and pooled:
         source.bad.assume(
@@ -151,7 +151,10 @@ def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
     """Record the nodes that belong to no partition, such as a node type that was added only to the cluster file."""
     from sim.purchase.offers import partition_members
 
-    if scenario.cluster is None or not (members := partition_members(scenario)):
+    if scenario.cluster is None:
+        return
+    members = partition_members(scenario)
+    if not members:
         return
     used = {name for names in members.values() for name in names}
     if unused := [host.name for host in scenario.hosts if host.name not in used]:

@@ -89,13 +89,13 @@ def findings_document(*files: Findings) -> dict[str, Any]:
 
 def fingerprint(*paths: str | None) -> str:
     """Return a checksum of the files' contents. Arguments that are None or not regular files are ignored."""
-    sum_ = 0
+    checksum = 0
     for path in paths:
         if path is not None and Path(path).is_file():
             try:
                 with Path(path).open("rb") as file:
                     while chunk := file.read(CHUNK_BYTES):
-                        sum_ = zlib.crc32(chunk, sum_)
+                        checksum = zlib.crc32(chunk, checksum)
             except OSError as error:
                 raise CommandError(f"{path}: {(error.strerror or str(error)).lower()}") from None
-    return f"{sum_:08x}"
+    return f"{checksum:08x}"

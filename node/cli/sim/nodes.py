@@ -98,8 +98,9 @@ def _play_all(
     """Replay each policy with each seed, until a run is interrupted."""
     runs: dict[str, list[PlacementOutcome]] = {}
     for policy, run_seed in itertools.product(policies, seeds):
-        runs.setdefault(policy, []).append(play(policy, run_seed))
-        if not runs[policy][-1].complete:
+        outcome = play(policy, run_seed)
+        runs.setdefault(policy, []).append(outcome)
+        if not outcome.complete:
             break
     return runs
 

@@ -57,7 +57,7 @@ def play(
     failures: str | None,
     seed: int,
     as_json: bool,
-    **results: str | None,
+    **output_paths: str | None,
 ) -> bool:
     """Run every policy at every ratio, print the results and write the output files.
 
@@ -65,17 +65,25 @@ def play(
     """
     from sim.replay.overcommit import overcommit as run
 
-    used, usage_findings = read_usage(usage, seed, visits)
+    usage_source, usage_findings = read_usage(usage, seed, visits)
     names = [spec.name for spec in specs]
     outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
 
     def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
         with watching(f"{policy} {ratios}", len(visits)) as watch:
             return run(
-                specs, visits, policy, ratios, used, outages, seed=seed, watch=watch, landed=bool(results["csv"])
+                specs,
+                visits,
+                policy,
+                ratios,
+                usage_source,
+                outages,
+                seed=seed,
+                watch=watch,
+                landed=bool(output_paths["csv"]),
             )
 
-    return _play_all(play_one, policies, overcommit, [*files, *usage_findings, *outage_findings], as_json, results)
+    return _play_all(play_one, policies, overcommit, [*files, *usage_findings, *outage_findings], as_json, output_paths)
 
 
 def fill(
@@ -87,7 +95,7 @@ def fill(
     overcommit: str | None,
     seed: int,
     as_json: bool,
-    **results: str | None,
+    **output_paths: str | None,
 ) -> bool:
     """Like `play`, but keep the nodes full of tasks that are sampled from machine recordings."""
     from sim.replay.overcommit import fill as run
@@ -106,10 +114,10 @@ def fill(
                 usage=source,
                 seed=seed,
                 watch=lambda _done, now_s: watch(round(now_s), now_s),
-                landed=bool(results["csv"]),
+                landed=bool(output_paths["csv"]),
             )
 
-    return _play_all(play_one, policies, overcommit, [*files, findings], as_json, results)
+    return _play_all(play_one, policies, overcommit, [*files, findings], as_json, output_paths)
 
 
 def _play_all(
@@ -265,7 +273,9 @@ def _print(results: Sequence[OvercommitResult], as_json: bool, *files: Findings)
         output.print_json({**document, **findings_document(*files)})
         return
     if any(isinstance(ratio, str) for result in results for ratio in result.ratios):
-        output.print_table(list(FIGURES), [[text(result) for text in FIGURES.values()] for result in results])
+        output.print_table(
+            list(FIGURES), [[format_cell(result) for format_cell in FIGURES.values()] for result in results]
+        )
         return
     names = [name for name in runs[0] if name not in ("policy", "ratios", "complete", "curve", "nodes")]
     titles = [f"{result.policy} {result.ratios}" for result in results]

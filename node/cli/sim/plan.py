@@ -249,7 +249,8 @@ def _share(option: str, percent: str, examples: str) -> float:
     digits = percent[:-1].removeprefix("+").removeprefix("-")
     if not (percent.endswith("%") and digits.replace(".", "", 1).isdecimal()):
         raise CommandError(f"{option}: {percent!r} is not valid. Use a percentage, such as {examples}.")
-    return float(digits) / (-100 if percent.startswith("-") else 100)
+    share = float(digits) / 100
+    return -share if percent.startswith("-") else share
 
 
 def _confidence(text: str) -> float:
@@ -273,7 +274,7 @@ def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inp
         growth = request.growth
         request = request._replace(targets=(), growth={})
         if text is None and growth:
-            if list(growth) != [""]:
+            if list(growth) != [""]:  # The empty name stands for all accounts.
                 raise CommandError("--growth: Services cannot grow by account. Use --service-growth, such as 30%.")
             return request._replace(service_growth=growth[""])
         text = text or RECORDED

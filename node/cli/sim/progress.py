@@ -45,10 +45,12 @@ def _check_not_in_use(path: str, option: str = "") -> None:
             continue
         if _is_same_file(path, value):
             if isinstance(parameter, click.Option):
-                other = parameter.opts[-1]
+                argument_name = parameter.opts[-1]
             else:
-                other = parameter.human_readable_name.strip("[]")
-            problem = f"Cannot write {path}, because that would overwrite the file of {other}. Choose another name."
+                argument_name = parameter.human_readable_name.strip("[]")
+            problem = (
+                f"Cannot write {path}, because that would overwrite the file of {argument_name}. Choose another name."
+            )
             raise CommandError(f"{option}: {problem}" if option else problem)
 
 
@@ -76,8 +78,8 @@ def open_result(path: str, label: str = "") -> Iterator[Any]:
 @contextmanager
 def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
     """Yield a `watch` callback that shows progress on a terminal and stops the replay on Ctrl-C."""
-    stopped = []
-    before = signal.signal(signal.SIGINT, lambda _number, _frame: stopped.append(True))
+    interrupts = []
+    previous_handler = signal.signal(signal.SIGINT, lambda _number, _frame: interrupts.append(True))
     is_terminal = sys.stderr.isatty()
     began = shown = time.monotonic()
 
@@ -87,12 +89,12 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
         if is_terminal and now - shown >= REFRESH_S:
             shown = now
             replace_line(_progress(title, done, total, now - began, virtual_s))
-        return not stopped
+        return not interrupts
 
     try:
         yield watch
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
         if shown > began:
             replace_line("")
 
@@ -100,13 +102,13 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
 def progress_counter(total: int, done: int = 0) -> Callable[[], None]:
     """Return a function to call after each run. It updates a progress bar if stderr is a terminal."""
     began = time.monotonic()
-    first = done
+    done_at_start = done
 
     def advance() -> None:
         nonlocal done
         done += 1
         if sys.stderr.isatty():
-            left_s = (time.monotonic() - began) / (done - first) * (total - done)
+            left_s = (time.monotonic() - began) / (done - done_at_start) * (total - done)
             bar = output.bar(done / total, 20)
             replace_line(f"{bar} {done} of {total}  ETA {left_s:.0f}s" + ("\n" if done == total else ""))
 

@@ -126,21 +126,21 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
     nodes = options.pop("nodes")
     pods = options.pop("pods")
     cluster = options.pop("cluster")
-    node_wise = any(path is not None for path in (nodes, pods)) or (cluster is not None and trace is None)
-    inapplicable: tuple[str, ...] = BATCH_OPTIONS if node_wise else NODE_OPTIONS
-    if not node_wise:
+    places_pods = nodes is not None or pods is not None or (cluster is not None and trace is None)
+    inapplicable: tuple[str, ...] = BATCH_OPTIONS if places_pods else NODE_OPTIONS
+    if not places_pods:
         inapplicable = tuple(name for name in inapplicable if name not in SHARED_OPTIONS)
     for name in inapplicable:
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = "filter" if name == "strong" else name
             if name in OVERCOMMIT_OPTIONS:
                 raise CommandError(f"--{name} requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
-            raise CommandError(f"--{option} can only be used with {'TRACE' if node_wise else '--nodes and --pods'}.")
+            raise CommandError(f"--{option} can only be used with {'TRACE' if places_pods else '--nodes and --pods'}.")
         options.pop(name)
-    if not node_wise and options["homes"] is None:
+    if not places_pods and options["homes"] is None:
         _reject_homes_options(context, options)
     policies = tuple(dict.fromkeys(policies))
-    if not node_wise:
+    if not places_pods:
         return _batch(trace, policies, cluster, **options)
     if trace is not None or (nodes is None) == (cluster is None):
         raise CommandError("--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE.")

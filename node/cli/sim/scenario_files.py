@@ -88,7 +88,8 @@ def read_inputs(
     findings = Findings(slurm_conf or cluster or "live cluster")
     site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
     live = None if site else _snapshot(cluster)
-    finished = None if trace or (cluster and live and not needs_history) else _finished_tasks(findings)
+    plans_only_services = cluster and live and not needs_history
+    finished = None if trace or plans_only_services else _finished_tasks(findings)
     slurm = rules_of(site) if site else NO_RULES
     rules: Settings = ()
     if site is not None:
@@ -112,17 +113,18 @@ def read_inputs(
         if not services:
             raise CommandError("The cluster has no finished batch jobs and no services. Specify a TRACE to plan with.")
         return Inputs(Scenario(source, nodes, services=services), "the cluster's services", [findings], live_history)
-    rules = rules if settings is None else read_settings(settings, [AGENTS])
+    if settings is not None:
+        rules = read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
-    fits_pool = max(source.workload.needs) <= nodes.processors and all(
-        node_type.speed == 1 for node_type in nodes.types
-    )
+    has_default_speed = all(node_type.speed == 1 for node_type in nodes.types)
+    fits_pool = max(source.workload.needs) <= nodes.processors and has_default_speed
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
     scenario = Scenario(source, nodes, rules, policy, services=services)
     if policy == AGENTS:
         note_split_jobs(source, nodes.types)
         record_rejected_jobs(scenario.queue(), source, source.bad)
-    return Inputs(scenario, (site and site.name) or source.workload.name, [findings, source.bad], live_history)
+    name = site.name if site and site.name else source.workload.name
+    return Inputs(scenario, name, [findings, source.bad], live_history)
 
 
 def _check_options(

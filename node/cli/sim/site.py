@@ -67,13 +67,13 @@ def site(
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
-    read = read_site(conf, assoc, qos)
-    for setting in read.not_taken:
+    slurm_site = read_site(conf, assoc, qos)
+    for setting in slurm_site.not_taken:
         print(f"not imported: {setting}", file=sys.stderr)
-    settings = to_settings(read.settings, conf)
-    cluster = cluster_of(read)
-    _write(Path(output), cluster, rules_of(read), read.settings)
-    if dump is not None and not _replay(read, cluster, settings, dump, strict, as_json=as_json, report=report):
+    settings = to_settings(slurm_site.settings, conf)
+    cluster = cluster_of(slurm_site)
+    _write(Path(output), cluster, rules_of(slurm_site), slurm_site.settings)
+    if dump is not None and not _replay(slurm_site, cluster, settings, dump, strict, as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
@@ -82,20 +82,20 @@ def read_site(conf: str, assoc: str | None, qos: str | None = None) -> SlurmSite
     from node.slurm.site_import.slurm_conf import read_slurm_conf
     from sim.text_files import read_text
 
-    path = conf
+    path = conf  # The file that is being read, for error messages.
     try:
-        read = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent))
+        slurm_site = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent))
         if qos is not None:
             path = qos
-            tables.add_qos(read, _table(qos, "qos", tables.QOS_NEEDS, tables.QOS_MAY_HAVE))
+            tables.add_qos(slurm_site, _table(qos, "qos", tables.QOS_NEEDS, tables.QOS_MAY_HAVE))
         if assoc is not None:
             path = assoc
             tables.add_associations(
-                read, _table(assoc, "associations", tables.ASSOCIATION_NEEDS, tables.ASSOCIATION_MAY_HAVE)
+                slurm_site, _table(assoc, "associations", tables.ASSOCIATION_NEEDS, tables.ASSOCIATION_MAY_HAVE)
             )
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
-    return read
+    return slurm_site
 
 
 def _table(path: str, entity: str, needed: tuple[str, ...], optional: tuple[str, ...]) -> list[dict[str, str]]:
@@ -121,10 +121,13 @@ def _included(directory: Path, name: str) -> str | None:
         directory / Path(name).name,
         directory / name,
     )
-    return next((read_text(path) for path in candidates if path.is_file()), None)
+    for path in candidates:
+        if path.is_file():
+            return read_text(path)
+    return None
 
 
-def cluster_of(read: SlurmSite) -> Cluster:
+def cluster_of(slurm_site: SlurmSite) -> Cluster:
     from sim.planning.cluster import Cluster, NodeType
 
     node_types = tuple(
@@ -138,15 +141,15 @@ def cluster_of(read: SlurmSite) -> Cluster:
             labels=dict.fromkeys(group.features, ""),
             names=group.names,
         )
-        for group in read.nodes
+        for group in slurm_site.nodes
     )
     return Cluster(node_types)
 
 
-def rules_of(read: SlurmSite) -> SlurmRules:
+def rules_of(slurm_site: SlurmSite) -> SlurmRules:
     from sim.traces.batch import SlurmRules
 
-    return SlurmRules(read.name, read.counts_memory, tuple(sorted(read.whole_node_partitions)))
+    return SlurmRules(slurm_site.name, slurm_site.counts_memory, tuple(sorted(slurm_site.whole_node_partitions)))
 
 
 def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[dict[str, Any]]) -> None:
@@ -179,30 +182,32 @@ def _write_new(path: Path, text: str) -> Path:
     return target
 
 
-def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
+def _replay(slurm_site: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
     from sim.planning.site import build_alternatives, replay_site
     from sim.results.validation import validate
     from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
 
-    source = read_batch(dump, cluster.processors, strict=strict, slurm=rules_of(read))
-    if read.counts_memory and not source.knows_memory:
+    source = read_batch(dump, cluster.processors, strict=strict, slurm=rules_of(slurm_site))
+    if slurm_site.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    now, *others = build_alternatives(source, cluster, settings)
-    record_rejected_jobs(now.scenario.queue(), source, source.bad)
+    baseline, *variants = build_alternatives(source, cluster, settings)
+    record_rejected_jobs(baseline.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
-    with watching(now.name, len(source.workload)) as watch:
-        first = replay_site(now, watch)
-    warn_about_long_tail(first, source.bad)
+    with watching(baseline.name, len(source.workload)) as watch:
+        baseline_schedule = replay_site(baseline, watch)
+    warn_about_long_tail(baseline_schedule, source.bad)
     print_findings(source.bad, rows="jobs")
-    print_validation(validate(first))
-    played = {now.name: first, **(_what_ifs(others) if first.complete else {})}
-    changes = [alternative for alternative in (now, *others) if alternative.name in played]
+    print_validation(validate(baseline_schedule))
+    played = {baseline.name: baseline_schedule}
+    if baseline_schedule.complete:
+        played |= _what_ifs(variants)
+    changes = [alternative for alternative in (baseline, *variants) if alternative.name in played]
     schedules = [played[alternative.name] for alternative in changes]
     columns = waits_columns(schedules)
-    _print_results(read, source, changes, schedules, columns, len(others) + 1, **out)
-    return len(changes) > len(others)
+    _print_results(slurm_site, source, changes, schedules, columns, len(variants) + 1, **out)
+    return len(changes) > len(variants)
 
 
 def _what_ifs(changes: Sequence[Alternative]) -> dict[str, Schedule]:
@@ -219,7 +224,7 @@ def _what_ifs(changes: Sequence[Alternative]) -> dict[str, Schedule]:
 
 
 def _print_results(
-    read: SlurmSite,
+    slurm_site: SlurmSite,
     source: BatchTrace,
     changes: Sequence[Alternative],
     schedules: Sequence[Schedule],
@@ -232,17 +237,18 @@ def _print_results(
     from sim.results.validation import validate
     from sim.results.waits import rows_of
 
-    note_lines = [f"not imported: {setting}" for setting in read.not_taken] + format_findings(source.bad, rows="jobs")
+    note_lines = [f"not imported: {setting}" for setting in slurm_site.not_taken]
+    note_lines += format_findings(source.bad, rows="jobs")
     if not schedules[0].complete or len(changes) < planned:
         note_lines.insert(0, "The replay was interrupted, so some scenarios are missing.")
     if report is not None:
         with open_result(report) as out:
-            out.write(site_report(read.name, source, changes, schedules, columns, note_lines))
+            out.write(site_report(slurm_site.name, source, changes, schedules, columns, note_lines))
     answers = answers_of(changes, columns)
     if as_json:
         waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
         metadata = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
-        print_json({"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **metadata})
+        print_json({"waits": waits, "answers": dict(answers), "not_taken": slurm_site.not_taken, **metadata})
         return
     print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
     for question, answer in answers:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 RESAMPLES_MAX = 1000
 AMPLE = 1000
+"""The fewest nodes of each type in a cluster that stands for one of unlimited size."""
 PROCESSOR = "processor"
 
 
@@ -183,7 +184,7 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
         findings.assume("count is ignored, because the search determines the number of nodes")
     warn_about_node_sizes(parsed, findings)
     print_findings(findings)
-    return parsed or [NodeType(PROCESSOR, 1, "1M")], findings
+    return parsed or [NodeType(PROCESSOR, cpu=1, memory="1M")], findings
 
 
 def _batch(
@@ -218,8 +219,11 @@ def _batch(
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
-    widest = max((details.nodes for details in source.workload.details), default=0)
-    ample = [max(AMPLE, widest, -(-trials.largest // node_cores)) for node_cores in cores]
+    job_nodes_max = max((details.nodes for details in source.workload.details), default=0)
+    ample = []
+    for node_cores in cores:
+        nodes_for_largest_job = (trials.largest + node_cores - 1) // node_cores
+        ample.append(max(AMPLE, job_nodes_max, nodes_for_largest_job))
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
         cluster = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
@@ -255,7 +259,8 @@ def _batch(
             return None
         return parallel_map(lambda number: trials.run(number, machine(fleet), policy), inputs)
 
-    return judge, max(trials.largest, round(trials.mean_load)) // max(cores), unfit
+    first_size = max(trials.largest, round(trials.mean_load)) // max(cores)
+    return judge, first_size, unfit
 
 
 def _unfit_types(
@@ -268,8 +273,8 @@ def _unfit_types(
     note_split_jobs(source, types)
     unfit = []
     for index, node_type in enumerate(types):
-        alone = trials.queue(0, Cluster((node_type.with_count(ample[index]),))).refusals(source.workload)
-        count = alone.total() - always_rejected
+        refusals = trials.queue(0, Cluster((node_type.with_count(ample[index]),))).refusals(source.workload)
+        count = refusals.total() - always_rejected
         if count > 0:
             unfit.append(index)
             example = describe_oversized(source, [node_type])
@@ -290,8 +295,8 @@ def _nodes(
     print_findings(findings)
     trials = NodeInputs(visits)
     unplaced = [trials.never_placed(node_type.specs(1), policy) for node_type in types]
-    hopeless = trials.never_placed([node_type.specs(1)[0] for node_type in types], policy)
-    unfit = [index for index, count in enumerate(unplaced) if count > hopeless]
+    always_unplaced = trials.never_placed([node_type.specs(1)[0] for node_type in types], policy)
+    unfit = [index for index, count in enumerate(unplaced) if count > always_unplaced]
     for index in unfit:
         print(f"Node type {types[index].name} alone cannot run {unplaced[index]} tasks.", file=sys.stderr)
 
@@ -305,10 +310,8 @@ def _nodes(
 def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
     if [node_type.name for node_type in types] == [PROCESSOR] and fleet[0] > 1:
         return f"{fleet[0]} processors"
-    return (
-        " + ".join(f"{count} {node_type.name}" for node_type, count in zip(types, fleet, strict=True) if count)
-        or "nothing"
-    )
+    parts = [f"{count} {node_type.name}" for node_type, count in zip(types, fleet, strict=True) if count]
+    return " + ".join(parts) or "nothing"
 
 
 def _print(

@@ -120,7 +120,8 @@ def _check_options(options: Mapping[str, Any]) -> list[str]:
     for name, required in {**requirements, "nodes": "cluster"}.items():
         given = click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
         if given and options[required] is None:
-            findings.assume(f"--{name} is ignored without {'TRACE' if required == 'trace' else f'--{required}'}")
+            argument = "TRACE" if required == "trace" else f"--{required}"
+            findings.assume(f"--{name} is ignored without {argument}")
     bare = [text for text in _split_list(options["nodes"]) if not text.endswith("%")]
     if bare and options["cluster"] is not None:
         findings.assume(f"--nodes takes percentages of --cluster, not node counts, so {bare[0]} means {bare[0]}%")
@@ -239,7 +240,8 @@ def _batch(
     slurm = NO_RULES
     if on.cluster is not None:
         full_cluster, slurm = read_cluster_and_rules(on.cluster, cluster_findings)
-        clusters = {cluster.processors: cluster for cluster in (_scale(full_cluster, share) for share in on.shares)}
+        scaled_clusters = [_scale(full_cluster, share) for share in on.shares]
+        clusters = {cluster.processors: cluster for cluster in scaled_clusters}
         sizes = list(clusters)
         for cluster in clusters.values():
             _note_missing_types(full_cluster, cluster, cluster_findings)
@@ -317,7 +319,7 @@ def _node_wise(
     print_findings(findings, cluster_findings)
     clusters = {share: _scale(full_cluster, share) for share in shares}
     ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}
-    use, usage_findings = read_usage(usage, 0)
+    usage_source, usage_findings = read_usage(usage, seed=0)
     assumed = [
         assumption
         for source_findings in (findings, cluster_findings, *usage_findings)
@@ -326,7 +328,7 @@ def _node_wise(
 
     def work(run: Parameters) -> Mapping[str, Any]:
         specs = clusters[run["nodes"]].specs
-        figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], use)
+        figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], usage_source)
         return {**figures, "node_count": len(specs)}
 
     fixed: dict[str, Sequence[Any]] = {
@@ -336,7 +338,7 @@ def _node_wise(
         "contents": [fingerprint(pods, cluster, mapping, usage)],
     }
     axes: dict[str, Sequence[Any]] = {"policy": policies, "nodes": shares, "overcommit": list(ratios), "input": inputs}
-    kind = "living" if use or len(ratios) > 1 else "nodes"
+    kind = "living" if usage_source or len(ratios) > 1 else "nodes"
     return kind, grid({**fixed, **axes}), work, assumed, None
 
 
@@ -392,7 +394,12 @@ def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -
     """Print a table of the parameters that vary and the main metrics."""
     if not results:
         return
-    axes = [name for name in results[0][0] if len({str(run[name]) for run, _ in results}) > 1]
+    first_run, _ = results[0]
+    axes = []
+    for name in first_run:
+        values = {str(run[name]) for run, _ in results}
+        if len(values) > 1:
+            axes.append(name)
     rows = []
     for run, figures in results:
         parameters = [str(run[name]) for name in axes]

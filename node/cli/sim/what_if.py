@@ -153,17 +153,17 @@ def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, N
     match = _ADD.fullmatch(text)
     if match is None:
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
-    known: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
+    node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
-        known |= {node_type.name: node_type for node_type in read_cluster(cluster).types}
-    known |= named
+        node_types |= {node_type.name: node_type for node_type in read_cluster(cluster).types}
+    node_types |= named
     count, type_name = match.groups()
-    if type_name not in known:
-        hint = f"Use one of {', '.join(sorted(known)[:20])}, or define" if known else "Define"
+    if type_name not in node_types:
+        hint = f"Use one of {', '.join(sorted(node_types)[:20])}, or define" if node_types else "Define"
         raise CommandError(
             f"--add: Unknown node type {type_name!r}. {hint} it with --node-type {type_name}:cpu=64,memory=256G."
         )
-    return Addition(int(count), known[type_name])
+    return Addition(int(count), node_types[type_name])
 
 
 def _type_of_node(node: Any) -> NodeType:

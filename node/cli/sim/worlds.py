@@ -100,7 +100,8 @@ def world(
         for run_seed in range(seed, seed + seeds):
             result = run_world(run_seed, nodes, homes, jobs, gossip=gossip, traced=trace)
             tried += 1
-            failed += not result.passed
+            if not result.passed:
+                failed += 1
             if seeds > 1 and sys.stderr.isatty():
                 replace_line(f"{tried} of {seeds}, {failed} failed")
             if seeds == 1 or not result.passed:

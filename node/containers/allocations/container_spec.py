@@ -100,8 +100,8 @@ def container_spec(
     config = image.config if image is not None else EMPTY
     limits = base_limits(spec, settings, offered)
     argv = _argv(allocation, image)
-    first = image is not None and not spec.has_init
-    systemd = image is not None and first and (spec.life.systemd or image.is_systemd(argv[0]))
+    is_first_process = image is not None and not spec.has_init
+    systemd = image is not None and is_first_process and (spec.life.systemd or image.is_systemd(argv[0]))
     stop_signal = spec.life.stop_signal or (image.stop_signal if image is not None else "")
     rootfs = image.roots[0] if image is not None else None
     bases = image.roots[1:] if image is not None else ()
@@ -123,7 +123,7 @@ def container_spec(
         hostname=hostname_of(allocation),
         hosts=(*map(_host, spec.networking.hosts), *((name, OWN_ADDRESS) for name in _own_names(spec))),
         reuse=str(allocation.id.job) if spec.shares_containers else "",
-        first=first,
+        first=is_first_process,
         systemd=systemd,
         user_base=user_base,
         time_limit_s=spec.time_limit_s,
@@ -143,12 +143,15 @@ def container_spec(
 def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:
     """Return the size of the tmpfs that the operator configured for /tmp, or 0 if there is none."""
     configured = settings.tmpfs_bytes or 0
-    return min(configured, memory_bytes // TMPFS_SHARE_MAX or configured)
+    limit_bytes = memory_bytes // TMPFS_SHARE_MAX
+    return min(configured, limit_bytes) if limit_bytes else configured
 
 
 def hostname_of(allocation: Allocation) -> str:
     id_ = allocation.id
-    return allocation.spec.networking.hostname or f"job{id_.job}{'' if allocation.spec.reuse else f'-{id_.index}'}"
+    if allocation.spec.networking.hostname:
+        return allocation.spec.networking.hostname
+    return f"job{id_.job}" if allocation.spec.reuse else f"job{id_.job}-{id_.index}"
 
 
 def _own_names(spec: JobSpec) -> list[str]:
@@ -173,7 +176,10 @@ def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
 
 def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
     """Return the allocation in a container's labels, or None if it is missing or damaged."""
-    if spec is None or (encoded := dict(spec.labels).get(ALLOCATION)) is None:
+    if spec is None:
+        return None
+    encoded = dict(spec.labels).get(ALLOCATION)
+    if encoded is None:
         return None
     try:
         return upgrade(msgspec.msgpack.decode(b64decode(encoded), type=Allocation))
@@ -201,8 +207,8 @@ def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResour
 
 def _oom_score(spec: JobSpec, offered: OfferedResources) -> int:
     requested_bytes = spec.request.memory_bytes
-    keeps = spec.limit.memory_bytes <= requested_bytes and (offered.memory_once or spec.limits.guaranteed)
-    return kernel_score(requested_bytes, offered.memory_bytes, within_request=keeps)
+    within_request = spec.limit.memory_bytes <= requested_bytes and (offered.memory_once or spec.limits.guaranteed)
+    return kernel_score(requested_bytes, offered.memory_bytes, within_request=within_request)
 
 
 def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
@@ -260,17 +266,20 @@ def _environment(
         "FOFOCA_NODE": node,
         **_gang_environment(allocation),
     }
-    defaults = {
-        "PATH": DEFAULT_PATH,
-        **({"HOSTNAME": hostname_of(allocation)} if user is not None else {}),
-        **({"HOME": user.home} if user is not None else {}),
-        **({"TERM": "xterm"} if allocation.spec.life.terminal else {}),
-        **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (private to the job)
-        **dict(config.env),
-        **(_account_environment(account) if account is not None else {}),
-        **(NO_MPI_BINDING if allocation.spec.script is not None and not _has_own_cores(allocation.spec) else {}),
-        **task_variables,
-    }
+    defaults = {"PATH": DEFAULT_PATH}
+    if user is not None:
+        defaults["HOSTNAME"] = hostname_of(allocation)
+        defaults["HOME"] = user.home
+    if allocation.spec.life.terminal:
+        defaults["TERM"] = "xterm"
+    if allocation.spec.script is not None:
+        defaults["TMPDIR"] = "/tmp"  # noqa: S108 (private to the job)
+    defaults.update(config.env)
+    if account is not None:
+        defaults.update(_account_environment(account))
+    if allocation.spec.script is not None and not _has_own_cores(allocation.spec):
+        defaults.update(NO_MPI_BINDING)
+    defaults.update(task_variables)
     variables = slurm_variables(allocation, node, cluster, cores)
     overrides = {**task_variables, **variables} if variables else {}
     return tuple({**defaults, **dict(allocation.spec.env), **overrides}.items())
@@ -328,17 +337,17 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     The latter is the node's fault, and home nodes of the first release recognize it only by the missing exit code.
     """
     oom_victim = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
-    innocent = oom_victim and not _exceeded_request(exit_, spec)
-    has_exit_code = not exit_.lease_expired and not innocent
+    killed_within_request = oom_victim and not _exceeded_request(exit_, spec)
+    has_exit_code = not exit_.lease_expired and not killed_within_request
     error = exit_.error
     if exit_.lease_expired:
         error = LEASE_EXPIRED
-    elif innocent:
+    elif killed_within_request:
         error = NO_MEMORY
     return Result(
         exit_code=exit_.exit_code if has_exit_code else None,
         signal=exit_.signal if has_exit_code else None,
-        oom_killed=exit_.oom_killed or (oom_victim and not innocent),
+        oom_killed=exit_.oom_killed or (oom_victim and not killed_within_request),
         timed_out=exit_.timed_out,
         error=error,
         memory_peak_bytes=exit_.memory_peak_bytes,
@@ -346,9 +355,9 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
         started_unix_s=exit_.started_unix_s or 0.0,
         ended_unix_s=exit_.ended_unix_s,
         written=exit_.written,
-        unhealthy=OVER_REQUEST if oom_victim and not innocent else "",
+        unhealthy=OVER_REQUEST if oom_victim and not killed_within_request else "",
         not_started=exit_.launch_failed,
-        unfit=innocent and not exit_.lease_expired,
+        unfit=killed_within_request and not exit_.lease_expired,
     )
 
 

@@ -100,7 +100,9 @@ class NodeHooks:
             variables |= {"SLURM_JOB_UID": str(spec.user.uid), "SLURM_JOB_GID": str(spec.user.gid)}
         if spec.array is not None:
             variables |= {"SLURM_ARRAY_JOB_ID": values["A"], "SLURM_ARRAY_TASK_ID": values["a"]}
-        return variables | dict.fromkeys(DEVICE_VARIABLES if gpus else (), gpus)
+        if gpus:
+            variables |= dict.fromkeys(DEVICE_VARIABLES, gpus)
+        return variables
 
     async def _run(self, name: str, program: str | None, variables: Mapping[str, str]) -> str:
         """Run a hook. If it fails, drain the node and return the reason. Otherwise return ""."""

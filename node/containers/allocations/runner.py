@@ -443,7 +443,10 @@ class AllocationRunner:
 
     async def _watch(self, live: _LiveContainer, container: RecoveredContainer | None) -> Exit:
         id = live.allocation.id
-        started_unix_s = (container and container.started_unix_s) or time.time()
+        if container is not None and container.started_unix_s:
+            started_unix_s = container.started_unix_s
+        else:
+            started_unix_s = time.time()
         live.started = True
         await self._renew(live)
         network = self._services.network
@@ -628,13 +631,13 @@ class AllocationRunner:
         if not digests or "rootfs" not in self._services.runtime.features:
             return None
         images = self._services.images
-        wanted = split_stack(digests)
-        progress_reports = nullcontext() if images.has(wanted) else self._reporting_fetches(live.allocation)
+        stack_digests = split_stack(digests)
+        progress_reports = nullcontext() if images.has(stack_digests) else self._reporting_fetches(live.allocation)
         with live.fetching, progress_reports:
             try:
-                held = await images.acquire(wanted, str(live.allocation.id))
+                held = await images.acquire(stack_digests, str(live.allocation.id))
             except ImageUnreachable as error:
-                names = dict(zip(wanted, live.allocation.spec.image.split(";"), strict=False))
+                names = dict(zip(stack_digests, live.allocation.spec.image.split(";"), strict=False))
                 raise ImageUnreachable(names.get(error.image) or error.image) from None
             self._images[str(live.allocation.id)] = held
             return images.stack(held)
@@ -654,12 +657,12 @@ class AllocationRunner:
     async def _report_fetches(self, allocation: Allocation, scope: trio.CancelScope) -> None:
         spec = allocation.spec
         images = self._services.images
-        named = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
+        digests_and_names = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
         with scope:
             while True:
                 await trio.sleep(FETCH_REPORT_INTERVAL_S)
                 with suppress(OSError):  # the files may be moved concurrently
-                    progress = (images.fetch_progress(digest, name or digest) for digest, name in named)
+                    progress = (images.fetch_progress(digest, name or digest) for digest, name in digests_and_names)
                     self.conditions.set(allocation.id, activity=next(filter(None, progress), ""))
 
     def _hold_images(self, allocation: Allocation) -> None:

@@ -39,10 +39,10 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     per_node = _tasks_per_node(script.tasks, node_cpus, from_client)
     rank = allocation.id.index if spec.gang is not None else 0
     node_index = nodes.index(node)
-    number = slurm_job_id(allocation)
+    job_id = slurm_job_id(allocation)
     values = {
-        "JOB_ID": number,
-        "JOBID": number,
+        "JOB_ID": job_id,
+        "JOBID": job_id,
         "JOB_NAME": script.title or spec.name,
         "JOB_NODELIST": hosts_in_order(nodes),
         "NODELIST": hosts_in_order(nodes),
@@ -75,13 +75,14 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     }
     if job_components.VARIABLE not in dict(spec.env) and "SLURM_OVERCOMMIT" not in from_client:
         # The CPU request can be reduced after the client set this variable, and scripts use it as their thread count.
-        available = max(1, min(count // max(1, tasks) for count, tasks in zip(node_cpus, per_node, strict=True)))
+        cpus_per_task = [count // max(1, tasks) for count, tasks in zip(node_cpus, per_node, strict=True)]
+        available = max(1, min(cpus_per_task))
         if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     variables |= _rerun_variables(allocation)
     if components := dict(spec.env).get(job_components.VARIABLE):
-        variables |= job_components.variables(components, nodes, str(number))
+        variables |= job_components.variables(components, nodes, str(job_id))
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
             layout = job_components.parse_components(components)
             counts = [component.cpus_per_node for component in layout for _ in range(component.nodes)]
@@ -110,10 +111,11 @@ def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -
     spec = allocation.spec
     script = allocation.spec.script
     assert script is not None
+    total_cpus = max(1, spec.request.cpu_milli // 1000) * members_here * nodes
     return {
         "NTASKS": script.tasks,
         "NPROCS": script.tasks,
-        "CPUS_PER_TASK": max(1, max(1, spec.request.cpu_milli // 1000) * members_here * nodes // script.tasks),
+        "CPUS_PER_TASK": max(1, total_cpus // script.tasks),
         "MEM_PER_NODE": (spec.request.memory_bytes * members_here) >> 20,
         "SUBMIT_DIR": script.directory or "/",
         "GPUS": spec.request.get(GPU) or None,

@@ -36,7 +36,8 @@ class TaskCredentials:
         directory = self._socket.parent
         files = spec.files
         if self._mounted:
-            mount = VolumeMount(VolumeRoot("api", directory.parent), "", directory.name, TARGET, False)
+            root = VolumeRoot("api", directory.parent)
+            mount = VolumeMount(root, owner="", folder=directory.name, target=TARGET, writable=False)
             directory = Path(TARGET)
             files = replace(files, volumes=(*files.volumes, mount))
         variables = {
@@ -55,7 +56,9 @@ class TaskCredentials:
             self._owners[_hash(token)] = allocation.owner
 
     def revoke(self, container: str) -> None:
-        self._owners.pop(self._hashes.pop(container, b""), None)
+        token_hash = self._hashes.pop(container, None)
+        if token_hash is not None:
+            self._owners.pop(token_hash, None)
 
     def owner_of(self, token: str) -> str | None:
         """Return the owner of the running task that has this token, or None."""

@@ -82,7 +82,9 @@ class WorkDirectories:
         self._root.mkdir(mode=0o700, exist_ok=True)
         is_unmapped = self._mounted and await trio.to_thread.run_sync(idmap_error, self._root) is not None
         if requested.contents:
-            root_id = host_ids[0] - ids[0] if is_unmapped else 0
+            container_uid, _ = ids
+            host_uid, _ = host_ids
+            root_id = host_uid - container_uid if is_unmapped else 0
             self._contents[name] = [
                 await self._content_mount(name, owner, content, root_id) for content in requested.contents
             ]
@@ -103,8 +105,10 @@ class WorkDirectories:
         copied = requested.uploads[shared_count:]
         if copied and not (shared_count or self._mounted) and await self._link_packages(name, owner, copied[0]):
             copied = copied[1:]
-        for digest, below in (*((archive, "") for archive in copied), *inputs):
-            await self._extract(LayerKey(owner, digest, file_ids), directory, below)
+        for digest in copied:
+            await self._extract(LayerKey(owner, digest, file_ids), directory)
+        for digest, subdirectory in inputs:
+            await self._extract(LayerKey(owner, digest, file_ids), directory, subdirectory)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
 
@@ -182,7 +186,8 @@ class WorkDirectories:
         files = spec.files
         if self._mounted:
             root = VolumeRoot("work", self._root, writable=True, shares_root_limit=True)
-            mount = VolumeMount(root, "", spec.name, WORK_TARGET, True, layers=self._layers.get(spec.name, ()))
+            layers = self._layers.get(spec.name, ())
+            mount = VolumeMount(root, owner="", folder=spec.name, target=WORK_TARGET, writable=True, layers=layers)
             path = WORK_TARGET
             files = replace(files, volumes=(*files.volumes, mount))
         variables = {**dict(spec.env), VARIABLE: path, "PWD": path}

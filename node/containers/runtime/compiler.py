@@ -79,9 +79,12 @@ def ensure_compiled(program: Program, cache: Path, works: Callable[[Path], bool]
         if prebuilt == binary or is_public(prebuilt):
             return prebuilt
         return _copy_to_cache(prebuilt, binary)
-    tries = ((compiler, flags) for compiler in filter(shutil.which, program.compilers) for flags in program.flag_sets)
-    if works(binary) or any(_compile(program, *attempt, binary, works) for attempt in tries):
+    if works(binary):
         return binary
+    for compiler in filter(shutil.which, program.compilers):
+        for flags in program.flag_sets:
+            if _compile(program, compiler, flags, binary, works):
+                return binary
     return None
 
 
@@ -120,7 +123,8 @@ def _compile(
 def needs_loader(binary: Path) -> bool:
     """Return whether an ELF file for this host names a dynamic loader in its program headers."""
     content = binary.read_bytes()
-    is_64_bit = content[4] == 2
+    is_64_bit = content[4] == 2  # EI_CLASS is ELFCLASS64
+    # These are e_phoff, e_phentsize and e_phnum. Each program header begins with its type.
     offset, size, count = struct.unpack_from("=32xQ14xHH" if is_64_bit else "=28xI10xHH", content)
     return any(struct.unpack_from("=I", content, offset + index * size)[0] == _PT_INTERP for index in range(count))
 

@@ -148,8 +148,11 @@ def main(arguments: list[str]) -> int:
         os.umask(0o022)
         tarfile.pwd = tarfile.grp = None  # type: ignore[attr-defined]
         if pid:
-            enter(pid, arguments.pop(0), arguments.pop(0))
-        {"get": get, "put": put}[arguments[0]](arguments[1])
+            group = arguments.pop(0)
+            ids = arguments.pop(0)
+            enter(pid, group, ids)
+        operation = {"get": get, "put": put}[arguments[0]]
+        operation(path=arguments[1])
         sys.stdout.buffer.flush()
     except NotATar as error:
         print(f"{arguments[-1]}: {error} If it is compressed, decompress it first.", file=sys.stderr)

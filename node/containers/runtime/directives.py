@@ -68,7 +68,7 @@ async def send_directive(directory: ContainerDirectory, name: str, text: str) ->
     finally:
         with suppress(FileNotFoundError):
             path.unlink()
-            accepted = False
+            accepted = False  # The file still existed, so the supervisor had not accepted it.
     return accepted
 
 

@@ -47,6 +47,9 @@ from node.containers.runtime.spec import ContainerSpec
 EXIT_BYTES_MAX = 1024
 FIELDS_BYTES_MAX = 16 * 1024
 REMOVED_SUFFIX = ".removed"
+SIGNAL_EXIT_BASE = 128
+"""As in a shell, a command that a signal killed has this exit code plus the signal's number."""
+SIGNAL_MAX = 64
 
 
 class ContainerDirectory:
@@ -225,7 +228,11 @@ class ContainerDirectory:
             text = os.read(descriptor, FIELDS_BYTES_MAX).decode(errors="replace")
         finally:
             os.close(descriptor)
-        return {key: value for key, _, value in (line.partition(" ") for line in text.splitlines())}
+        fields = {}
+        for line in text.splitlines():
+            key, _, value = line.partition(" ")
+            fields[key] = value
+        return fields
 
 
 def _remove(path: Path) -> None:
@@ -267,12 +274,12 @@ def parse_exit(fields: dict[str, str]) -> Exit:
 
     code = number("exit_code")
     started_unix_ms = number("started_unix_ms")
-    counted = "stdout_bytes" in fields
-    was_signalled = 128 < code < 128 + 65 and not number("exited")
+    has_output_sizes = "stdout_bytes" in fields
+    was_signalled = SIGNAL_EXIT_BASE < code <= SIGNAL_EXIT_BASE + SIGNAL_MAX and not number("exited")
     exit_code = code if started_unix_ms and code >= 0 else None
-    exit_signal = code - 128 if started_unix_ms and was_signalled else None
+    exit_signal = code - SIGNAL_EXIT_BASE if started_unix_ms and was_signalled else None
     started_unix_s = started_unix_ms / 1000 if started_unix_ms else None
-    written = (number("stdout_bytes"), number("stderr_bytes")) if counted else None
+    written = (number("stdout_bytes"), number("stderr_bytes")) if has_output_sizes else None
     return Exit(
         exit_code=exit_code,
         signal=exit_signal,

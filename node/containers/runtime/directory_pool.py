@@ -85,7 +85,10 @@ def _clear(spare: Path) -> None:
                 shutil.rmtree(f"{spare}/{name}")
         elif name in MARKER_FILES:
             os.rename(f"{spare}/{name}", f"{spare}/.{name}")
-        elif name not in REUSED_FILES and not (name == LXC_LOG and not os.path.getsize(f"{spare}/{name}")):
+        elif name == LXC_LOG:
+            if os.path.getsize(f"{spare}/{name}"):
+                os.unlink(f"{spare}/{name}")
+        elif name not in REUSED_FILES:
             os.unlink(f"{spare}/{name}")
 
 
@@ -107,6 +110,7 @@ def is_untouched(spare: Path) -> bool:
         paths = (delta, f"{delta}/etc", *(f"{delta}/etc/{name}" for name in names))
         ctimes_ns = [os.lstat(path).st_ctime_ns for path in paths]
         is_unchanged = set_up_ns - SECOND_NS < min(ctimes_ns) and max(ctimes_ns) <= set_up_ns
-        return ETC_FILES.issuperset(names) and is_unchanged and set_up_ns % SECOND_NS != 0
+        has_subsecond_times = set_up_ns % SECOND_NS != 0
+        return ETC_FILES.issuperset(names) and is_unchanged and has_subsecond_times
     except OSError:
         return False

@@ -40,7 +40,7 @@ def main() -> int:
         return 127
     threading.Thread(target=_kill_session_after, args=(status_fd,), daemon=True).start()
     exit_code = child.wait()
-    return exit_code if exit_code >= 0 else 128 - exit_code
+    return exit_code if exit_code >= 0 else 128 - exit_code  # A shell reports signal N as 128 + N.
 
 
 if __name__ == "__main__":

@@ -30,8 +30,8 @@ def lxc_problems() -> list[str]:
         problems.append(problem)
     if bundled_programs.find("lxc-execute") is None:
         problems.append("lxc-execute is not installed (install the lxc package)")
-    elif release := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):
-        problems.append("; ".join(release))
+    elif incompatibility := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):
+        problems.append("; ".join(incompatibility))
     if not Path("/proc/self/ns/user").exists():
         problems.append("the kernel has no user namespaces (enable CONFIG_USER_NS)")
     missing = [controller for controller in ("memory", "cpu", "pids") if layout.hierarchy_for(controller) is None]
@@ -59,7 +59,8 @@ async def open_runtime(
             f"This node previously ran tasks in containers, but containers no longer work: {'; '.join(problems)}. "
             'To run tasks as plain processes without isolation, set runtime.kind = "process".'
         )
-    return await trio.to_thread.run_sync(_open, kind != "process" and not problems, root, cgroup_root, devices)
+    uses_lxc = kind != "process" and not problems
+    return await trio.to_thread.run_sync(_open, uses_lxc, root, cgroup_root, devices)
 
 
 def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Runtime:

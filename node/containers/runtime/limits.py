@@ -27,9 +27,9 @@ def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
     """Describe the first rlimit of a process that differs from `rlimits`. Return None if all match or it has exited."""
     with suppress(ProcessLookupError):
         for rlimit in rlimits:
-            actual = resource.prlimit(pid, _number(rlimit.name))
-            if actual != _pair(rlimit):
-                return f"rlimit {rlimit.name} is {actual[0]}:{actual[1]} instead of {rlimit.soft}:{rlimit.ceiling}"
+            soft, hard = resource.prlimit(pid, _number(rlimit.name))
+            if (soft, hard) != _pair(rlimit):
+                return f"rlimit {rlimit.name} is {soft}:{hard} instead of {rlimit.soft}:{rlimit.ceiling}"
     return None
 
 
@@ -48,7 +48,7 @@ def _set(pid: int, rlimit: Rlimit) -> None:
     try:
         resource.prlimit(pid, _number(rlimit.name), _pair(rlimit))
     except PermissionError:
-        hard = resource.prlimit(pid, _number(rlimit.name))[1]
+        _, hard = resource.prlimit(pid, _number(rlimit.name))
         raise PermissionError(
             f"cannot raise {rlimit.name} above {hard} for running processes, because the agent lacks CAP_SYS_RESOURCE"
         ) from None
@@ -74,7 +74,8 @@ def update_oom_scores(pids: Iterable[int], old: int, new: int) -> bool:
 
 def hard_maximum(name: str) -> int:
     """Return the agent's own hard limit, which no container can exceed, or UNLIMITED."""
-    return resource.getrlimit(_number(name))[1]
+    _, hard = resource.getrlimit(_number(name))
+    return hard
 
 
 def _number(name: str) -> int:

@@ -37,7 +37,8 @@ def read_log(directory: Path, stream: Stream, offset: int, bytes_max: int) -> Lo
         if offset < start + length:
             begin = max(start, offset)
             data = _read(path, begin - start, min(bytes_max, start + length - begin))
-            refused = offset < start and not (index == 1 and _has_rotated(segments))
+            follows_rotation = index == 1 and _has_rotated(segments)
+            refused = offset < start and not follows_rotation  # Any other gap is due to a full disk.
             return LogChunk(begin, data, max(size, begin + len(data)), refused)
     return LogChunk(min(max(offset, 0), size), b"", size)
 
@@ -105,7 +106,10 @@ def _has_rotated(segments: list[tuple[int, int, Path]]) -> bool:
 
     In that case the head is full, at twice a segment's size.
     """
-    return len(segments) == 3 and segments[0][1] >= 2 * segments[1][1]
+    if len(segments) != 3:  # the head and two tail segments
+        return False
+    head_length, tail_length, _ = (length for _, length, _ in segments)
+    return head_length >= 2 * tail_length
 
 
 def _read(path: Path, offset: int, count: int) -> bytes:

@@ -109,15 +109,18 @@ class DiskWatch:
         if shortage is None or self._volumes is None or not _is_on_disk_of(self._volumes, self._directory):
             return
         meter = GrowthMeter(self._volumes, files=shortage.counts_files)
-        scanned_at = inf
+        free_at_scan = inf
         first_written = Counter(await self._runtime.meter.written_bytes())
-        while (now := self._shortage(self._statvfs(self._directory))) and now.counts_files == shortage.counts_files:
-            if now.free < REMEASURE_SHARE * scanned_at:
-                scanned_at = now.free
+        while True:
+            current = self._shortage(self._statvfs(self._directory))
+            if current is None or current.counts_files != shortage.counts_files:
+                return
+            if current.free < REMEASURE_SHARE * free_at_scan:
+                free_at_scan = current.free
                 volumes = await meter.measure()
                 written = Counter(await self._runtime.meter.written_bytes()) - first_written
-                post(replace(now, volumes=volumes, written=_by_id(written)))
-            scanned_at = max(scanned_at, now.free)
+                post(replace(current, volumes=volumes, written=_by_id(written)))
+            free_at_scan = max(free_at_scan, current.free)
             await trio.sleep(POLL_INTERVAL_S)
 
     async def _watch_tasks(self, post: Callable[[Event], None]) -> None:
@@ -142,8 +145,11 @@ class DiskWatch:
         with trio.move_on_after(max(POLL_INTERVAL_S, PAUSE_FACTOR * (trio.current_time() - started_s))):
             while True:
                 await trio.sleep(POLL_INTERVAL_S)
-                now = self._statvfs(self._directory)
-                if now.f_bavail < REMEASURE_SHARE * before.f_bavail or now.f_favail < REMEASURE_SHARE * before.f_favail:
+                disk = self._statvfs(self._directory)
+                if (
+                    disk.f_bavail < REMEASURE_SHARE * before.f_bavail
+                    or disk.f_favail < REMEASURE_SHARE * before.f_favail
+                ):
                     return
 
     async def _delete_old_logs(self) -> None:
@@ -204,7 +210,7 @@ class DiskWatch:
         for files in (False, True):
             space = self._space(disk, files=files)
             if space.free < space.minimum:
-                return DiskMeasured(space.free, space.minimum, (), counts_files=files)
+                return DiskMeasured(space.free, space.minimum, tasks=(), counts_files=files)
         return None
 
     async def _usage(self, *, files: bool) -> Mapping[str, int]:

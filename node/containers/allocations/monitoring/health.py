@@ -69,10 +69,13 @@ class HealthChecker:
                 self._report(id, task)
 
     async def watch_start(self, id: AllocationId) -> None:
-        """Keep an instance without a health check in the starting state until its command has run for STEADY_S."""
-        seen: set[int] = set()
-        while not seen & (pids := self._runtime.access.command_processes(str(id))):
-            seen = pids
+        """Keep an instance without a health check in the starting state until its command has run for WARM_UP_S."""
+        previous_pids: set[int] = set()
+        while True:
+            pids = self._runtime.access.command_processes(str(id))
+            if previous_pids & pids:  # A process has survived the whole pause.
+                break
+            previous_pids = pids
             await trio.sleep(WARM_UP_S if pids else COMMAND_POLL_S)
         self._conditions.set(id, health=HealthState.NONE)
 

@@ -137,7 +137,7 @@ class MemoryWatch:
             if not action.size_bytes:
                 self._kills.pop(id_, None)
             elif id_ not in self._kills:
-                self._new_kills(id_)
+                self._new_kills(id_)  # The first call only records the current count.
             await trio.to_thread.run_sync(self._apply, action)
         self._capping.discard(id_)
 
@@ -222,4 +222,8 @@ def _stall_fraction() -> float:
         line = next(line for line in PRESSURE.read_text().splitlines() if line.startswith("full"))
     except (OSError, StopIteration):
         return 0.0
-    return float(dict(word.partition("=")[::2] for word in line.split()[1:])["avg10"]) / 100
+    fields = {}
+    for word in line.split()[1:]:  # such as "full avg10=1.25 avg60=0.40 ..."
+        name, _, value = word.partition("=")
+        fields[name] = value
+    return float(fields["avg10"]) / 100

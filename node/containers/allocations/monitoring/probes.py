@@ -47,7 +47,7 @@ def _dispatch(runtime: Runtime, container: str, address: str, health: Health) ->
         return _probe_port(
             address, health.http.port, lambda stream: _probe_http(stream, address, health.http), init_pid
         )
-    return _probe_port(address, health.tcp, None, init_pid)
+    return _probe_port(address, health.tcp, check=None, init_pid=init_pid)
 
 
 async def _probe_port(
@@ -69,7 +69,8 @@ async def _probe_port(
             hint = unreachable_port_hint(port, Path(f"/proc/{init_pid}/net"))
         else:
             hint = ""
-        return f"{address}:{port}: {os.strerror(number) if number else reason}{hint and f': {hint}'}"
+        failure = f"{address}:{port}: {os.strerror(number) if number else reason}"
+        return f"{failure}: {hint}" if hint else failure
 
 
 async def _probe_http(stream: trio.SocketStream, address: str, health: HttpCheck | None) -> str:

@@ -52,7 +52,7 @@ class RangeJournal:
         self._unstarted = set(range(len(self.indices)))
         self._running: dict[int, int] = {}
         """The worker of each task that has started and not finished."""
-        self._progress = RangeProgress(work.id, 0)
+        self._progress = RangeProgress(work.id, slots=0)
 
     def name(self, position: int) -> str:
         return str(AllocationId(self.work.id.job, self.indices[position], FIRST_ATTEMPT))
@@ -75,25 +75,29 @@ class RangeJournal:
                 continue
             self._unstarted.discard(entry.place)
             self._running[entry.place] = entry.worker
+            if entry.step is JournalStep.BEGAN:
+                continue
             if entry.step is JournalStep.LASTS:
                 long_running.append(self.indices[entry.place])
                 self._write_spec(entry, common)
-            elif entry.step is not JournalStep.BEGAN and self._is_returned(entry):
+            elif self._is_returned(entry):
                 unstarted.append(self.indices[entry.place])
-            elif entry.step is not JournalStep.BEGAN:
+            else:
                 ended.append((self.indices[entry.place], self._result(entry, common)))
-            if entry.step is not JournalStep.BEGAN:
-                del self._running[entry.place]
-        take_progress = self._progress
+            del self._running[entry.place]
+        progress = self._progress
         self._progress = msgspec.structs.replace(
-            take_progress,
-            ended=(*take_progress.ended, *ended),
-            long_running=(*take_progress.long_running, *long_running),
-            untouched=(*take_progress.untouched, *unstarted),
+            progress,
+            ended=(*progress.ended, *ended),
+            long_running=(*progress.long_running, *long_running),
+            untouched=(*progress.untouched, *unstarted),
         )
 
     def _is_returned(self, entry: JournalEntry) -> bool:
-        if not self.returns_failed_starts or (exit_ := entry.exit).started_unix_s is not None:
+        if not self.returns_failed_starts:
+            return False
+        exit_ = entry.exit
+        if exit_.started_unix_s is not None:
             return False
         self.start_error = f"a container failed to start: {exit_.error}"
         return True
@@ -113,9 +117,12 @@ class RangeJournal:
         """
         positions = sorted(position for position in self._unstarted if position >= first)
         self._unstarted.difference_update(positions)
-        field = "untouched" if certain else "unknown"
-        indices = (*getattr(self._progress, field), *map(self.indices.__getitem__, positions))
-        self._progress = msgspec.structs.replace(self._progress, **{field: indices})
+        indices = [self.indices[position] for position in positions]
+        progress = self._progress
+        if certain:
+            self._progress = msgspec.structs.replace(progress, untouched=(*progress.untouched, *indices))
+        else:
+            self._progress = msgspec.structs.replace(progress, unknown=(*progress.unknown, *indices))
 
     def close(self, *, certain: bool = True) -> None:
         """Account for all remaining tasks."""
@@ -125,8 +132,9 @@ class RangeJournal:
 
     def take_progress(self, slots: int, cause: str = "") -> RangeProgress:
         """Return the progress since the last call."""
-        take_progress, self._progress = self._progress, RangeProgress(self.work.id, 0)
-        return msgspec.structs.replace(take_progress, slots=slots, cause=cause[:1000])
+        progress = self._progress
+        self._progress = RangeProgress(self.work.id, slots=0)
+        return msgspec.structs.replace(progress, slots=slots, cause=cause[:1000])
 
     def _result(self, entry: JournalEntry, common: ContainerSpec) -> Result:
         exit_ = entry.exit
@@ -136,10 +144,10 @@ class RangeJournal:
         if exit_.started_unix_s is None:
             error = start_error_for(name, exit_)
             return Result(error=error.reason, unfit=is_node_fault(error), not_started=True)
-        ended = result(self._workers.explain(common, exit_), self.work.spec)
-        if ended.success or entry.step is JournalStep.ENDED:
-            return ended
-        return with_last_lines(ended, last_lines(self._output.read, name))
+        task_result = result(self._workers.explain(common, exit_), self.work.spec)
+        if task_result.success or entry.step is JournalStep.ENDED:
+            return task_result
+        return with_last_lines(task_result, last_lines(self._output.read, name))
 
     def _write_spec(self, entry: JournalEntry, common: ContainerSpec) -> None:
         """Write the spec of a long-running task, whose worker could only lock an empty spec file.

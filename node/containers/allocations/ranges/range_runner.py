@@ -56,6 +56,7 @@ class _Run:
     journal: RangeJournal
     environment: WorkerEnvironment
     keep: int
+    """The number of leading tasks that may start. Shortening the range lowers it."""
     slots: int
     """The number of slots that was last reported to the scheduler."""
     until_s: float = inf
@@ -142,12 +143,13 @@ class RangeRunner:
             journal.store_output(entries)
             journal.apply(entries, common)
             journal.close(certain=not restarted and not directory.is_locked())
-            events.append(RangeProgressed(journal.work.home, journal.take_progress(0)))
+            events.append(RangeProgressed(journal.work.home, journal.take_progress(slots=0)))
         return events
 
     def start(self, work: TaskRange) -> None:
         journal = self._journal(work)
-        run = self._runs[work.id] = _Run(journal, self._workers, len(journal.indices), work.slots)
+        run = _Run(journal, self._workers, keep=len(journal.indices), slots=work.slots)
+        self._runs[work.id] = run
         self._nursery.start_soon(self._run, run)
 
     def shorten(self, id_: RangeId, keep: int) -> None:
@@ -201,7 +203,7 @@ class RangeRunner:
         if run.slots:
             _stop_range(run.journal.directory)
             run.journal.close(certain=certain)
-            await self._report(run, 0)
+            await self._report(run, slots=0)
         if run.containers is not None:
             run.containers.close()
 
@@ -241,7 +243,8 @@ class RangeRunner:
         self._start_rates.pop(job, None)
         self._start_rates[job] = run.started / max(POLL_S, trio.current_time() - run.began_s)
         if len(self._start_rates) > REMEMBERED_JOBS_MAX:
-            del self._start_rates[next(iter(self._start_rates))]
+            oldest_job = next(iter(self._start_rates))
+            del self._start_rates[oldest_job]
 
     async def _run_workers(self, run: _Run, common: ContainerSpec) -> None:
         all_workers = range(run.slots)
@@ -305,12 +308,12 @@ class RangeRunner:
             run.active.remove(worker)
             journal.worker_exited(worker)
             self._leave(run, run.name(worker), clean=False)
-        needed = len(run.active) + (0 if run.is_expired else len(run.waiting))
-        if not needed:
+        needed_slots = len(run.active) + (0 if run.is_expired else len(run.waiting))
+        if not needed_slots:
             run.expire()
             journal.close()
-        is_batching = needed and run.is_expired and trio.current_time() < run.until_s + run.poll_s
-        await self._report(run, run.slots - handed_over if is_batching else needed)
+        is_batching = needed_slots and run.is_expired and trio.current_time() < run.until_s + run.poll_s
+        await self._report(run, run.slots - handed_over if is_batching else needed_slots)
 
     def _follow_workers(self, run: _Run, entries: list[JournalEntry]) -> int:
         """Report the workers' activity to the runtime. Return how many left with a long-running task and its slot."""

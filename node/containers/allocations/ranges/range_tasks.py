@@ -37,14 +37,15 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
     if HOSTNAME in dict(allocation.spec.env):
         default_hostname = None
     env = tuple(
-        variable for variable in first.env if variable[0] not in task_variables and variable != default_hostname
+        (name, value) for name, value in first.env if name not in task_variables and (name, value) != default_hostname
     )
     label = b64encode(msgspec.msgpack.encode(in_label_form(work))).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 
 
 def range_of(common: ContainerSpec) -> TaskRange:
-    return upgrade(msgspec.msgpack.decode(b64decode(dict(common.labels)[RANGE]), type=TaskRange))
+    label = dict(common.labels)[RANGE]
+    return upgrade(msgspec.msgpack.decode(b64decode(label), type=TaskRange))
 
 
 def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:

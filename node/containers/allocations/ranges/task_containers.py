@@ -62,7 +62,8 @@ class TaskContainers:
         if reason := option_preventing(TEMPLATE, self._work.spec) or workers.template_unsupported_reason(common):
             raise NeedsIndividualStart(f"{reason} needs a setup for each task")
         if self._network is not None:
-            indices = indices[: await self._wait_for_addresses(self._network)]
+            address_count = await self._wait_for_addresses(self._network)
+            indices = indices[:address_count]
         allocations = [self._work.allocation(index) for index in indices]
         self._prepared.update(indices)
         specs = await self._task_specs(common, allocations)
@@ -104,7 +105,8 @@ class TaskContainers:
                 self._remove_soon(name)
         # Any other task may start again, and its DNS name must not resolve to its previous address.
         all_succeeded = indices <= {index for index, result in progress.ended if result.success}
-        if not (all_succeeded and progress.slots and len(self._to_detach) < DETACH_BATCH):
+        can_wait_for_batch = all_succeeded and progress.slots and len(self._to_detach) < DETACH_BATCH
+        if not can_wait_for_batch:
             self._detach()
 
     def _detach(self) -> None:

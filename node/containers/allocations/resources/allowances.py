@@ -157,9 +157,8 @@ def read_allowances(
     InvalidConfig for invalid settings.
     """
     roots = read_roots(files.volumes)
-    unconfigured = (
-        PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
-    )  # `fofoca settings` can add a quota at any time
+    # `fofoca settings` can add a quota at any time.
+    unconfigured = PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
     if user_volumes is not None:
         user_volumes.mkdir(mode=0o700, exist_ok=True)
         roots = {

@@ -23,8 +23,8 @@ def core_request(job: JobSpec, container: ContainerSpec, node_cpu_milli: int) ->
         count = max(count, node_cpu_milli // 1000)
     variables = dict(job.env)
     one_per_core = variables.get("SLURM_THREADS_PER_CORE") == "1" or variables.get("SLURM_HINT") == "compute_bound"
-    near = memory_nodes_of(device.rule for device in container.limits.devices)
-    return CoreRequest(count, one_per_core, near)
+    device_memory_nodes = memory_nodes_of(device.rule for device in container.limits.devices)
+    return CoreRequest(count, one_per_core, device_memory_nodes)
 
 
 def visible_core_count(container: ContainerSpec, node_cpu_milli: int) -> int:
@@ -33,4 +33,4 @@ def visible_core_count(container: ContainerSpec, node_cpu_milli: int) -> int:
         return 0
     if not container.files.root_volume:
         return 0
-    return -(-container.cpu_limit_milli // 1000)
+    return (container.cpu_limit_milli + 999) // 1000  # rounded up to whole cores

@@ -64,7 +64,7 @@ class DeviceGrants:
         env = {
             **dict(spec.env),
             **dict(edits.env),
-            **self._device_variables(assigned, "SLURM_JOB_ID" in dict(spec.env)),
+            **self._device_variables(assigned, is_slurm_job="SLURM_JOB_ID" in dict(spec.env)),
         }
         if not self._isolated:
             return replace(spec, env=tuple(env.items()))
@@ -76,8 +76,8 @@ class DeviceGrants:
             directories = dict.fromkeys(os.path.dirname(file.target) for file in libraries)
             env[LIBRARY_PATH] = ":".join(filter(None, (env.get(LIBRARY_PATH), *directories)))
             files = (*files, *libraries)
-        named = {device.path for device in spec.limits.devices}
-        devices = (device for device in edits.devices if device.path not in named)
+        granted_paths = {device.path for device in spec.limits.devices}
+        devices = (device for device in edits.devices if device.path not in granted_paths)
         limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
         return replace(spec, limits=limits, env=tuple(env.items()), host_files=files)
 

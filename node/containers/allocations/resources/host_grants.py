@@ -68,27 +68,27 @@ class HostGrants(msgspec.Struct, frozen=True):
         """
         user = allocation.spec.user
         script = allocation.spec.script or Script()
-        system = allocation.spec.image == HOST_IMAGE
+        uses_host_image = allocation.spec.image == HOST_IMAGE
         if script.text_at_home:
             text = await self.fetch(allocation.home, allocation.id.job)
         else:
             text = script.text
         if user is None:
-            if system:
+            if uses_host_image:
                 raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
             if text and not allocation.spec.image:  # a plain process, which can use the submitter's directory
                 return replace(spec, script=text, workdir=script.directory or spec.workdir)
             return replace(spec, script=text) if text else spec
-        await self._local_account(user)
-        if system and not self.settings.files:
+        await self._local_account(user)  # raises if the account differs on this host
+        if uses_host_image and not self.settings.files:
             raise NotAllowed("this node does not allow jobs to use the host's file system (host.files)")
-        network = allocation.spec.network == HOST_NETWORK
-        if network and not self.settings.allows_network:
+        uses_host_network = allocation.spec.network == HOST_NETWORK
+        if uses_host_network and not self.settings.allows_network:
             raise NotAllowed("this node does not allow jobs to use the host's network (host.network)")
         writable = self.settings.writable
-        if devices := shared_devices(self.settings.devices, user, host_network=network):
+        if devices := shared_devices(self.settings.devices, user, host_network=uses_host_network):
             self.allow_devices([device.rule for device in devices])
-        default_hostname = self.node if system else spec.hostname
+        default_hostname = self.node if uses_host_image else spec.hostname
         directories = HOME_DIRECTORIES if writable is None else writable
         return replace(
             spec,
@@ -96,10 +96,10 @@ class HostGrants(msgspec.Struct, frozen=True):
             user=(0, 0),  # the session's user replaces the image's
             groups=(),
             hostname=allocation.spec.networking.hostname or default_hostname,
-            host_network=network,
+            host_network=uses_host_network,
             script=text,
             workdir=script.directory or user.home,
-            host_folders=HostFolders(system, directories, self.agent, remote_writable=writable is None),
+            host_folders=HostFolders(uses_host_image, directories, self.agent, remote_writable=writable is None),
             session=self.session(allocation),
             tmpfs_bytes=0,
             limits=replace(spec.limits, devices=devices),
@@ -145,7 +145,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         These are the configured defaults, a script's start and end times, and the locations of the agent's socket and
         Fofoca's commands.
         """
-        variables = {**dict(variable.split("=", 1) for variable in self.settings.environment), **dict(spec.env)}
+        defaults = dict(variable.split("=", 1) for variable in self.settings.environment)
+        variables = defaults | dict(spec.env)
         if self.has_unrouted_ipv6:
             variables = MPI_OVER_IPV4 | variables
         variables[ISOLATION_VARIABLE] = SANDBOX
@@ -191,13 +192,13 @@ class HostGrants(msgspec.Struct, frozen=True):
 
     def labels(self, features: frozenset[Feature]) -> dict[str, str]:
         """Return the label that advertises this node's host access, as a comma-separated list."""
-        users = "session" in features and self.settings.users != ()
+        has_users = "session" in features and self.settings.users != ()
         supported = {
-            "files": users and self.settings.files,
-            "network": users and self.settings.allows_network,
+            "files": has_users and self.settings.files,
+            "network": has_users and self.settings.allows_network,
             SCRIPTS: "script" in features and "rootfs" in features,
             PLAIN_SCRIPTS: "script" in features and "rootfs" not in features,
-            "users": users,
+            "users": has_users,
         }
         text = ",".join(name for name, offered in supported.items() if offered)
         return {HOST: text} if text else {}

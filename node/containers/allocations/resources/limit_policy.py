@@ -68,12 +68,12 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         The operator's defaults apply only if the runtime can enforce them. Raises NotOffered for an unknown disk or
         device.
         """
-        named = {rlimit.name for rlimit in requested.rlimits}
+        overridden = {rlimit.name for rlimit in requested.rlimits}
         defaults = self.rlimits if "rlimits" in features else ()
         return AdditionalLimits(
             groups=self._groups(requested, self.rates if "limits" in features else {}),
             devices=tuple(dict.fromkeys(file for name in requested.devices for file in self._device_files(name))),
-            rlimits=(*(rlimit for rlimit in defaults if rlimit.name not in named), *requested.rlimits),
+            rlimits=(*(rlimit for rlimit in defaults if rlimit.name not in overridden), *requested.rlimits),
         )
 
     def _groups(self, requested: Limits, rates: Mapping[str, int]) -> ExtraLimits:
@@ -94,7 +94,8 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         )
 
     def _rates(self, requested: Limits, defaults: Mapping[str, int]) -> Iterator[DiskRate]:
-        if defaults and "" in self.disks and not any(not disk.disk for disk in requested.disks):
+        limits_data_disk = any(not disk.disk for disk in requested.disks)
+        if defaults and "" in self.disks and not limits_data_disk:
             yield DiskRate(self.disks[""], **defaults)
         for disk in requested.disks:
             if disk.disk not in self.disks:
@@ -118,12 +119,13 @@ class LimitPolicy(msgspec.Struct, frozen=True):
             supported.discard("disk")
         if scheduler(self.disks.get("", "")) != "bfq":  # with other schedulers the file has no effect
             supported.discard("disk-weight")
-        named = {LIMITS: supported & ADVERTISED | {feature for feature in supported if feature.startswith("hugetlb-")}}
+        huge_pages = {feature for feature in supported if feature.startswith("hugetlb-")}
+        names_by_label = {LIMITS: (supported & ADVERTISED) | huge_pages}
         if "disk" in abilities:
-            named[DISKS] = {name for name in self.disks if name}
+            names_by_label[DISKS] = {name for name in self.disks if name}
         if "rlimits" in abilities:
-            named[DEVICES] = set(self.devices)
-        labels = {label: ",".join(sorted(names)) for label, names in named.items() if names}
+            names_by_label[DEVICES] = set(self.devices)
+        labels = {label: ",".join(sorted(names)) for label, names in names_by_label.items() if names}
         return {**labels, **{f"{MAXIMUM}{name}": str(maximum) for name, maximum in self.maxima.items()}}
 
 

@@ -182,9 +182,9 @@ class Limiter:
 
     def _limits(self, spec: ContainerSpec, requested: Limits) -> AdditionalLimits:
         limits = self._policy.limits(requested, self._features)
-        named = {device.path for device in limits.devices}
-        if shared := [device for device in spec.limits.devices if device.path not in named]:
-            limits = replace(limits, devices=(*limits.devices, *shared))
+        requested_paths = {device.path for device in limits.devices}
+        if extra_devices := [device for device in spec.limits.devices if device.path not in requested_paths]:
+            limits = replace(limits, devices=(*limits.devices, *extra_devices))
         if not self._swaps:
             return limits
         swap_bytes = max(requested.swap_bytes, spec.memory_bytes)
@@ -193,29 +193,29 @@ class Limiter:
     async def _with_exclusive_cores(self, name: str, count: int, limits: AdditionalLimits) -> AdditionalLimits:
         if self._pool is None:
             raise NotOffered("this node has no cpuset controller")
-        requested_cores = {
+        avoided_cores = {
             core for container in self._running.values() for core in parse_cpu_list(container.requested.cores)
         }
         if self._dedicated is not None:
-            avoided = requested_cores | self._dedicated.used()
-            if len(set(self._pool.shared() or self._dedicated.cpus) - avoided) >= count:
-                requested_cores = avoided
-        pinned = await trio.to_thread.run_sync(self._pool.acquire, name, count, requested_cores)
+            with_dedicated = avoided_cores | self._dedicated.used()
+            if len(set(self._pool.shared() or self._dedicated.cpus) - with_dedicated) >= count:
+                avoided_cores = with_dedicated
+        pinned = await trio.to_thread.run_sync(self._pool.acquire, name, count, avoided_cores)
         await self._update_shared_cores(tuple(self._running))
         nodes = limits.groups.memory_nodes or pinned.memory_nodes
         return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
 
     def _available_cores(self, name: str) -> tuple[int, ...]:
         """Return the cores for a container that has neither exclusive nor listed cores. () means all cores."""
-        shared = self._pool.shared() if self._pool is not None else ()
+        shared_cores = self._pool.shared() if self._pool is not None else ()
         if self._dedicated is None:
-            return shared
-        candidates = shared or self._dedicated.cpus
-        if own := self._dedicated.of(name):
-            return tuple(core for core in own if core in candidates) or candidates
+            return shared_cores
+        candidates = shared_cores or self._dedicated.cpus
+        if own_cores := self._dedicated.of(name):
+            return tuple(core for core in own_cores if core in candidates) or candidates
         taken = self._dedicated.used_by(self._running)
-        rest = tuple(core for core in candidates if core not in taken)
-        return rest if taken and rest else shared
+        free_cores = tuple(core for core in candidates if core not in taken)
+        return free_cores if taken and free_cores else shared_cores
 
     def _with_visible_cores(self, spec: ContainerSpec, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
         """Return the limits with the shared cores. A system container gets only as many as its CPU limit needs.
@@ -223,11 +223,15 @@ class Limiter:
         lxcfs cannot change the result of `nproc`, which counts the cores in the CPU affinity mask.
         """
         limits = self._with_shared_cores(spec.name, limits, requested)
-        if requested.cores or self._pool is None or not (count := visible_core_count(spec, self._cpu_milli)):
+        if requested.cores or self._pool is None:
+            return limits
+        count = visible_core_count(spec, self._cpu_milli)
+        if not count:
             return limits
         candidates = limits.groups.cores or tuple(os.sched_getaffinity(0))
         used = Counter(core for container in self._running.values() for core in container.spec.limits.groups.cores)
         current = spec.limits.groups.cores
+        # Prefer the container's current cores, and then the least used ones. The hash breaks ties.
         ranked = sorted(candidates, key=lambda core: (core not in current, used[core], hash((spec.name, core))))
         return _with_cores(limits, tuple(sorted(ranked[:count])))
 
@@ -235,20 +239,20 @@ class Limiter:
         """Return the limits without the cores of other containers. Raises NotOffered if no core remains."""
         requested_cores = parse_cpu_list(requested.cores)
         if requested_cores and self._pool is not None:
-            shared = self._pool.shared()
+            shared_cores = self._pool.shared()
         else:
-            shared = self._available_cores(name)
-        if not shared and requested_cores == limits.groups.cores:
+            shared_cores = self._available_cores(name)
+        if not shared_cores and requested_cores == limits.groups.cores:
             return limits
-        if not shared:
-            return replace(limits, groups=replace(limits.groups, cores=requested_cores))
+        if not shared_cores:
+            return _with_cores(limits, requested_cores)
         if requested_cores:
-            cores = tuple(core for core in requested_cores if core in shared)
+            cores = tuple(core for core in requested_cores if core in shared_cores)
         else:
-            cores = shared
+            cores = shared_cores
         if not cores:
             raise NotOffered(f"cores {requested.cores} are reserved exclusively for other tasks")
-        return replace(limits, groups=replace(limits.groups, cores=cores))
+        return _with_cores(limits, cores)
 
     async def _update_shared_cores(self, names: tuple[str, ...]) -> None:
         """Update the containers without exclusive cores to use the current set of shared cores."""

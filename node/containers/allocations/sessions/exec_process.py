@@ -105,11 +105,12 @@ class SessionHolders:
         try:
             async with await trio.open_unix_socket(SOCKET_PATH.format(self._directory_fd, token)) as stream:
                 await stream.send_all(REQUEST.pack(kind, first, second, wait_s, len(data)) + data)
-                number, *lengths = RESPONSE.unpack(await _receive_exactly(stream, RESPONSE.size))
-                texts = [await _receive_exactly(stream, length) for length in lengths]
+                number, stdout_length, stderr_length = RESPONSE.unpack(await _receive_exactly(stream, RESPONSE.size))
+                stdout = await _receive_exactly(stream, stdout_length)
+                stderr = await _receive_exactly(stream, stderr_length)
         except (OSError, trio.BrokenResourceError):
             raise NotFound("The session does not exist or has ended.") from None
-        return number, texts[0], texts[1]
+        return number, stdout, stderr
 
     def remove_socket(self, token: str) -> None:
         """Delete the socket that a dead holder left behind."""

@@ -227,10 +227,8 @@ class ExecSessions:
 def check(request: ExecRequest) -> None:
     """Raise InvalidValue if no container could run the request."""
     arguments = (*request.argv, request.path)
-    if (
-        any("\0" in argument for argument in arguments)
-        or sum(len(argument.encode()) for argument in arguments) > ARGV_BYTES_MAX
-    ):
+    has_nul = any("\0" in argument for argument in arguments)
+    if has_nul or sum(len(argument.encode()) for argument in arguments) > ARGV_BYTES_MAX:
         raise InvalidValue(
             "argv",
             "",

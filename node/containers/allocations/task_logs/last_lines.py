@@ -39,7 +39,7 @@ def with_last_lines(failure: Result, lines: str) -> Result:
 
 
 def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:
-    size = read(name, stream, 0, 0).size
+    size = read(name, stream, 0, 0).size  # Even an empty chunk has the stream's size.
     offset = max(0, size - READ_BYTES)
     data = b""
     while (chunk := read(name, stream, offset, READ_BYTES)).data:

@@ -61,8 +61,8 @@ class _Readers:
             for reader in self._readers
             if reader.until_s > now_s and offset not in (reader.confirmed, reader.sent)
         ]
-        reader = _Reader(offset, offset, now_s + wait_s)
-        self._readers = [*others[1 - READERS_MAX :], reader]
+        reader = _Reader(confirmed=offset, sent=offset, until_s=now_s + wait_s)
+        self._readers = [*others, reader][-READERS_MAX:]
         return reader
 
     @property
@@ -137,7 +137,7 @@ class LogReader:
     def await_owner(self, id: AllocationId) -> None:
         """Register the submitter as a lossless reader. Call this method before the command starts."""
         for stream in STREAMS:
-            self._register(id, stream, 0)
+            self._register(id, stream, offset=0)
 
     def forget(self, id: AllocationId) -> None:
         for stream in STREAMS:

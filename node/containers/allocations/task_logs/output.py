@@ -75,9 +75,8 @@ class OutputStore:
             unfinished = self._directory / f"{name}{_UNFINISHED}"
             unfinished.mkdir(mode=0o700)
             try:
-                size = runtime.output.link_logs(name, unfinished) + self._store_steps(
-                    runtime.output.steps_path(name), unfinished
-                )
+                size = runtime.output.link_logs(name, unfinished)
+                size += self._store_steps(runtime.output.steps_path(name), unfinished)
                 unfinished.rename(self._directory / name)
             except UnknownContainerError:
                 return
@@ -85,19 +84,19 @@ class OutputStore:
                 _remove(unfinished)
             self._add_entry(name, size)
 
-    def move_in(self, name: str, directory_of: Path) -> None:
+    def move_in(self, name: str, source: Path) -> None:
         """Move the output directory of a range's task into the store, unless it is already gone.
 
         Raises OSError on failure.
         """
-        if not directory_of.exists():
+        if not source.exists():
             return
         self.forget(name)
         with self._adopting:
-            if (directory_of / steps.STEPS).exists():
-                self._store_steps(directory_of / steps.STEPS, directory_of)
-            size = _size(directory_of)
-            shutil.move(directory_of, self._directory / name)
+            if (source / steps.STEPS).exists():
+                self._store_steps(source / steps.STEPS, source)
+            size = _size(source)
+            shutil.move(source, self._directory / name)
             self._add_entry(name, size)
 
     def _add_entry(self, name: str, size: int) -> None:
@@ -178,7 +177,7 @@ class OutputStore:
         if old_attempt in self._sizes:
             yield old_attempt
         while self._sizes and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
-            yield next(iter(self._sizes))
+            yield next(iter(self._sizes))  # the oldest entry, which `_prune` removes before the next iteration
 
 
 def _size(entry: Path) -> int:

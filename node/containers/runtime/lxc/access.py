@@ -54,26 +54,26 @@ class LxcAccess(ProcessAccess):
         return _image_roots(spec)
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
-        return self._attach_command(name, None, tty=tty)
+        return self._attach_command(name, as_user=None, tty=tty)
 
     def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
         return self._attach_command(name, user, tty=tty)
 
     def adopt_process(self, name: str, pid: int) -> int | None:
-        directory, spec, first = self._open_for_entry(name)
+        directory, spec, init_pid = self._open_for_entry(name)
         if not pid:  # writing 0 would move the agent
             raise EnterError(name, "the process is outside the agent's PID namespace")
         for group in self._cgroups.directories(directory.name):
             (group / PAYLOAD / CONTAINER_GROUP / "cgroup.procs").write_text(str(pid))
-        return None if spec.login is None else open_pidfd(first)
+        return None if spec.login is None else open_pidfd(init_pid)
 
     def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
         """Return the directory of the container that runs a task, the task's spec and the container's first process."""
         container = self._warm.container_of(name)
         directory = self._index.existing(container)
         spec = self._index.existing(name).spec()
-        first = self.first_process(container)
-        if spec is None or first is None:
+        init_pid = self.first_process(container)
+        if spec is None or init_pid is None:
             raise EnterError(name, "it is not running")
         if self._freezer.is_frozen(name):
             raise EnterError(
@@ -81,32 +81,44 @@ class LxcAccess(ProcessAccess):
             )
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
-        return directory, spec, first
+        return directory, spec, init_pid
 
-    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
-        directory, spec, first = self._open_for_entry(name)
+    def _attach_command(self, name: str, as_user: AttachUser | None, *, tty: bool) -> AttachCommand:
+        directory, spec, init_pid = self._open_for_entry(name)
         container = directory.name
-        if other is not None:
-            spec = _as_user(spec, other)
+        if as_user is not None:
+            spec = _as_user(spec, as_user)
         workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
-        variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
+        host_uid, _ = spec.command_host_ids
+        variables = self._joiner.environment(container, workdir, host_uid)
         if is_native(spec):
             command = [*self._program, "--native"]
         else:
             command = [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
-        files = (sys.executable, "-I", "-S", str(COPY_HELPER), str(first), f"{self._cgroups.root}/{container}/")
+        copy_command = (
+            sys.executable,
+            "-I",
+            "-S",
+            str(COPY_HELPER),
+            str(init_pid),
+            f"{self._cgroups.root}/{container}/",
+        )
         if spec.session is not None:
             ids = ":".join(map(str, (spec.session.uid, spec.session.gid, *spec.session.groups)))
             return AttachCommand(
-                (*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE), (*files, ids)
+                (*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE), (*copy_command, ids)
             )
-        user = with_groups_launcher(spec).user
-        command += ["--clear-env", "-u", str(user[0]), "-g", str(user[1])]
-        for key, value in {"PATH": DEFAULT_PATH, **({"TERM": "xterm"} if tty else {}), **dict(spec.env)}.items():
+        uid, gid = with_groups_launcher(spec).user
+        command += ["--clear-env", "-u", str(uid), "-g", str(gid)]
+        environment = {"PATH": DEFAULT_PATH}
+        if tty:
+            environment["TERM"] = "xterm"
+        environment.update(spec.env)
+        for key, value in environment.items():
             command += ["-v", f"{key}={value}"]
-        return AttachCommand((*command, "--", *groups_prefix(spec)), (*files, "0:0"))
+        return AttachCommand((*command, "--", *groups_prefix(spec)), (*copy_command, "0:0"))
 
 
 def is_command(pid: int) -> bool:
@@ -126,6 +138,7 @@ def _image_roots(spec: ContainerSpec) -> tuple[Path, ...]:
 
 def _as_user(spec: ContainerSpec, user: AttachUser) -> ContainerSpec:
     """Return the spec with another user. Supplementary groups need the launcher, which not all containers have."""
-    _image_roots(spec)
-    env = (*(variable for variable in spec.env if variable[0] != "HOME"), ("HOME", user.home))
+    _image_roots(spec)  # raises EnterError if the container allows no other user
+    without_home = [(name, value) for name, value in spec.env if name != "HOME"]
+    env = (*without_home, ("HOME", user.home))
     return replace(spec, user=(user.uid, user.gid), groups=user.groups if groups_prefix(spec) else (), env=env)

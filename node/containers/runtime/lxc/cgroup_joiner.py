@@ -56,8 +56,8 @@ class CgroupJoiner:
         self._library = library if cgroups.layout.has_v1 else None
         self._cgroups = cgroups
         controllers = SHARED_CONTROLLERS if self._library is not None else ()
-        shared = dict.fromkeys(map(cgroups.layout.hierarchy_for, controllers))
-        self._monitors = ":".join(map(self._ensure_pivot_group, shared))
+        hierarchies = dict.fromkeys(map(cgroups.layout.hierarchy_for, controllers))
+        self._monitors = ":".join(map(self._ensure_pivot_group, hierarchies))
 
     @property
     def has_library(self) -> bool:
@@ -67,7 +67,10 @@ class CgroupJoiner:
         """Return the variables that preload the library into lxc-execute and set whether the command runs as PID 1."""
         if self._built is None:
             return {}
-        return {"LD_PRELOAD": str(self._built), **({"FOFOCA_FIRST": "1"} if self.runs_as_init(spec) else {})}
+        variables = {"LD_PRELOAD": str(self._built)}
+        if self.runs_as_init(spec):
+            variables["FOFOCA_FIRST"] = "1"
+        return variables
 
     def runs_as_init(self, spec: ContainerSpec) -> bool:
         """Return whether the command runs as PID 1 in the container. Without the library, LXC's init does."""

@@ -113,8 +113,9 @@ def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
     yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"
     yield "lxc.proc.oom_score_adj", spec.oom_score
     if spec.user != (0, 0):
-        yield "lxc.init.uid", spec.user[0]
-        yield "lxc.init.gid", spec.user[1]
+        uid, gid = spec.user
+        yield "lxc.init.uid", uid
+        yield "lxc.init.gid", gid
 
 
 def _id_maps(spec: ContainerSpec) -> Iterator[Line]:

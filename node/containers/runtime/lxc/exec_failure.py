@@ -46,6 +46,7 @@ NOISE = (
 )
 _ELF64 = b"\x7fELF\x02\x01"
 _PT_INTERP = 3
+_PROGRAM_HEADER_BYTES = 56
 
 
 def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
@@ -115,8 +116,8 @@ def _foreign_architecture(head: bytes) -> str:
     """Return a program's architecture if this host cannot run it, and otherwise ""."""
     if not head.startswith(b"\x7fELF") or len(head) < 20:
         return ""
-    is_little_endian = head[5] == 1
-    (machine,) = struct.unpack_from("<H" if is_little_endian else ">H", head, 18)
+    is_little_endian = head[5] == 1  # EI_DATA
+    (machine,) = struct.unpack_from("<H" if is_little_endian else ">H", head, 18)  # e_machine
     name = _MACHINES.get(machine, "another architecture")
     native = platforms.host_platform().architecture
     return "" if name in (native, _ALSO_RUNS.get(native)) else name
@@ -131,9 +132,10 @@ def elf_loader(head: bytes) -> str:
     """Return an ELF program's dynamic loader, or "" if `head` does not name one."""
     if not head.startswith(_ELF64) or len(head) < 64:
         return ""
-    (table,) = struct.unpack_from("<Q", head, 32)
-    size, count = struct.unpack_from("<HH", head, 54)
-    for start in range(table, min(table + size * count, len(head) - 55), size or HEAD_BYTES):
+    (table,) = struct.unpack_from("<Q", head, 32)  # e_phoff
+    size, count = struct.unpack_from("<HH", head, 54)  # e_phentsize and e_phnum
+    end = min(table + size * count, len(head) - _PROGRAM_HEADER_BYTES + 1)
+    for start in range(table, end, size or HEAD_BYTES):
         kind, _, offset, _, _, length = struct.unpack_from("<IIQQQQ", head, start)
         if kind == _PT_INTERP and length <= INTERPRETER_BYTES_MAX:
             return os.fsdecode(head[offset : offset + length].rstrip(b"\0"))

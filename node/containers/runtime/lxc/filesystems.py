@@ -90,7 +90,7 @@ class ContainerFilesystems:
         volume_files = spec.files.volume_files
         file_mounts = tuple((file.path, target) for file, target in zip(files, plan.files, strict=True))
         file_mounts += tuple(
-            (self._volume(spec, mount), to) for mount, to in zip(volume_files, plan.volume_files, strict=True)
+            (self._volume(spec, mount), target) for mount, target in zip(volume_files, plan.volume_files, strict=True)
         )
         make_file_points(paths.delta, lowers, file_mounts, spec.user_base)
         if spec.host_files and spec.rootfs is not None:
@@ -98,6 +98,7 @@ class ContainerFilesystems:
             library_cache.add_directories(paths.delta, lowers, spec.host_files, spec.user_base)
         if spec.session is not None or spec.script:
             host_user.write_job_files(paths.delta, spec, self._shared.launcher)
+        # Sort by the depth of the target, so that parents are mounted before their children.
         staged = sorted(self._stage(spec, lowers, plan, file_mounts), key=lambda mount: mount[1].count("/"))
         host_files = tuple(
             HostFile(file.path, target, file.writable)
@@ -139,9 +140,9 @@ class ContainerFilesystems:
         """Return whether the container's plan is cached and its setup only writes a few small files."""
         plan = self._plans.get(_plan_key(spec))
         needs_extra_setup = spec.files.root_bytes or spec.files.root_volume or spec.session is not None or spec.script
-        return plan is not None and not (
-            needs_extra_setup or plan.staged or plan.over_image or plan.files or plan.volume_files
-        )
+        if plan is None or needs_extra_setup:
+            return False
+        return not (plan.staged or plan.over_image or plan.files or plan.volume_files)
 
     def started(self, name: str) -> None:
         """Release the mounts that were needed only to start the container."""
@@ -183,7 +184,8 @@ class ContainerFilesystems:
         work = next(
             (volume.root.path / volume.folder for volume in spec.files.volumes if volume.root.shares_root_limit), None
         )
-        layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, (spec.user_base,) * 2, work) / "delta"
+        root_ids = (spec.user_base, spec.user_base)
+        layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, root_ids, work) / "delta"
         self._sized_layers[spec.name] = layer
         return layer
 
@@ -201,11 +203,8 @@ class ContainerFilesystems:
     def _stage_host_directories(self, spec: ContainerSpec, paths: LxcPaths) -> LxcPaths:
         """Create the container's layer, and stage the host directories that it uses."""
         requested = spec.host_folders
-        if (
-            spec.session is not None
-            and not self._shared.can_set_groups
-            and not (requested is not None and requested.system)
-        ):
+        uses_host_system = requested is not None and requested.system
+        if spec.session is not None and not self._shared.can_set_groups and not uses_host_system:
             raise StartError(spec.name, "host users cannot run in an image on this node (install gcc or musl-tools)")
         network.write_etc(paths.delta, spec, paths.lowers)
         if spec.session is not None and spec.rootfs is not None:
@@ -300,10 +299,8 @@ class ContainerFilesystems:
         if requested.configs:
             directory = stage.read_only(name, requested.configs[0].path.parent)
             config_targets = plan.files[len(spec.host_files) :]
-            yield from (
-                (directory / file.path.name, source)
-                for file, source in zip(requested.configs, config_targets, strict=True)
-            )
+            for file, target in zip(requested.configs, config_targets, strict=True):
+                yield directory / file.path.name, target
         yield from file_mounts[len(plan.files) :]
 
     def _volume(self, spec: ContainerSpec, volume: VolumeMount) -> Path:
@@ -395,8 +392,8 @@ def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[
     """
     if spec.rootfs is None or not requested.remote_writable:
         return requested.writable
-    known = filter(None, _known_paths(spec))
-    used = (path if path == spec.workdir else os.path.dirname(path) for path in known)
+    job_paths = filter(None, _known_paths(spec))
+    used = (path if path == spec.workdir else os.path.dirname(path) for path in job_paths)
     covered = tuple(f"{directory}/" for directory in requested.writable)
     missing = (directory for directory in used if not merged_directories((spec.rootfs, *spec.bases), directory))
     return (
