@@ -186,7 +186,8 @@ class AddressBook:
             self._set_entries(node, set())
             self._departed[node] = self.peers[node].version
             if len(self._departed) > DEPARTED_MAX:
-                del self._departed[next(iter(self._departed))]
+                oldest = next(iter(self._departed))
+                del self._departed[oldest]
             del self.peers[node], self._entries[node], self._owners[node]
             self._requested.pop(node, None)
 
@@ -217,10 +218,10 @@ class AddressBook:
         peer = self.peers[node]
         if request.version <= peer.version:
             return peer.version
-        common = {task.owner for task in request.tasks} & self.local_owners()
+        common_owners = {task.owner for task in request.tasks} & self.local_owners()
         peer.version = request.version
-        self._set_tasks(node, tuple(task for task in request.tasks if task.owner in common))
-        response = self._disclose(node, (task for task in self.local_tasks() if task.owner in common))
+        self._set_tasks(node, tuple(task for task in request.tasks if task.owner in common_owners))
+        response = self._disclose(node, (task for task in self.local_tasks() if task.owner in common_owners))
         self._update_entries(node)
         # Nothing acknowledges a response, so only a request of this node can lift a fence.
         if self.is_open(node):
@@ -273,7 +274,8 @@ class AddressBook:
             self._by_job[job].pop(node, None)
             if not self._by_job[job]:
                 del self._by_job[job]
-        self.revision += tasks != peer.tasks
+        if tasks != peer.tasks:
+            self.revision += 1
         peer.tasks = tasks
         self._owners[node] = {task.owner for task in tasks}
         for task in tasks:
@@ -317,7 +319,10 @@ class AddressBook:
         return None if is_allowed else node
 
     def _node_at(self, address: str) -> str | None:
-        return next((node for node, peer in self.peers.items() if is_within(address, peer.pools)), None)
+        for node, peer in self.peers.items():
+            if is_within(address, peer.pools):
+                return node
+        return None
 
     # --- Firewall entries
 
@@ -354,6 +359,7 @@ class AddressBook:
         self._entries[node] = entries
         removed = previous - entries
         added = entries - previous
+        # A change cancels its opposite if `take_changes` has not returned that yet.
         self._removed |= removed - self._added
         self._added -= removed
         self._added |= added - self._removed

@@ -30,11 +30,15 @@ from cluster.wire import Status
 MEMBERS_PER_BUCKET: Final = 8
 SYNCS_MAX: Final = 8
 JOIN_SYNCS: Final = 2
+CONTACTS_PER_ATTEMPT: Final = 3
 QUIET_S: Final = 1.0  # Tables that are unchanged for this long should be equal.
 FORWARDED_RECORDS_MAX: Final = 16
 """A node that receives more records than this is catching up, and does not forward state that the others have."""
 CATCH_UP_S: Final = 3.0
 RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 4096
+# Estimates of the encoded sizes, without the entries' values.
+RECORD_OVERHEAD_BYTES: Final = 160
+ENTRY_OVERHEAD_BYTES: Final = 48
 
 
 class _Sync:
@@ -79,8 +83,8 @@ class AntiEntropy:
     def join(self, contacts: Iterable[Address]) -> None:
         self._contacts = self._without_self(contacts)
         self._backoff_s = self._core.config.rejoin_min_s
-        for address in self._core.rng.sample(self._contacts, min(3, len(self._contacts))):
-            self._open(address, "")
+        for address in self._core.rng.sample(self._contacts, min(CONTACTS_PER_ATTEMPT, len(self._contacts))):
+            self._open(address, name="")
 
     def start(self) -> None:
         core = self._core
@@ -123,14 +127,14 @@ class AntiEntropy:
         unreachable = [address for address in self._contacts if not self._is_live(address)]
         unreachable += [entry.address for entry in core.table.failed.values() if not self._is_live(entry.address)]
         if not self.joined:
-            fresh = [entry for entry in core.table.live if entry.name not in self._joined]
-            for entry in core.rng.sample(fresh, min(1, len(fresh))):
+            unsynced_members = [entry for entry in core.table.live if entry.name not in self._joined]
+            for entry in core.rng.sample(unsynced_members, min(1, len(unsynced_members))):
                 self._open(entry.address, entry.name)
         if not core.table.live:
-            for address in core.rng.sample(unreachable, min(3, len(unreachable))):
-                self._open(address, "")
+            for address in core.rng.sample(unreachable, min(CONTACTS_PER_ATTEMPT, len(unreachable))):
+                self._open(address, name="")
         elif unreachable:
-            self._open(core.rng.choice(unreachable), "")
+            self._open(core.rng.choice(unreachable), name="")
         if self._may_catch_up and self._contacts and len(core.table) > core.config.direct_peers:
             self._may_catch_up = False
             core.timers.at(core.now_s + CATCH_UP_S, self._catch_up, CATCH_UP_S, len(core.table))
@@ -147,16 +151,16 @@ class AntiEntropy:
         core = self._core
         if len(self._syncs) >= SYNCS_MAX or any(sync.address == address for sync in self._syncs.values()):
             return
-        count = 1
-        while count * MEMBERS_PER_BUCKET < len(core.table) and count < core.buckets.COUNT:
-            count *= 2
+        bucket_count = 1
+        while bucket_count * MEMBERS_PER_BUCKET < len(core.table) and bucket_count < core.buckets.COUNT:
+            bucket_count *= 2
         core.counters.syncs += 1
-        self._request(_Sync(address, name), wire.Compare(core.alive, core.buckets.fold(count)))
+        self._request(_Sync(address, name), wire.Compare(core.alive, core.buckets.fold(bucket_count)))
 
     def _request(self, sync: _Sync, frame: wire.Frame) -> None:
         core = self._core
         self._stream_count += 1
-        stream_id = self._stream_count * 2
+        stream_id = self._stream_count * 2  # The prober uses the odd IDs.
         self._syncs[stream_id] = sync
         entry = core.table.get(sync.name)
         core.open_stream(stream_id, sync.address, frame, entry, core.config.stream_timeout_s)
@@ -166,7 +170,7 @@ class AntiEntropy:
     def handle_request(self, frame: wire.Compare | wire.Exchange) -> wire.Frame:
         if isinstance(frame, wire.Exchange):
             records, more = self._records(frame.wanted)
-            self._merge(frame.records, "")
+            self._merge(frame.records, source="")
             return wire.Records(records, more)
         core = self._core
         count = len(frame.buckets)
@@ -207,10 +211,10 @@ class AntiEntropy:
         self._membership.apply(frame.me, frame.me.name)
         if frame.count & (frame.count - 1):
             raise BadPacket("malformed", f"bucket count {frame.count} is not a power of two")
-        theirs = dict(frame.members)
-        mine = dict(core.buckets.members(frame.count, set(frame.buckets)))
-        differing = [number for number, digest in mine.items() if theirs.get(number) != digest]
-        wanted = [number for number, digest in frame.members if mine.get(number) != digest]
+        peer_digests = dict(frame.members)
+        local_digests = dict(core.buckets.members(frame.count, set(frame.buckets)))
+        differing = [number for number, digest in local_digests.items() if peer_digests.get(number) != digest]
+        wanted = [number for number, digest in frame.members if local_digests.get(number) != digest]
         if not differing and not wanted:
             self._done(sync)
             return
@@ -225,9 +229,9 @@ class AntiEntropy:
                 core.timers.at(core.now_s + core.config.rejoin_min_s * core.rng.random(), self._join_another)
 
     def _join_another(self) -> None:
-        fresh = [entry for entry in self._core.table.live if entry.name not in self._joined]
-        if fresh and not self.joined:
-            entry = self._core.rng.choice(fresh)
+        unsynced_members = [entry for entry in self._core.table.live if entry.name not in self._joined]
+        if unsynced_members and not self.joined:
+            entry = self._core.rng.choice(unsynced_members)
             self._open(entry.address, entry.name)
 
     # -- Records
@@ -239,7 +243,8 @@ class AntiEntropy:
             record = self._record(number)
             if record is None:
                 continue
-            remaining_bytes -= 160 + sum(48 + len(entry.value or b"") for entry in record.entries)
+            entries_bytes = sum(ENTRY_OVERHEAD_BYTES + len(entry.value or b"") for entry in record.entries)
+            remaining_bytes -= RECORD_OVERHEAD_BYTES + entries_bytes
             if remaining_bytes < 0:
                 return tuple(records), True
             records.append(record)
@@ -269,11 +274,15 @@ class AntiEntropy:
         status = record.status
         identity = (alive.name, alive.boot_epoch, alive.incarnation)
         if alive.name != core.identity.name:
-            ended = status > Status.SUSPECT
-            if ended and record.age_s >= self._membership.retention_s(status) and core.table.get(alive.name) is None:
+            has_departed = status > Status.SUSPECT
+            if (
+                has_departed
+                and record.age_s >= self._membership.retention_s(status)
+                and core.table.get(alive.name) is None
+            ):
                 return
-            initial_status = status if ended else Status.ALIVE
-            since_s = core.now_s - record.age_s if ended else 0.0
+            initial_status = status if has_departed else Status.ALIVE
+            since_s = core.now_s - record.age_s if has_departed else 0.0
             self._membership.apply_alive(alive, source, initial_status, since_s)
         by = source or alive.name
         if status == Status.LEFT:
@@ -293,7 +302,7 @@ class AntiEntropy:
         if entry is not None and not entry.live:
             self._membership.apply(wire.Failed(*identity, by), source)
         else:
-            self._membership.apply(wire.Suspect(*identity, by, False), source)
+            self._membership.apply(wire.Suspect(*identity, by, silent=False), source)
 
     def on_delta(self, delta: wire.Delta, source: str, *, forward: bool = True) -> None:
         """Merge newer entries of a member's state, and forward them unless the owner sends them to all members

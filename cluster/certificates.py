@@ -53,9 +53,9 @@ class Attempts(msgspec.Struct, frozen=True):
 
 def next_batch(wanted: Sequence[str], attempts: Mapping[str, Attempts], unix_s: float) -> list[str]:
     """Return the names to request now, out of those that lack a certificate or need a renewal."""
-    new = [host for host in wanted if host not in attempts]
-    if new:
-        return new[:BATCH_MAX]
+    untried_hosts = [host for host in wanted if host not in attempts]
+    if untried_hosts:
+        return untried_hosts[:BATCH_MAX]
     if any(entry.count > 1 and abs(unix_s - entry.last_unix_s) < RETRY_SPACING_S for entry in attempts.values()):
         return []
     # An attempt far in the future means that a clock was set back.

@@ -104,15 +104,17 @@ class Timers:
     def next_s(self) -> float | None:
         heap = self._heap
         while heap:
-            if not heap[0][2].cancelled:
-                return heap[0][0]
+            due_s, _, timer = heap[0]
+            if not timer.cancelled:
+                return due_s
             heapq.heappop(heap)
         return None
 
     def run(self, now_s: float) -> None:
         heap = self._heap
         while heap and heap[0][0] <= now_s:
-            heapq.heappop(heap)[2].run()
+            _, _, timer = heapq.heappop(heap)
+            timer.run()
 
 
 class Core:
@@ -200,23 +202,21 @@ class Core:
 
     def send(self, address: Address, parts: list[bytes], to: MemberEntry | None) -> None:
         """Send a datagram, piggybacking rumours and state that the receiver is not known to have."""
-        counters = self.counters
+        size_bytes = sum(map(len, parts))
+        self.counters.bytes_out_probes += size_bytes + ENCRYPTION_OVERHEAD_BYTES
         if to is not None and (self.rumours or self.deltas):
-            counters.bytes_out_probes += sum(map(len, parts)) + ENCRYPTION_OVERHEAD_BYTES
-            parts = parts + self.gather(to.name, PAYLOAD_BYTES_MAX - sum(map(len, parts)))
-        else:
-            counters.bytes_out_probes += sum(map(len, parts)) + ENCRYPTION_OVERHEAD_BYTES
+            parts = parts + self.gather(to.name, PAYLOAD_BYTES_MAX - size_bytes)
         self.emit(address, parts, to)
 
     def gather(self, peer: str, bytes_max: int) -> list[bytes]:
         """Return up to `bytes_max` bytes of rumours, followed by state deltas, for a peer."""
         sends_max = self.config.retransmissions(len(self.table.live) + 1)
         rumours = self.rumours.take(peer, bytes_max, sends_max) if self.rumours else []
-        used = sum(map(len, rumours))
-        self.counters.bytes_out_rumours += used
+        rumour_bytes = sum(map(len, rumours))
+        self.counters.bytes_out_rumours += rumour_bytes
         if not self.deltas:
             return rumours
-        deltas = self.deltas.take(peer, bytes_max - used, sends_max)
+        deltas = self.deltas.take(peer, bytes_max - rumour_bytes, sends_max)
         self.counters.bytes_out_state += sum(map(len, deltas))
         return rumours + deltas
 
@@ -327,14 +327,16 @@ class Core:
         self._first_fanout = 0
         if self.rumours or self.deltas:
             self._round += 1
-            again = self._round == 1 and self.config.forward_jitter_s > 0
-            self._schedule_round(self.now_s + (self.config.forward_again_s if again else self._round_interval_s()))
+            repeats_early = self._round == 1 and self.config.forward_jitter_s > 0
+            delay_s = self.config.forward_again_s if repeats_early else self._round_interval_s()
+            self._schedule_round(self.now_s + delay_s)
 
     def spread_once(self, fanout: int) -> bool:
         """Send queued rumours to `fanout` random live members, and return whether anything was sent."""
-        anything_new = False
+        has_sent = False
         for entry in self.table.sample(self.rng, fanout):
-            if parts := self.gather(entry.name, PAYLOAD_BYTES_MAX):
+            parts = self.gather(entry.name, PAYLOAD_BYTES_MAX)
+            if parts:
                 self.emit(entry.address, parts, entry)
-                anything_new = True
-        return anything_new
+                has_sent = True
+        return has_sent

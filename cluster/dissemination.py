@@ -13,6 +13,7 @@ from collections.abc import Hashable
 from typing import Final
 
 SCAN_MAX: Final = 256  # Items scanned per packet. Bounds the work for a long queue.
+FREE_BYTES_MIN: Final = 8  # A packet with less space counts as full.
 
 
 class QueuedRumour:
@@ -66,22 +67,23 @@ class RumourQueue:
 
         Rumours that reach `sends_max` are dropped.
         """
-        taken: list[QueuedRumour] = []
+        rumours = self._select(peer, bytes_max)
+        for rumour in rumours:
+            self._record_send(rumour, peer, sends_max)
+        return [rumour.data for rumour in rumours]
+
+    def _select(self, peer: str, free_bytes: int) -> list[QueuedRumour]:
+        rumours: list[QueuedRumour] = []
         scanned = 0
         for tier in self._tiers:
-            for item in tier.values():
+            for rumour in tier.values():
                 scanned += 1
-                if len(item.data) <= bytes_max and peer not in item.knowers:
-                    bytes_max -= len(item.data)
-                    taken.append(item)
-                if scanned >= SCAN_MAX or bytes_max < 8:
-                    break
-            else:
-                continue
-            break
-        for item in taken:
-            self._record_send(item, peer, sends_max)
-        return [item.data for item in taken]
+                if len(rumour.data) <= free_bytes and peer not in rumour.knowers:
+                    free_bytes -= len(rumour.data)
+                    rumours.append(rumour)
+                if scanned >= SCAN_MAX or free_bytes < FREE_BYTES_MIN:
+                    return rumours
+        return rumours
 
     def _record_send(self, item: QueuedRumour, peer: str, sends_max: int) -> None:
         del self._tiers[item.sends][item.key]

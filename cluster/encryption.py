@@ -51,6 +51,10 @@ _COUNTER_SLICE: Final = slice(1 + KEY_ID_BYTES + SESSION_BYTES, HEADER_BYTES)
 _COUNTER_MAX: Final = (1 << (8 * COUNTER_BYTES)) - 1
 _NONCE_PADDING: Final = bytes(12 - COUNTER_BYTES)
 _WINDOW_MASK: Final = (1 << WINDOW_PACKETS) - 1
+# A body's plaintext starts with a timestamp, one byte for the length of the sender's name, and that name.
+_BODY_VERSION: Final = 1
+_TIMESTAMP_BYTES: Final = 8
+_NAME_START: Final = _TIMESTAMP_BYTES + 1
 
 
 def derive_key(cluster_key: bytes, purpose: str) -> bytes:
@@ -85,12 +89,12 @@ class KeyRing:
     def add(self, cluster_key: bytes) -> str:
         """Add a key for decryption and return its ID. Adding a key that is already present has no effect."""
         key_id = derive_key(cluster_key, "key id")[:KEY_ID_BYTES]
-        present = self._keys.get(key_id)
-        if present is not None and not hmac.compare_digest(present, cluster_key):
+        existing_key = self._keys.get(key_id)
+        if existing_key is not None and not hmac.compare_digest(existing_key, cluster_key):
             raise InvalidKey(
                 f"Cannot add the cluster key: another key has the same ID {key_id.hex()}. Generate a new key."
             )
-        if present is None and len(self._keys) >= KEYS_MAX:
+        if existing_key is None and len(self._keys) >= KEYS_MAX:
             raise InvalidKey(
                 f"Cannot add the cluster key: the key ring holds at most {KEYS_MAX} keys. Remove one first."
             )
@@ -111,12 +115,14 @@ class KeyRing:
 
     def replace(self, cluster_key: bytes, *others: bytes) -> None:
         """Replace all keys, making the first one primary. If this raises InvalidKey, nothing has changed."""
-        fresh = KeyRing(cluster_key, *others, label=self.label)
-        same = {key_id for key_id, key in fresh._keys.items() if self._keys.get(key_id) == key}
-        self.removed = tuple(key for key in (*self.keys, *self.removed) if key not in fresh.keys)[:KEYS_MAX]
-        self._keys = fresh._keys
-        self.primary = fresh.primary
-        self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] in same)
+        new_ring = KeyRing(cluster_key, *others, label=self.label)
+        unchanged_ids = {key_id for key_id, key in new_ring._keys.items() if self._keys.get(key_id) == key}
+        self.removed = tuple(key for key in (*self.keys, *self.removed) if key not in new_ring.keys)[:KEYS_MAX]
+        self._keys = new_ring._keys
+        self.primary = new_ring.primary
+        self._ciphers = OrderedDict(
+            (name, cipher) for name, cipher in self._ciphers.items() if name[0] in unchanged_ids
+        )
 
     @property
     def keys(self) -> tuple[bytes, ...]:
@@ -203,6 +209,7 @@ class Decryptor:
         self._ring = key_ring
         self._purpose = purpose
         self._windows: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
+        """Each session's highest counter, and a bitmap in which bit N is set if `highest - N` was received."""
 
     def decrypt(self, packet: bytes, context: bytes = b"") -> tuple[int, bytes, bytes]:
         """Return the version, the sender's session and the plaintext. If this raises BadPacket, nothing has changed."""
@@ -283,26 +290,26 @@ class BodyCipher:
 
     def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
         """Return the encrypted body. For a reply, `reply_to` is the nonce of the request."""
-        sent_ms = int(self._clock() * 1000).to_bytes(8, "big")
-        return self._encryptor.encrypt(1, sent_ms + self._prefix + body, reply_to)
+        sent_ms = int(self._clock() * 1000).to_bytes(_TIMESTAMP_BYTES, "big")
+        return self._encryptor.encrypt(_BODY_VERSION, sent_ms + self._prefix + body, reply_to)
 
     def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
         """Return the sender's name and the decrypted body. Raises BadPacket if the body is invalid."""
         version, _, data = self._decryptor.decrypt(encrypted, reply_to)
-        if version != 1:
+        if version != _BODY_VERSION:
             raise BadPacket("version", f"body version {version}")
-        if len(data) < 10 or len(data) < 9 + data[8]:
+        if len(data) <= _NAME_START or len(data) < _NAME_START + data[_TIMESTAMP_BYTES]:
             raise BadPacket("malformed", "the body has no sender")
-        age_s = self._clock() - int.from_bytes(data[:8], "big") / 1000
+        age_s = self._clock() - int.from_bytes(data[:_TIMESTAMP_BYTES], "big") / 1000
         if abs(age_s) > self._lifetime_s:
             raise BadPacket(
                 "expired",
                 f"the sender's timestamp is {abs(age_s):.1f} s {'behind' if age_s > 0 else 'ahead of'} the receiver's "
                 f"clock, and the limit is {self._lifetime_s:.0f} s; synchronize the clocks of the nodes",
             )
-        end = 9 + data[8]
+        name_end = _NAME_START + data[_TIMESTAMP_BYTES]
         try:
-            return data[9:end].decode(), data[end:]
+            return data[_NAME_START:name_end].decode(), data[name_end:]
         except UnicodeDecodeError:
             raise BadPacket("malformed", "the sender's name is not valid UTF-8") from None
 

@@ -350,7 +350,7 @@ class Gossip:
         frame = wire.decode_frame(content)
         if isinstance(frame, wire.Differences) and not self._membership.accepts(frame.me):
             # Releases up to 0.4 reply to a former member in their own version. Only their identity is of use.
-            return wire.Differences(frame.me, frame.count, (), ())
+            return wire.Differences(frame.me, frame.count, buckets=(), members=())
         self._check_version(version)
         return frame
 

@@ -51,12 +51,14 @@ def plan_expiry(segments: Iterable[Segment], retention: Retention, unix_s: float
 
 def plan_merge(segments: Iterable[Segment], retention: Retention) -> list[Segment]:
     """Return the next small segments to merge, in the order of writing, among those of one home and node number."""
-    small = [segment for segment in segments if segment.size_bytes < SMALL_BYTES_MAX]
-    small.sort(key=lambda segment: segment.written_unix_s)
-    for start in range(len(small) - MERGED_SEGMENTS + 1):
-        run = small[start : start + MERGED_SEGMENTS]
+    small_segments = [segment for segment in segments if segment.size_bytes < SMALL_BYTES_MAX]
+    small_segments.sort(key=lambda segment: segment.written_unix_s)
+    for start in range(len(small_segments) - MERGED_SEGMENTS + 1):
+        run = small_segments[start : start + MERGED_SEGMENTS]
         ends = [segment.last_ended_unix_s for segment in run]
-        is_short = max(ends) - min(run[0].first_ended_unix_s, *ends) <= retention.keep_s * MERGED_SHARE
-        if is_short and sum(segment.size_bytes for segment in run) <= retention.bytes_max * MERGED_SHARE:
+        span_s = max(ends) - min(run[0].first_ended_unix_s, *ends)
+        if span_s > retention.keep_s * MERGED_SHARE:
+            continue
+        if sum(segment.size_bytes for segment in run) <= retention.bytes_max * MERGED_SHARE:
             return run
     return []

@@ -126,7 +126,9 @@ def removed(
 
 def has_returned(old: Host | None, new: Host | None) -> bool:
     """Return whether a change brings back a removed host, as opposed to reusing its name for a new host."""
-    return old is not None and new is not None and old.is_removed > new.is_removed and old.host_id in ("", new.host_id)
+    if old is None or new is None:
+        return False
+    return old.is_removed and not new.is_removed and old.host_id in ("", new.host_id)
 
 
 class HostRecorder:
@@ -143,13 +145,13 @@ class HostRecorder:
 
     def due(self, now_s: float, unix_s: float, records: Mapping[str, Host], seen: Mapping[str, Sighting]) -> list[str]:
         """Return the hosts whose records must be corrected now. The delay restarts whenever a record changes."""
-        former, self._due = self._due, {}
+        previously_due, self._due = self._due, {}
         for name in sorted(records.keys() | seen.keys()):
             record = records.get(name)
             if corrected(record, name, seen.get(name), unix_s) != record:
-                is_unchanged = name in former and former[name][0] == record
+                is_unchanged = name in previously_due and previously_due[name][0] == record
                 delay_s = 0.0 if name == self._me else self._delay_s
-                self._due[name] = former[name] if is_unchanged else (record, now_s + delay_s)
+                self._due[name] = previously_due[name] if is_unchanged else (record, now_s + delay_s)
         return [name for name, (_, due_s) in self._due.items() if due_s <= now_s]
 
     def next_due_s(self) -> float:

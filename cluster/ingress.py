@@ -89,4 +89,7 @@ def active_routes(requested: Iterable[Route], owner_of: Callable[[str], str | No
 
 def choose_issuer(nodes: Sequence[str], unusable_s: Mapping[str, float]) -> str:
     """Return the one node that requests and renews certificates. `unusable_s` is how long a node has been down."""
-    return next((node for node in nodes if unusable_s.get(node, 0.0) < ISSUER_GRACE_S), "")
+    for node in nodes:
+        if unusable_s.get(node, 0.0) < ISSUER_GRACE_S:
+            return node
+    return ""

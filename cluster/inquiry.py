@@ -25,18 +25,21 @@ class Inquiry:
 
     def record_request(self, name: str) -> bytes:
         """Return a request for a member's record of `name`."""
-        return self._encrypt(wire.Exchange((), (short_id(name),)))
+        return self._encrypt(wire.Exchange(records=(), wanted=(short_id(name),)))
 
     def identity_request(self, name: str) -> bytes:
         """Return a request that only the node called `name` responds to."""
-        return self._encrypt(wire.Ping(1, short_id(name), 0))
+        return self._encrypt(wire.Ping(sequence=1, target=short_id(name), digest=0))
 
     def read_record(self, request: bytes, reply: bytes, name: str) -> wire.Record | None:
         """Return the record of `name` in a reply, or None. Raises BadPacket if the reply does not match the request."""
         frame = self._decrypt(request, reply)
         if not isinstance(frame, wire.Records):
             raise BadPacket("malformed", "unexpected type of reply to an inquiry")
-        return next((record for record in frame.records if record.alive.name == name), None)
+        for record in frame.records:
+            if record.alive.name == name:
+                return record
+        return None
 
     def confirms_identity(self, request: bytes, reply: bytes) -> bool:
         """Return whether the reply comes from the requested node. Raises BadPacket if it is invalid."""

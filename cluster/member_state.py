@@ -64,13 +64,13 @@ class MemberStateMachine:
         if entry is None:
             self._admit(alive, source, status, since_s or core.now_s)
             return
-        known = entry.alive
-        if (alive.boot_epoch, alive.incarnation) <= (known.boot_epoch, known.incarnation):
+        previous = entry.alive
+        if (alive.boot_epoch, alive.incarnation) <= (previous.boot_epoch, previous.incarnation):
             if core.rumours:
                 core.rumours.mark_known(alive.name, wire.encode(alive), source)
             return
-        restarted = alive.boot_epoch > known.boot_epoch
-        moved = (alive.host, alive.port) != (known.host, known.port)
+        restarted = alive.boot_epoch > previous.boot_epoch
+        has_new_address = (alive.host, alive.port) != (previous.host, previous.port)
         if restarted:
             self._drop_state(alive.name)
         if entry.status == Status.SUSPECT:
@@ -81,7 +81,7 @@ class MemberStateMachine:
             reason = "refuted"
         else:
             reason = "new incarnation"
-        if moved:
+        if has_new_address:
             reason += f" at {alive.host}:{alive.port}"
         self._change(entry, Status.ALIVE, reason, alive.name, alive)
         core.spread(alive.name, alive, source)
@@ -93,7 +93,8 @@ class MemberStateMachine:
     def _record_exclusion(self, alive: wire.Alive) -> None:
         self.excluded[alive.name] = alive
         if len(self.excluded) > EXCLUDED_MAX:
-            del self.excluded[next(iter(self.excluded))]
+            oldest = next(iter(self.excluded))
+            del self.excluded[oldest]
 
     def _admit(self, alive: wire.Alive, source: str, status: Status, since_s: float) -> None:
         core = self._core
@@ -155,13 +156,14 @@ class MemberStateMachine:
 
     def accuse(self, entry: MemberEntry, silent: bool) -> None:
         """Start or confirm a suspicion with this node as the accuser."""
-        self._accuse(entry, self._core.identity.name, silent, "")
+        self._accuse(entry, self._core.identity.name, silent, source="")
 
     def declare_down(self, entry: MemberEntry, refused_by: list[str]) -> None:
         """Mark an agent as down because its host refused packets from this node and others."""
         if entry.live:
             self._core.counters.downs += 1
-            self._mark_departed(entry, Status.DOWN, f"refused {', '.join(refused_by)}", self._core.identity.name, "")
+            reason = f"refused {', '.join(refused_by)}"
+            self._mark_departed(entry, Status.DOWN, reason, by=self._core.identity.name, source="")
 
     def remove(self, name: str, *, has_stopped: bool = False) -> None:
         """Mark a failed member as having left.
@@ -169,8 +171,10 @@ class MemberStateMachine:
         A down member's containers may still run, so it is removed only if it `has_stopped` them.
         """
         entry = self._core.table.get(name)
-        if entry is not None and (entry.status == Status.FAILED or (has_stopped and entry.status == Status.DOWN)):
-            self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
+        if entry is None:
+            return
+        if entry.status == Status.FAILED or (has_stopped and entry.status == Status.DOWN):
+            self._mark_departed(entry, Status.LEFT, "removed", by=self._core.identity.name, source="")
 
     def confirm_down(self, entry: MemberEntry) -> None:
         """Stop suspecting that a member's host has failed. The host refused a probe, so only its agent is down."""
@@ -219,7 +223,7 @@ class MemberStateMachine:
         core.counters.failures += 1
         waited_s = core.now_s - suspicion.started_s
         reason = f"suspected for {waited_s:.1f} s by {', '.join(suspicion.accusers)}"
-        self._mark_departed(entry, Status.FAILED, reason, core.identity.name, "")
+        self._mark_departed(entry, Status.FAILED, reason, by=core.identity.name, source="")
 
     def _clear_suspicion(self, entry: MemberEntry) -> None:
         if entry.suspicion is not None:
@@ -245,16 +249,16 @@ class MemberStateMachine:
         self, entry: MemberEntry, status: Status, reason: str, by: str, alive: wire.Alive | None = None
     ) -> None:
         core = self._core
-        old = entry.status
-        moved = False
+        old_status = entry.status
+        has_new_address_or_boot = False
         if alive is not None:
-            known = entry.alive
-            moved = (alive.host, alive.port, alive.boot_epoch) != (known.host, known.port, known.boot_epoch)
+            has_new_address = (alive.host, alive.port) != entry.address
+            has_new_address_or_boot = has_new_address or alive.boot_epoch != entry.alive.boot_epoch
             self._clear_suspicion(entry)
         core.table.change(entry, status, core.now_s, alive)
         core.refresh_digest(entry)
-        if old != status or moved:
-            core.effects.append(MemberChanged(entry.snapshot(), old, status, reason, by))
+        if old_status != status or has_new_address_or_boot:
+            core.effects.append(MemberChanged(entry.snapshot(), old_status, status, reason, by))
 
     def _schedule_forget(self, entry: MemberEntry) -> None:
         due_s = entry.since_s + self.retention_s(entry.status)

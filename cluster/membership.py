@@ -106,7 +106,7 @@ class MemberEntry:
         self.short_id = short_id(alive.name)
         self.ring_key = (self.short_id, alive.name)
         self.suspicion: Suspicion | None = None
-        self.position = -1
+        self.position = -1  # The index in `MemberTable.live`, or -1 if the member is not in that list.
         self.digest = 0
 
     @property
@@ -197,8 +197,10 @@ class MemberTable:
                 self.failed[entry.name] = entry
             else:
                 self.failed.pop(entry.name, None)
-        if was_live != entry.live:
-            (self._remove_live if was_live else self._add_live)(entry)
+        if was_live and not entry.live:
+            self._remove_live(entry)
+        elif not was_live and entry.live:
+            self._add_live(entry)
 
     def forget(self, entry: MemberEntry) -> None:
         if entry.live:
@@ -229,7 +231,8 @@ class MemberTable:
         start = bisect.bisect(self._ring, self._local_key)
         targets: list[MemberEntry] = []
         for step in range(len(self._ring)):
-            entry = self._entries[self._ring[(start + step) % len(self._ring)][1]]
+            _, name = self._ring[(start + step) % len(self._ring)]
+            entry = self._entries[name]
             if entry.live:
                 return [*targets, entry]
             if entry.status == Status.DOWN and len(targets) < down_max:
@@ -245,6 +248,7 @@ class MemberTable:
         self.live.append(entry)
 
     def _remove_live(self, entry: MemberEntry) -> None:
+        # Filling the gap with the last entry takes constant time.
         last = self.live.pop()
         if last is not entry:
             self.live[entry.position] = last

@@ -139,8 +139,10 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     def after_step(self, error: dict[str, Any] | None, unix_s: float) -> Operation:
         """Return the operation at the next step that must run. `error` is the problem of the current step, if any."""
         new = replace(self, error=self.error or error, cancellation="" if error else self.cancellation)
-        later = (number for number, rule in enumerate(self.rules) if number > self.position and new._runs(rule))
-        new = replace(new, position=next(later, len(self.rules)))
+        later_positions = (
+            number for number, rule in enumerate(self.rules) if number > self.position and new._runs(rule)
+        )
+        new = replace(new, position=next(later_positions, len(self.rules)))
         if not new.is_finished:
             return new
         return replace(new, payload=b"", memo={}, finished_unix_s=unix_s)

@@ -95,7 +95,7 @@ class Prober:
 
     def _next_in_order(self) -> MemberEntry | None:
         table = self._core.table
-        for _ in range(2):
+        for _ in range(2):  # The second pass uses the newly shuffled order.
             while self._order:
                 entry = table.get(self._order.pop())
                 if entry is not None and entry.live:
@@ -151,8 +151,8 @@ class Prober:
     def _on_direct_timeout(self, probe: _Probe, factor: int) -> None:
         core = self._core
         sequence = probe.sequence
-        rest_s = (core.config.probe_interval_s - core.config.probe_timeout_s) * factor
-        probe.timer = core.timers.at(core.now_s + rest_s, self._on_probe_failed, probe)
+        remaining_s = (core.config.probe_interval_s - core.config.probe_timeout_s) * factor
+        probe.timer = core.timers.at(core.now_s + remaining_s, self._on_probe_failed, probe)
         if probe.refused:
             return
         core.counters.probe_losses += 1
@@ -161,7 +161,9 @@ class Prober:
             stream_id = self.next_stream_id()
             self._streams[stream_id] = probe
             entry = probe.entry
-            core.open_stream(stream_id, entry.address, wire.Ping(sequence, entry.short_id, 0), entry, rest_s * 0.9)
+            ping = wire.Ping(sequence, entry.short_id, digest=0)
+            # The stream times out before the probe, whose verdict uses the kind of the stream's failure.
+            core.open_stream(stream_id, entry.address, ping, entry, wait_s=remaining_s * 0.9)
 
     def next_stream_id(self) -> int:
         """Return a new odd stream ID. Anti-entropy uses the even ones."""
@@ -178,8 +180,8 @@ class Prober:
     def _on_probe_failed(self, probe: _Probe) -> None:
         self._finish(probe)
         core = self._core
-        missing = probe.helpers_contacted - probe.nacks
-        core.health.change(missing if probe.helpers_contacted else 1)
+        missing_nacks = probe.helpers_contacted - probe.nacks
+        core.health.change(missing_nacks if probe.helpers_contacted else 1)
         core.counters.probe_failures += 1
         if core.table.get(probe.entry.name) is probe.entry and probe.entry.status <= Status.DOWN:
             self.membership.accuse(probe.entry, probe.silent or probe.refused)
@@ -245,7 +247,7 @@ class Prober:
         if address == entry.address:
             self._ping(entry, self._sequence)
         else:
-            core.emit(address, [wire.encode(wire.Ping(self._sequence, entry.short_id, 0))], None)
+            core.emit(address, [wire.encode(wire.Ping(self._sequence, entry.short_id, digest=0))], to=None)
 
     def _on_relay_timeout(self, sequence: int) -> None:
         self._nack_relay(sequence, refused=False)
@@ -287,8 +289,8 @@ class Prober:
     def _conclude_refusal(self, probe: _Probe) -> None:
         core = self._core
         # Suspects may be gone too. Waiting for them would delay the verdict when many nodes fail at once.
-        others = sum(entry.status == Status.ALIVE and entry is not probe.entry for entry in core.table.live)
-        if probe.refused and len(probe.helpers_refused) >= min(core.config.down_confirmations, others):
+        possible_helpers = sum(entry.status == Status.ALIVE and entry is not probe.entry for entry in core.table.live)
+        if probe.refused and len(probe.helpers_refused) >= min(core.config.down_confirmations, possible_helpers):
             self._finish(probe)
             self.membership.declare_down(probe.entry, [core.identity.name, *probe.helpers_refused])
 

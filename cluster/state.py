@@ -71,8 +71,8 @@ class StateStore:
         if not 1 <= len(key) <= KEY_CHARS_MAX:
             raise InvalidState(f"state key: {key[:80]!r} is not valid. Use 1 to {KEY_CHARS_MAX} characters.")
         owner = self._owners.setdefault(name, _Owner(boot_epoch))
-        present = owner.entries.get(key)
-        if (present.value if present is not None else None) == value:
+        old_entry = owner.entries.get(key)
+        if (old_entry.value if old_entry is not None else None) == value:
             return None
         version = 1 + max((entry.version for entry in owner.entries.values()), default=0)
         entry = Entry(key, version, value)
@@ -89,8 +89,8 @@ class StateStore:
             return []
         changes: list[Entry] = []
         for entry in entries:
-            present = owner.entries.get(entry.key)
-            if (present is None or present.version < entry.version) and self._fits(owner, entry):
+            old_entry = owner.entries.get(entry.key)
+            if (old_entry is None or old_entry.version < entry.version) and self._fits(owner, entry):
                 self._put(name, owner, entry)
                 changes.append(entry)
         return changes
@@ -111,9 +111,9 @@ class StateStore:
 
     @staticmethod
     def _put(name: str, owner: _Owner, entry: Entry) -> None:
-        present = owner.entries.get(entry.key)
-        if present is not None:
-            owner.digest ^= _digest(name, owner.boot_epoch, present)
+        old_entry = owner.entries.get(entry.key)
+        if old_entry is not None:
+            owner.digest ^= _digest(name, owner.boot_epoch, old_entry)
         owner.digest ^= _digest(name, owner.boot_epoch, entry)
         owner.entries[entry.key] = entry
 
@@ -127,8 +127,8 @@ class StateStore:
 
     @staticmethod
     def _check_limits(owner: _Owner, entry: Entry) -> None:
-        after = {**owner.entries, entry.key: entry}
-        if len(after) > STATE_KEYS_MAX:
+        new_entries = {**owner.entries, entry.key: entry}
+        if len(new_entries) > STATE_KEYS_MAX:
             raise InvalidState(
                 f"Cannot publish state key {entry.key!r}: a node may have at most {STATE_KEYS_MAX} keys."
             )
@@ -137,10 +137,10 @@ class StateStore:
                 f"Cannot publish state key {entry.key!r}: a key and its value may total at most {ENTRY_BYTES_MAX} "
                 "bytes."
             )
-        if _size(after) > STATE_BYTES_MAX:
+        if _size(new_entries) > STATE_BYTES_MAX:
             raise InvalidState(
-                f"Cannot publish state key {entry.key!r}: the node's state would be {_size(after)} bytes, and the "
-                f"limit is {STATE_BYTES_MAX}."
+                f"Cannot publish state key {entry.key!r}: the node's state would be {_size(new_entries)} bytes, and "
+                f"the limit is {STATE_BYTES_MAX}."
             )
 
 
@@ -180,4 +180,4 @@ class Buckets:
 
     def members(self, count: int, buckets: set[int]) -> list[tuple[int, int]]:
         """Return (short ID, digest) for the members in the given buckets, out of `count` in total."""
-        return [item for item in self._digests.items() if item[0] % count in buckets]
+        return [(short_id, digest) for short_id, digest in self._digests.items() if short_id % count in buckets]

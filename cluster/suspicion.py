@@ -23,13 +23,13 @@ def timeout_s(config: GossipConfig, members: int, confirmations: int, silent: bo
     `members` is the number of live members. With only two nodes nobody can confirm, so the minimum applies at once.
     """
     shortest = min_timeout_s(config, members, silent)
-    needed = min(config.suspicion_confirmations, members - 2)
-    if needed < 1:
+    # Neither the suspect nor its first accuser can confirm.
+    confirmations_needed = min(config.suspicion_confirmations, members - 2)
+    if confirmations_needed < 1:
         return shortest
-    longest = min_timeout_s(config, members, silent=False) * max(
-        config.suspicion_max_factor, config.silent_factor if silent else 1.0
-    )
-    share = math.log(confirmations + 1) / math.log(needed + 1)
+    max_factor = max(config.suspicion_max_factor, config.silent_factor if silent else 1.0)
+    longest = min_timeout_s(config, members, silent=False) * max_factor
+    share = math.log(confirmations + 1) / math.log(confirmations_needed + 1)
     return max(shortest, longest - (longest - shortest) * share)
 
 

@@ -119,6 +119,11 @@ class BackupState(enum.StrEnum):
     FAILING = "failing"
 
 
+def _is_recent(event_unix_s: float, unix_s: float, period_s: float) -> bool:
+    """Return whether an event lies within the last `period_s`. An event in the future does not."""
+    return 0 <= unix_s - event_unix_s < period_s
+
+
 def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, *, is_exposed: bool = False) -> bool:
     """Return whether to start a backup. An attempt in the future means that the clock was set back.
 
@@ -127,12 +132,15 @@ def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, *, is_expo
     """
     if status.error_code == LONG_PAUSE_CODE and status.attempt_unix_s >= policy.since_unix_s:
         is_wanted = is_exposed or bool(policy.every_s)
-        return is_wanted and not 0 <= unix_s - status.attempt_unix_s < LONG_PAUSE_RETRY_S
+        return is_wanted and not _is_recent(status.attempt_unix_s, unix_s, LONG_PAUSE_RETRY_S)
     if is_exposed:
-        return not 0 <= unix_s - status.attempt_unix_s < (RETRY_S if status.error else INTERVAL_S_MIN)
+        wait_s = RETRY_S if status.error else INTERVAL_S_MIN
+        return not _is_recent(status.attempt_unix_s, unix_s, wait_s)
+    if not policy.every_s:
+        return False
     wait_s = min(RETRY_S, policy.every_s) if status.error else policy.every_s
-    is_changed = bool(status.error) and status.attempt_unix_s < policy.since_unix_s
-    return bool(policy.every_s) and (is_changed or not 0 <= unix_s - status.attempt_unix_s < wait_s)
+    failed_under_older_policy = bool(status.error) and status.attempt_unix_s < policy.since_unix_s
+    return failed_under_older_policy or not _is_recent(status.attempt_unix_s, unix_s, wait_s)
 
 
 def state_of(
@@ -173,7 +181,7 @@ def is_verification_due(status: BackupStatus, unix_s: float) -> bool:
     if status.latest is None and not status.suspicion:
         return False
     wait_s = VERIFY_RETRY_S if status.suspicion or status.check_error else VERIFY_S
-    return not 0 <= unix_s - status.check_unix_s < wait_s
+    return not _is_recent(status.check_unix_s, unix_s, wait_s)
 
 
 def has_expired(retired: Repository, keep: str, newest: Backup) -> bool:

@@ -38,7 +38,8 @@ class Request(NamedTuple, Generic[Decoded]):
 
 def quoted(text: str, safe: str = "") -> str:
     """Percent-encode a path segment or a query value, except for the characters in `safe`."""
-    if text.isascii() and text.translate(str.maketrans("", "", f"._-~{safe}")).isalnum():
+    without_safe_punctuation = text.translate(str.maketrans("", "", f"._-~{safe}"))
+    if text.isascii() and without_safe_punctuation.isalnum():
         return text
     from urllib.parse import quote  # Importing it takes longer than a request.
 
@@ -47,7 +48,7 @@ def quoted(text: str, safe: str = "") -> str:
 
 def segment(name: str) -> str:
     """Percent-encode a name for use in a path."""
-    return quoted(name, ":*")
+    return quoted(name, safe=":*")
 
 
 def target(path: str, query: Mapping[str, object]) -> str:

@@ -57,10 +57,10 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
 
     Raises OSError if a file cannot be read, and ArchiveError for a special file such as a device.
     """
-    given = PurePath(os.path.normpath(path))
+    normalized_path = PurePath(os.path.normpath(path))
     source = Path(base, path)
-    is_below = not given.anchor and ".." not in given.parts
-    name = "/".join(given.parts) if is_below else os.path.basename(os.path.abspath(source))
+    is_below = not normalized_path.anchor and ".." not in normalized_path.parts
+    name = "/".join(normalized_path.parts) if is_below else os.path.basename(os.path.abspath(source))
     source.stat()  # reports a missing file under the name that the user gave
     return _measure(partial(_pack, [(source.resolve(), name)], skip_special=False))
 
@@ -119,8 +119,9 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
             path /= part
         else:
             target = (path / part).readlink()
-            links = links + 1
-            if links > _LINKS_MAX or (target.anchor and not target.is_relative_to(seen_as)):
+            links += 1
+            leads_outside = target.anchor and not target.is_relative_to(seen_as)
+            if links > _LINKS_MAX or leads_outside:
                 return None
             if target.anchor:
                 path = directory
@@ -228,7 +229,10 @@ class _ChunkReader:
 
     def read(self, size: int, /) -> bytes:
         data = self._current.read(size)
-        while len(data) < size and (chunk := next(self._chunks, b"")):
+        while len(data) < size:
+            chunk = next(self._chunks, b"")
+            if not chunk:
+                break
             self._checksum.update(chunk)
             self._current = io.BytesIO(chunk)
             data += self._current.read(size - len(data))
@@ -250,11 +254,8 @@ def _members(chunks: Iterable[bytes], digest: str) -> Iterator[Iterator[tuple[st
         for count, member in enumerate(TarReader(source, needs_end_mark=not digest).members()):
             if count >= ENTRIES_MAX:
                 raise ArchiveError(f"The archive has more than {ENTRIES_MAX:,} files.")
-            if member.extents is not None or member.kind not in (
-                EntryKind.FILE,
-                EntryKind.DIRECTORY,
-                EntryKind.SYMLINK,
-            ):
+            is_sparse = member.extents is not None
+            if is_sparse or member.kind not in (EntryKind.FILE, EntryKind.DIRECTORY, EntryKind.SYMLINK):
                 raise ArchiveError(f"{format_name(member.name)} is not a regular file, a directory or a symbolic link.")
             yield member.name.decode("utf-8", "surrogateescape"), member
         source.verify(digest)
@@ -329,7 +330,8 @@ def extract(
                 continue
             if not parts:
                 raise ArchiveError("The archive has a file without a name.")
-            _write_entry(_make_directories(root, parts[:-1], owner) / parts[-1], member, owner)
+            parent = _make_directories(root, parts[:-1], owner)
+            _write_entry(parent / parts[-1], member, owner)
             if owner is None:
                 names.append("/".join(parts))
     return names

@@ -112,7 +112,10 @@ class AsyncClient:
     ) -> AsyncIterator[Event]:
         """See `Client.events`."""
         position = event_position(job, kinds, since)
-        while (events := await self._run(self._operations.next_events(position, follow))) or follow:
+        while True:
+            events = await self._run(self._operations.next_events(position, follow))
+            if not events and not follow:
+                return
             for event in events:
                 yield event
 
@@ -216,7 +219,8 @@ class AsyncClient:
 
     async def operations(self) -> list[ClusterOperation]:
         """See `Client.operations`."""
-        return list(map(ClusterOperation.from_json, await self._run(self._operations.documents(API.list_operations()))))
+        documents = await self._run(self._operations.documents(API.list_operations()))
+        return [ClusterOperation.from_json(document) for document in documents]
 
     async def wait_for_operation(self, operation_id: str, timeout: float | None = None) -> ClusterOperation:
         """See `Client.wait_for_operation`."""
@@ -252,7 +256,8 @@ class AsyncJob:
 
     async def tasks(self) -> list[Task]:
         """See `Job.tasks`."""
-        return (await self._run(self._operations.tasks(self.id)))[1]
+        _, tasks = await self._run(self._operations.tasks(self.id))
+        return tasks
 
     async def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """See `Job.wait`."""
@@ -267,8 +272,9 @@ class AsyncJob:
         position = LogPosition(task, stream)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
-            data = await self._run(self._operations.next_output(self.id, position, True))
-            if text := decoder.decode(data, position.is_complete):
+            data = await self._run(self._operations.next_output(self.id, position, follow=True))
+            text = decoder.decode(data, final=position.is_complete)
+            if text:
                 yield text
 
     async def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:

@@ -148,7 +148,10 @@ class Client:
     ) -> Iterator[Event]:
         """Yield the latest 1,000 events, or all since a Unix time. With `follow`, then yield new events forever."""
         position = event_position(job, kinds, since)
-        while (events := self._run(self._operations.next_events(position, follow))) or follow:
+        while True:
+            events = self._run(self._operations.next_events(position, follow))
+            if not events and not follow:
+                return
             yield from events
 
     def nodes(self) -> list[Node]:
@@ -243,7 +246,8 @@ class Client:
 
     def operations(self) -> list[ClusterOperation]:
         """List running and recent operations."""
-        return list(map(ClusterOperation.from_json, self._run(self._operations.documents(API.list_operations()))))
+        documents = self._run(self._operations.documents(API.list_operations()))
+        return [ClusterOperation.from_json(document) for document in documents]
 
     def wait_for_operation(self, operation_id: str, timeout: float | None = None) -> ClusterOperation:
         """Wait until an operation has succeeded. Raises its ApiProblem if it fails, or WaitTimeout."""
@@ -284,7 +288,8 @@ class Job:
 
     def tasks(self) -> list[Task]:
         """Return all tasks of the job."""
-        return self._run(self._operations.tasks(self.id))[1]
+        _, tasks = self._run(self._operations.tasks(self.id))
+        return tasks
 
     def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """Wait until the job has finished, and return its status.
@@ -305,8 +310,9 @@ class Job:
         position = LogPosition(task, stream)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
-            data = self._run(self._operations.next_output(self.id, position, True))
-            if text := decoder.decode(data, position.is_complete):
+            data = self._run(self._operations.next_output(self.id, position, follow=True))
+            text = decoder.decode(data, final=position.is_complete)
+            if text:
                 yield text
 
     def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:

@@ -28,10 +28,10 @@ def parse_secret(text: str) -> dict[str, Any]:
 
     The content cannot be given inline, because all users on the host can read command lines.
     """
-    name, equals, source = text.partition("=")
+    name, _, source = text.partition("=")
     if name and source.startswith(STORED) and source != STORED:
         return {"name": name, "stored": source.removeprefix(STORED)}
-    if not (name and equals and (source == "-" or source[:1] in "@$") and source):
+    if not name or not _is_external_source(source):
         raise InvalidContent(
             f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-. For a stored secret, use "
             "NAME=stored:SECRET.",
@@ -46,17 +46,21 @@ def parse_config(text: str) -> dict[str, Any]:
     kind, colon, content = source.partition(":")
     if target.startswith("/") and source.startswith(STORED) and content:
         return {"target": target, "stored": content}
-    if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
+    is_inline = bool(colon) and kind == "text"
+    if not target.startswith("/") or not (is_inline or _is_external_source(source)):
         raise InvalidContent(
             f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.", "config"
         )
     data = content.encode() if kind == "text" else _content(f"--config {target}", source)
-    executable = source.startswith("@") and os.access(source[1:], os.X_OK)
-    return {
-        "target": target,
-        "content": base64.b64encode(data).decode(),
-        **({"executable": True} if executable else {}),
-    }
+    config: dict[str, Any] = {"target": target, "content": base64.b64encode(data).decode()}
+    if source.startswith("@") and os.access(source[1:], os.X_OK):
+        config["executable"] = True
+    return config
+
+
+def _is_external_source(source: str) -> bool:
+    """Return whether a source is standard input (`-`), `@FILE` or `$VARIABLE`."""
+    return source == "-" or source.startswith(("@", "$"))
 
 
 def with_base(value: Any, base: Path) -> Any:
@@ -75,9 +79,9 @@ def _content(name: str, source: str) -> bytes:
         if len(data) <= SECRET_BYTES_MAX:
             return data
         size_bytes = os.fstat(file.fileno()).st_size  # not meaningful for pipes and devices
-        has = f"has {size_bytes:,} bytes" if size_bytes >= len(data) else "is too large"
+        size_text = f"has {size_bytes:,} bytes" if size_bytes >= len(data) else "is too large"
         raise InvalidContent(
-            f"{name}: {label} {has}, and the limit is {SECRET_BYTES_MAX:,} bytes. Use a volume instead."
+            f"{name}: {label} {size_text}, and the limit is {SECRET_BYTES_MAX:,} bytes. Use a volume instead."
         )
 
     if source == "-":

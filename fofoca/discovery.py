@@ -60,10 +60,8 @@ def read_preferences(read_toml: ReadToml = _read_toml) -> Preferences:
         raise ClientError(f"{path}: {error}") from None
     unknown = sorted(set(raw) - set(Preferences._fields))
     if unknown or not all(isinstance(value, str) for value in raw.values()):
-        raise ClientError(
-            f"{path}: {f'Unknown key {unknown[0]!r}' if unknown else 'A value is not a string'}. "
-            "The file may set api, token and ca_file, each to a string."
-        )
+        problem = f"Unknown key {unknown[0]!r}" if unknown else "A value is not a string"
+        raise ClientError(f"{path}: {problem}. The file may set api, token and ca_file, each to a string.")
     return Preferences(**raw)
 
 
@@ -76,8 +74,9 @@ def select_agents(
 
     def agents(login: Login, advice: str = "") -> Agents:
         addresses = [parse_address(url) for url in login.urls]
-        trust = (ca_file or login.ca_file or preferences().ca_file) if any(address.tls for address in addresses) else ""
-        return Agents(addresses, token or login.token or None, trust or None, advice)
+        uses_tls = any(address.tls for address in addresses)
+        trusted_ca_file = (ca_file or login.ca_file or preferences().ca_file) if uses_tls else ""
+        return Agents(addresses, token or login.token or None, trusted_ca_file or None, advice)
 
     if selection.cluster:
         login = read_logins().named(selection.cluster)
@@ -85,19 +84,21 @@ def select_agents(
     owner, _, users_socket = os.environ.get(LAB_USERS, "").partition(":")
     if users_socket and not selection.urls and owner != str(os.geteuid()):
         return Agents([parse_address(users_socket)], None)
-    if urls := selection.urls or tuple(filter(None, [os.environ.get("FOFOCA_API")])):
+    urls = selection.urls or _urls_from_environment()
+    if urls:
         lab_addresses = [_lab_address(lab, url_of(url)) for url in urls] if lab else []
         if lab and all(lab_addresses):
             return Agents(filter(None, lab_addresses), token or lab.token)
-        stored = (
+        matching_logins = (
             stored_login
             for stored_login in read_logins().clusters.values()
             if set(map(url_of, urls)) <= set(stored_login.urls)
         )
-        login = next(stored, None) or Login((), token or preferences().token)
+        login = next(matching_logins, None) or Login((), token or preferences().token)
         return agents(login._replace(urls=urls))
-    if name := os.environ.get(CONTEXT):
-        return agents(read_logins().named(name))
+    login_name = os.environ.get(CONTEXT)
+    if login_name:
+        return agents(read_logins().named(login_name))
     if lab:
         sockets = [AgentAddress(label=node.url, socket_path=node.socket) for node in lab.nodes if node.is_on]
         if not sockets:
@@ -116,6 +117,11 @@ def select_agents(
     if configured.api:
         return agents(Login((configured.api,), configured.token))
     return agents(Login((LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL), configured.token), NO_CLUSTER_HINT)
+
+
+def _urls_from_environment() -> tuple[str, ...]:
+    url = os.environ.get("FOFOCA_API")
+    return (url,) if url else ()
 
 
 def uses_lab(selection: Selection) -> bool:

@@ -32,7 +32,8 @@ if hidden is not None:
 
 
 def _run(*command: str) -> None:
-    if exit_code := subprocess.call(command):
+    exit_code = subprocess.call(command)
+    if exit_code:
         print(_describe_index(), file=sys.stderr)
         sys.exit(exit_code)
 
@@ -54,8 +55,8 @@ def _select_indexes() -> str:
 
     uv ignores pip's variables, and lets its own variables override the options in a requirements file.
     """
-    named = [os.environ.pop(name, "") for name in INDEX_VARIABLES]
-    index = next(filter(None, named), "")
+    configured_urls = [os.environ.pop(name, "") for name in INDEX_VARIABLES]
+    index = next(filter(None, configured_urls), "")
     for name in (CONSTRAINTS, REQUIREMENTS):
         with open(name, encoding="utf-8") as file:
             for match in re.finditer(r"(?m)^(?:--index-url|-i)[ =]*(\S+)", file.read()):
@@ -76,7 +77,8 @@ def _select_indexes() -> str:
 def _find_uv(index: str) -> str:
     """Return the image's uv, or else install it. A user's own index may lack it, so the operator's comes first."""
     search_path = os.pathsep.join((os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)))
-    if path := shutil.which("uv", path=search_path):
+    path = shutil.which("uv", path=search_path)
+    if path:
         return path
     options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:", "--target=tools")
     python = _python_with_pip()
@@ -87,13 +89,13 @@ def _find_uv(index: str) -> str:
                 f"error: The package index {url} does not exist in the task. "
                 "Correct its path, or use a directory that the tasks can read."
             )
-        # as uv does
+        # uv accepts an index without TLS, but pip does so only for a trusted host.
         if parts.scheme == "http":
-            trusted = ["--trusted-host", parts.netloc.rpartition("@")[2]]
+            trust_options = ["--trusted-host", parts.netloc.rpartition("@")[2]]
         else:
-            trusted = []
+            trust_options = []
         variables = {**os.environ, "PIP_INDEX_URL": url} if url else None
-        if subprocess.call([python, "-m", "pip", "install", *options, *trusted, "uv"], env=variables) == 0:
+        if subprocess.call([python, "-m", "pip", "install", *options, *trust_options, "uv"], env=variables) == 0:
             return os.path.abspath("tools/bin/uv")
     is_users_index = index not in ("", os.environ.get(OPERATORS_INDEX))
     if is_users_index:
@@ -127,12 +129,12 @@ def main() -> None:
         options = ("--quiet", "--no-header")
         _run(uv, "pip", "compile", *options, REQUIREMENTS, "--constraint", CONSTRAINTS, "--output-file", VERSIONS)
         with open(VERSIONS, encoding="utf-8") as file:
-            named = [line for line in file if re.match(r"[\w.-]+(\[.*\])?(==| @ )", line)]
+            named_requirements = [line for line in file if re.match(r"[\w.-]+(\[.*\])?(==| @ )", line)]
         with open(VERSIONS, "w", encoding="utf-8") as file:  # uv rejects a wheel's path or URL as a constraint.
-            file.writelines(named)
+            file.writelines(named_requirements)
     constraints = CONSTRAINTS if has_hashes else VERSIONS
-    lists = ("--requirement", REQUIREMENTS, "--constraint", constraints)
-    _run(uv, "pip", "install", "--target", target, "--compile-bytecode", *lists)
+    file_options = ("--requirement", REQUIREMENTS, "--constraint", constraints)
+    _run(uv, "pip", "install", "--target", target, "--compile-bytecode", *file_options)
     names = os.listdir(target)
     if any(name.endswith(".pth") for name in names) and "sitecustomize.py" not in names:
         with open(os.path.join(target, "sitecustomize.py"), "w", encoding="utf-8") as file:

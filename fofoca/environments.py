@@ -86,7 +86,8 @@ def submit(operations: Operations, command: Command, options: Mapping[str, Any],
     """Submit a command, with the packages of `pip` if there are any."""
     if pip is None:
         return (yield from operations.submit(command, options))
-    body = yield from with_packages(operations, (yield from operations.upload(job_body(command, options))), pip)
+    uploaded_body = yield from operations.upload(job_body(command, options))
+    body = yield from with_packages(operations, uploaded_body, pip)
     return (yield from operations.submit_body(body))
 
 
@@ -108,17 +109,22 @@ def build(
     source = yield Blocking(partial(pack_bytes, _source_files(requirements)))
     policy = yield from _policy(operations)
     job = _build_job(body, interpreters, policy.get("python_index", "") if policy else "")
-    variables = sorted(variable for variable in job["env"].items() if variable[0].startswith(("UV_", "PIP_")))
+    variables = sorted((name, value) for name, value in job["env"].items() if name.startswith(("UV_", "PIP_")))
     image = yield from _image_identity(operations, job.get("image", "host"))
     key = json.dumps([source.digest, job["argv"], image, job.get("constraints"), variables])
     name = f"pip-{hashlib.sha256(key.encode()).hexdigest()[:24]}"
     owner = (yield from operations.whoami()).user
-    earlier = yield from operations.jobs(name=name, owner=owner, state="pending,running,succeeded")
-    for status in (status for status in earlier if status.is_finished):
-        digest = (yield from operations.tasks(status.id))[1][0].artifacts
-        if digest and not (yield from operations.fetch(API.find_missing_files({"digests": [digest]})))["digests"]:
-            return digest
-    job_id = next((status.id for status in earlier if not status.is_finished), 0)
+    earlier_builds = yield from operations.jobs(name=name, owner=owner, state="pending,running,succeeded")
+    for status in earlier_builds:
+        if not status.is_finished:
+            continue
+        _, tasks = yield from operations.tasks(status.id)
+        digest = tasks[0].artifacts
+        if digest:
+            missing_files = yield from operations.fetch(API.find_missing_files({"digests": [digest]}))
+            if not missing_files["digests"]:
+                return digest
+    job_id = next((status.id for status in earlier_builds if not status.is_finished), 0)
     if not job_id:
         yield from operations.cluster.transfer(partial(upload_archive, archive=source))
         job_id = yield from operations.submit_body(merged(job, {"name": name, "files": {"uploads": [source.digest]}}))
@@ -127,8 +133,8 @@ def build(
 
 def _image_identity(operations: Operations, image: str) -> Operation[list[str]]:
     """Return the digests behind an image's name where they are known, so that a new image causes a new build."""
-    listed = [] if image == "host" else (yield from operations.fetch(API.list_images()))
-    digests = {f"{document['name']}:{document['tag']}": document["digest"] for document in listed}
+    images = [] if image == "host" else (yield from operations.fetch(API.list_images()))
+    digests = {f"{document['name']}:{document['tag']}": document["digest"] for document in images}
     return [digests.get(name) or digests.get(f"{name}:latest", name) for name in image.split(";")]
 
 
@@ -168,12 +174,15 @@ def _follow(operations: Operations, job_id: int) -> Operation[str]:
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     output = ""
     while not position.is_complete:
-        text = decoder.decode((yield from operations.next_output(job_id, position, True)))
+        data = yield from operations.next_output(job_id, position, follow=True)
+        text = decoder.decode(data)
         print(text, end="", file=sys.stderr, flush=True)
         output = (output + text)[-8000:]
-    status = yield from operations.wait(job_id, None, False)
-    task = (yield from operations.tasks(job_id))[1][0]
+    status = yield from operations.wait(job_id, timeout=None, check=False)
+    _, tasks = yield from operations.tasks(job_id)
+    task = tasks[0]
     if status.state != "succeeded":
+        # An error starts with "error:" or a cross (U+00D7). U+2500 to U+25FF are box-drawing characters and shapes.
         error = re.search(r"(?ms)^\s*(?:error:|\u00d7).*", output)
         cause = task.reason
         if error:

@@ -88,7 +88,7 @@ class Failover:
             result: Result = yield Blocking(partial(function, self.agents(address)))
             return result
 
-        return self._retry(attempt, True, None)
+        return self._retry(attempt, repeatable=True, until=None)
 
     def submit(self, submission: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
@@ -110,7 +110,7 @@ class Failover:
             return response
 
         try:
-            return (yield from self._retry(attempt, True, None))
+            return (yield from self._retry(attempt, repeatable=True, until=None))
         except (AgentUnreachable, ApiProblem) as error:
             if is_in_doubt:
                 raise SubmissionUnknown(home, str(error)) from error
@@ -164,8 +164,8 @@ class Failover:
             learned = other_addresses(address, resolved, self._names[address], nodes)
             with self._lock:
                 self._learned_at = self.clock()
-                known = {(agent.host, agent.port) for agent in self.addresses}
-                self.addresses += tuple(agent for agent in learned if (agent.host, agent.port) not in known)
+                known_endpoints = {(agent.host, agent.port) for agent in self.addresses}
+                self.addresses += tuple(agent for agent in learned if (agent.host, agent.port) not in known_endpoints)
 
 
 def _fetch_for_greeting(address: AgentAddress, request: Request[Decoded]) -> Operation[Decoded]:
@@ -184,15 +184,16 @@ def other_addresses(
     scheme = "https" if address.tls else "http"
     live = (node for node in nodes if node["state"] == "alive" and node["address"])
     addresses = {node["name"]: parse_address(f"{scheme}://{node['address']}") for node in live}
-    own = addresses.pop(name, None)
-    if own is None or own.host not in resolved or own.port != address.port:
+    cluster_address = addresses.pop(name, None)
+    if cluster_address is None or cluster_address.host not in resolved or cluster_address.port != address.port:
         return []
     return list(addresses.values())[:LEARNED_MAX]
 
 
 def _resolve(host: str) -> set[str]:
     try:
-        return {str(address_info[4][0]) for address_info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+        results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        return {str(socket_address[0]) for *_, socket_address in results}
     except OSError:  # The client then continues with the addresses that it has.
         return set()
 

@@ -74,12 +74,12 @@ def _readable(archive: Archive, name: str) -> Iterator[bytes]:
 
 
 def _reporting(chunks: Iterable[bytes], progress: Progress | None, name: str, total_bytes: int) -> Iterator[bytes]:
-    count = 0
+    sent_bytes = 0
     for chunk in chunks:
         yield chunk
-        count += len(chunk)
+        sent_bytes += len(chunk)
         if progress is not None:
-            progress(name, count, total_bytes)
+            progress(name, sent_bytes, total_bytes)
 
 
 def download(
@@ -93,10 +93,11 @@ def download(
     job, digests = _artifacts(agents, job_id)
     if not digests:
         raise ClientError(_describe_no_artifacts(job))
-    has_many = bool(job["asked"].get("array") or job["asked"].get("nodes"))
+    has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
     paths = list[Path]()
     for index, digest in digests.items():
-        name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
+        name = f"{job['id']}.{index}" if has_many_tasks else str(job["id"])
+        below = str(index) if has_many_tasks else ""
         chunks = fetch(agents, digest, job["owner"], progress, name)
         try:
             paths += [
@@ -127,12 +128,13 @@ def fetch(
     while True:
         try:
             start = offset
-            lengths = [0]
+            lengths = [0]  # The transport appends the response's length. 0 means unknown.
             request = API.get_file(digest, owner=owner, offset=offset)
             for chunk in agents.get_sized_stream(request, STALL_TIMEOUT_S, lengths.append):
                 offset += len(chunk)
                 if progress is not None:
-                    progress(name, offset, start + lengths[-1] if lengths[-1] else 0)
+                    total_bytes = start + lengths[-1] if lengths[-1] else 0
+                    progress(name, offset, total_bytes)
                 yield chunk
         except AgentUnreachable:
             if attempt == ATTEMPTS_MAX:

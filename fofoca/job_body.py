@@ -92,8 +92,8 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     if row is None:
         from difflib import get_close_matches
 
-        close = get_close_matches(keyword, [*FIELDS, *ALIASES, "gpus"], 1)
-        hint = f"Did you mean {close[0]}?" if close else "See help(fofoca.JobOptions)."
+        suggestions = get_close_matches(keyword, [*FIELDS, *ALIASES, "gpus"], 1)
+        hint = f"Did you mean {suggestions[0]}?" if suggestions else "See help(fofoca.JobOptions)."
         raise InvalidArgument("option", keyword, f"There is no such job option. {hint}")
     if value is None:
         return {}
@@ -140,11 +140,16 @@ def _array(value: str | int | Iterable[int], keyword: str) -> str:
     indices = range(value) if isinstance(value, int) else value
     if isinstance(indices, range) and indices and indices.step > 0:
         return f"{indices[0]}-{indices[-1]}" + (f":{indices.step}" if indices.step > 1 else "")
-    if isinstance(indices, range) or not (numbers := sorted(set(map(operator.index, indices)))) or numbers[0] < 0:
+    numbers = [] if isinstance(indices, range) else sorted(set(map(operator.index, indices)))
+    if not numbers or numbers[0] < 0:
         expected = "Use a number of tasks, an ascending range, a list of indices, or text such as '0-99%10'."
         raise InvalidArgument(keyword, value, expected)
-    runs = ([index for _, index in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
-    return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    parts = []
+    # Consecutive indices differ from their positions by the same amount.
+    for _, pairs in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
+        run = [index for _, index in pairs]
+        parts.append(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]))
+    return ",".join(parts)
 
 
 def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[Any]]:

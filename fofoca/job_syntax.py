@@ -37,13 +37,15 @@ def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> 
 
     If `typed` is true, a name may include a type, as in `gpu:a100:2`.
     """
+    colons_max = 1 if typed else 0
     by_name: dict[str, int] = {}
     for pair in pairs:
         name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
         if typed and colon and not count.isdigit():
             name = pair
             count = "1"
-        if not name or name.endswith(":") or not count.isdigit() or name.count(":") > typed or name in by_name:
+        is_name_valid = name and not name.endswith(":") and name.count(":") <= colons_max
+        if not is_name_valid or not count.isdigit() or name in by_name:
             raise InvalidArgument(field, pair, "Use NAME or NAME:COUNT, and give each name only once.")
         by_name[name] = int(count)
     return by_name
@@ -64,23 +66,26 @@ def parse_dependencies(text: str, unit: str = "s", parse_job: JobParser = _split
     if "," in text and "?" in text:
         raise InvalidArgument("dependency", text, "Separate dependencies with either ',' or '?', not both.")
     parts = [part.strip() for part in re.split(r"[,?]", text)]
-    singleton = {"singleton": True} if "singleton" in parts and "?" not in text else {}
-    dependencies = [
-        dependency
-        for part in parts
-        if not (singleton and part == "singleton")
-        for dependency in _dependencies(part, text, unit, parse_job)
-    ]
-    after = list({frozenset(dependency.items()): dependency for dependency in dependencies}.values())
-    if singleton:
-        return singleton | ({"after": after} if after else {})
+    is_singleton = "singleton" in parts and "?" not in text
+    if is_singleton:
+        parts = [part for part in parts if part != "singleton"]
+    unique_dependencies = {}
+    for part in parts:
+        for dependency in _dependencies(part, text, unit, parse_job):
+            unique_dependencies[frozenset(dependency.items())] = dependency
+    after = list(unique_dependencies.values())
+    if is_singleton:
+        return {"singleton": True, "after": after} if after else {"singleton": True}
     if "?" not in text:
         return {"after": after}
     return {"after": after, "after_any": True}
 
 
 def _dependencies(part: str, text: str, unit: str, parse_job: JobParser) -> list[dict[str, Any]]:
-    kind, *targets = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
+    has_only_ids = part.replace(":", "").isdecimal()
+    if has_only_ids:
+        part = f"afterany:{part}"
+    kind, *targets = part.split(":")
     if kind not in KINDS or not targets:
         raise InvalidArgument("dependency", text, DEPENDENCY_EXPECTED)
     return [_dependency(kind, target, text, unit, parse_job) for target in targets]
@@ -90,14 +95,20 @@ def _dependency(kind: str, target: str, text: str, unit: str, parse_job: JobPars
     match = _TARGET.fullmatch(target)
     if match is None:
         raise InvalidArgument("dependency", text, DEPENDENCY_EXPECTED)
-    job, elements = parse_job(match[1], "dependency")
+    reference, delay = match.groups()
+    job, elements = parse_job(reference, "dependency")
     if elements and kind == "aftercorr":
         raise InvalidArgument("dependency", text, "An aftercorr dependency must refer to a whole array.")
-    dependency: dict[str, Any] = {"kind": kind, "job": job, **({"task": elements[0][0]} if elements else {})}
-    if match[2]:
+    dependency: dict[str, Any] = {"kind": kind, "job": job}
+    if elements:
+        first_index, _ = elements[0]
+        dependency["task"] = first_index
+    if delay:
         from fofoca.quantities import parse_duration  # rarely needed and slow to import
 
-        dependency["delay_s"] = parse_duration(match[2] + unit * match[2].isdecimal(), "dependency")
+        if delay.isdecimal():
+            delay += unit
+        dependency["delay_s"] = parse_duration(delay, "dependency")
     return dependency
 
 
@@ -160,8 +171,9 @@ def resolve_shorthands(body: dict[str, Any]) -> dict[str, Any]:
     if isinstance(placement.get("apart"), list | tuple) and SELF in placement["apart"]:
         if placement.setdefault("per_node", 1) != 1:
             raise InvalidArgument("apart", SELF, "Use either --per-node or --apart self, not both.")
-        if others := [job for job in placement.pop("apart") if job != SELF]:
-            placement["apart"] = others
+        other_jobs = [job for job in placement.pop("apart") if job != SELF]
+        if other_jobs:
+            placement["apart"] = other_jobs
         body = body | {"placement": placement}
     life = _copy_object(body, "life")
     health = _copy_object(life, "health")

@@ -53,17 +53,18 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
         """Apply the keyword arguments of `Parallel`, which take precedence over those of `parallel_config`."""
-        own = {name: value for name, value in options.items() if name not in _JOBLIB_OPTIONS}
-        wanted = _with_defaults({**self._options, **own})
+        overrides = {name: value for name, value in options.items() if name not in _JOBLIB_OPTIONS}
+        executor_options = _with_defaults({**self._options, **overrides})
         if n_jobs is None:
             n_jobs = -1
         if n_jobs < 0:
-            self._available = _BatchExecutor(**wanted).parallelism
+            self._available = _BatchExecutor(**executor_options).parallelism
         if n_jobs not in (-1, 0):  # joblib dispatches more batches than may run at once.
-            wanted = {"max_workers": n_jobs if n_jobs > 0 else max(1, self._available + 1 + n_jobs), **wanted}
-        if n_jobs != 1 and wanted != self._configured:
-            self._executor = _BatchExecutor(**wanted)
-            self._configured = wanted
+            max_workers = n_jobs if n_jobs > 0 else max(1, self._available + 1 + n_jobs)  # -2 means all but one.
+            executor_options = {"max_workers": max_workers, **executor_options}
+        if n_jobs != 1 and executor_options != self._configured:
+            self._executor = _BatchExecutor(**executor_options)
+            self._configured = executor_options
         if self._executor._warm is not None:  # The cost of a call is then close to that of a local one.
             self.MIN_IDEAL_BATCH_DURATION = 0.2
             self.MAX_IDEAL_BATCH_DURATION = 2.0

@@ -18,10 +18,11 @@ def with_keywords(text: str) -> str:
     """Replace `--time-limit` with `time_limit=`, except in a quoted command and for options without a keyword."""
 
     def replace(match: re.Match[str]) -> str:
-        keyword = (match[1] or match[3] or "").replace("-", "_")
+        quoted_option, value, bare_option = match.groups()
+        keyword = (quoted_option or bare_option or "").replace("-", "_")
         if keyword not in FIELDS and keyword not in _OTHER_KEYWORDS:
             return match[0]
-        return f'`{keyword}="{match[2]}"`' if match[1] else f"`{keyword}=`"
+        return f'`{keyword}="{value}"`' if quoted_option else f"`{keyword}=`"
 
     return _OPTION.sub(replace, text).replace("``", "`")
 
@@ -34,7 +35,11 @@ def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
         text = str(problem)
         field = str(problem.document.get("field", ""))
         path = _FIRST_FIELDS.get(field, field.partition("[")[0])
-        keywords = [name for name, (own, *_) in FIELDS.items() if path == own or path.startswith(f"{own}.")]
+        keywords = [
+            name
+            for name, (option_path, *_) in FIELDS.items()
+            if path == option_path or path.startswith(f"{option_path}.")
+        ]
         if len(keywords) == 1 and text.startswith(f"{field}: "):
             text = keywords[0] + text.removeprefix(field)
         advice = str(problem.document.get("expected", text))  # The user's value may look like an option.

@@ -26,7 +26,8 @@ def log_in(url: str, name: str | None, ca_file: str | None, default_ca_file: str
     cluster = Failover(Agents([address], token, ca_file or None), retry_s=0)
     identity = run_blocking(cluster, Operations(cluster).whoami())
     urls = tuple(agent.label for agent in cluster.addresses)
-    if not name and (stored := logins.clusters.get(identity.cluster)) and not set(urls) & set(stored.urls):
+    stored = logins.clusters.get(identity.cluster)
+    if not name and stored and set(urls).isdisjoint(stored.urls):
         raise ClientError(
             f"The login {identity.cluster} already refers to {stored.urls[0]}. "
             f"Choose another name with --name, or replace it with --name {identity.cluster}."
@@ -57,7 +58,7 @@ def log_out(name: str | None) -> str:
     name = name or logins.current
     if not name:
         raise ClientError("There is no current login. Run `fofoca login URL` to store one.")
-    logins.named(name)
+    logins.named(name)  # Raises InvalidArgument if there is no such login.
     del logins.clusters[name]
     write_logins(logins._replace(current="" if logins.current == name else logins.current))
     return f"Removed the login {name}."

@@ -27,8 +27,8 @@ class Logins(NamedTuple):
     def named(self, name: str) -> Login:
         """Return a stored login. Raises InvalidArgument if there is none."""
         if name not in self.clusters:
-            known = f"Stored clusters: {', '.join(sorted(self.clusters))}. " if self.clusters else ""
-            raise InvalidArgument("cluster", name, f"{known}Run `fofoca login URL --name NAME` to add a cluster.")
+            hint = f"Stored clusters: {', '.join(sorted(self.clusters))}. " if self.clusters else ""
+            raise InvalidArgument("cluster", name, f"{hint}Run `fofoca login URL --name NAME` to add a cluster.")
         return self.clusters[name]
 
 
@@ -41,7 +41,7 @@ def read_logins() -> Logins:
     """Return the stored logins. Raises ClientError if the file exists but is unreadable or damaged."""
     path = config_path("clusters.json")
     if not os.path.exists(path):
-        return Logins("", {})
+        return Logins(current="", clusters={})
     try:
         with open(path, "rb") as file:
             raw = json.load(file)

@@ -116,10 +116,12 @@ class Operations:
         return response.json()
 
     def whoami(self) -> Operation[Identity]:
-        return Identity.from_json((yield from self._get(API.get_identity())).json())
+        response = yield from self._get(API.get_identity())
+        return Identity.from_json(response.json())
 
     def nodes(self) -> Operation[list[Node]]:
-        return [Node.from_json(raw) for raw in (yield from self._get(API.list_nodes())).json()]
+        response = yield from self._get(API.list_nodes())
+        return [Node.from_json(raw) for raw in response.json()]
 
     # --- Jobs
 
@@ -140,7 +142,8 @@ class Operations:
         return merged(body, {"files": {"uploads": digests}})
 
     def submit(self, command: Command, options: Mapping[str, Any]) -> Operation[int]:
-        return (yield from self.submit_body((yield from self.upload(self._body(command, options)))))
+        body = yield from self.upload(self._body(command, options))
+        return (yield from self.submit_body(body))
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
         submitted = (yield from naming_keywords(self.cluster.submit(API.submit_job(body)))).json()
@@ -172,7 +175,8 @@ class Operations:
 
     def rerun(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[dict[str, int]]:
         request = API.rerun_job(job_id, rerun_body(failed, new_ids))
-        return dict((yield from naming_keywords(self._change(request))).json()["jobs"])
+        response = yield from naming_keywords(self._change(request))
+        return dict(response.json()["jobs"])
 
     def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
@@ -240,14 +244,16 @@ class Operations:
         yield from self._change(API.control_job(job_id, action))
 
     def explain(self, job_id: int) -> Operation[str]:
-        return str((yield from self._get(API.explain_job(job_id))).json()["summary"])
+        response = yield from self._get(API.explain_job(job_id))
+        return str(response.json()["summary"])
 
     def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
         counts = (yield from self.status(job_id)).counts
         fetch = partial(files.download, job_id=job_id, directory=directory, progress=self.progress)
         paths = yield from self.cluster.transfer(fetch)
-        if others := files.unsuccessful_tasks(counts):
-            warn_caller(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {others}.")
+        task_summary = files.unsuccessful_tasks(counts)
+        if task_summary:
+            warn_caller(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {task_summary}.")
         return paths
 
     # --- Logs and events
@@ -255,7 +261,8 @@ class Operations:
     def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
         """Return the next piece of a task's output, and advance the position."""
         if position.task is None:
-            position.task = (yield from self._get(API.get_job(job_id, count=1))).json()["tasks"][0]["index"]
+            job = (yield from self._get(API.get_job(job_id, count=1))).json()
+            position.task = job["tasks"][0]["index"]
         request = API.get_logs(
             job_id,
             task=position.task,
@@ -268,7 +275,8 @@ class Operations:
         position.offset = response.headers["x-next-offset"]
         position.attempt = int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
-        if gaps := response.headers.get("x-gaps"):
+        gaps = response.headers.get("x-gaps")
+        if gaps:
             warn_caller(f"Part of the output of job {job_id} is missing: {gaps}")
         return response.body
 
@@ -276,7 +284,8 @@ class Operations:
         position = LogPosition(task, stream)
         pieces = []
         while not position.is_complete:
-            pieces.append((yield from self.next_output(job_id, position, False)))
+            piece = yield from self.next_output(job_id, position, follow=False)
+            pieces.append(piece)
         return b"".join(pieces).decode("utf-8", "replace")
 
     def next_events(self, position: EventPosition, follow: bool) -> Operation[list[Event]]:
@@ -289,10 +298,12 @@ class Operations:
     # --- Services and volumes
 
     def services(self) -> Operation[list[Service]]:
-        return [Service.from_json(raw) for raw in (yield from self._list(API.list_services())).json()]
+        response = yield from self._list(API.list_services())
+        return [Service.from_json(raw) for raw in response.json()]
 
     def service(self, name: str) -> Operation[Service]:
-        return Service.from_json((yield from self._get(API.get_service(name))).json())
+        response = yield from self._get(API.get_service(name))
+        return Service.from_json(response.json())
 
     def deploy(
         self, name: str, command: Command, replicas: int, options: Mapping[str, Any], *, shared_volumes: bool = False
@@ -324,7 +335,8 @@ class Operations:
         yield from self._change(API.remove_service(name), repeatable=False)
 
     def volumes(self) -> Operation[list[Volume]]:
-        return [Volume.from_json(raw) for raw in (yield from self._list(API.list_volumes())).json()]
+        response = yield from self._list(API.list_volumes())
+        return [Volume.from_json(raw) for raw in response.json()]
 
     def remove_volume(self, name: str, *, force: bool = False) -> Operation[None]:
         yield from self._change(API.remove_volume(name, force="yes" if force else None), repeatable=False)
@@ -334,10 +346,11 @@ class Operations:
 
     def operate(self, request: Request[OperationDocument], *, wait: bool) -> Operation[ClusterOperation]:
         """Start an operation of the cluster, and by default wait for it."""
-        started = ClusterOperation.from_json((yield from self._change(request, repeatable=False)).json())
+        response = yield from self._change(request, repeatable=False)
+        operation = ClusterOperation.from_json(response.json())
         if not wait:
-            return started
-        return (yield from self.wait_for_operation(started.id, None))
+            return operation
+        return (yield from self.wait_for_operation(operation.id, timeout=None))
 
     def create_container(self, name: str, command: Command, options: Mapping[str, Any]) -> Operation[ClusterOperation]:
         request = API.create_container(name, self._body(command, {"name": name, **options}))

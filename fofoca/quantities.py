@@ -45,7 +45,8 @@ def parse_cpu(text: str, field: str = "cpu") -> int:
     match = _CPU.fullmatch(_bounded(text))
     if match is None:
         raise InvalidArgument(field, text, EXPECTED_CPU)
-    milli = Fraction(match[1]) * (1 if match[2] else 1000)
+    number, unit = match.groups()
+    milli = Fraction(number) if unit == "m" else Fraction(number) * 1000
     if milli.denominator != 1 or not 0 < milli <= CPU_MILLI_MAX:
         raise InvalidArgument(field, text, EXPECTED_CPU)
     return int(milli)
@@ -56,7 +57,8 @@ def parse_size(text: str, field: str = "memory") -> int:
     match = _SIZE.fullmatch(_bounded(text))
     if match is None:
         raise InvalidArgument(field, text, EXPECTED_SIZE)
-    size_bytes = int(Fraction(match[1]) * 1024 ** _SIZE_UNITS[match[2].lower()])
+    number, unit = match.groups()
+    size_bytes = int(Fraction(number) * 1024 ** _SIZE_UNITS[unit.lower()])
     if not 0 < size_bytes <= SIZE_BYTES_MAX:
         raise InvalidArgument(field, text, EXPECTED_SIZE)
     return size_bytes
@@ -68,10 +70,10 @@ def parse_duration(text: str, field: str = "time") -> float:
     if _BARE.fullmatch(trimmed):
         seconds = Fraction(trimmed)
     elif re.fullmatch(rf"(?:{_DURATION.pattern})+", trimmed, re.ASCII):
-        parts = _DURATION.findall(trimmed)
-        seconds = sum(
-            (Fraction(number) * _SECONDS[unit if unit in _SECONDS else unit[0]] for number, unit in parts), Fraction(0)
-        )
+        seconds = Fraction(0)
+        for number, unit in _DURATION.findall(trimmed):
+            short_unit = unit if unit in _SECONDS else unit[0]
+            seconds += Fraction(number) * _SECONDS[short_unit]
     elif match := _CLOCK.fullmatch(trimmed):
         days, hours, minutes, rest = (int(group or 0) for group in match.groups())
         seconds = Fraction(((days * 24 + hours) * 60 + minutes) * 60 + rest)

@@ -25,5 +25,7 @@ def shorten(value: object, *, quoted: bool = False) -> str:
     text = redact_tokens(str(value) if quoted else repr(value))
     if len(text) <= SHOWN_LENGTH_MAX:
         return text
-    head = (SHOWN_LENGTH_MAX - 3) // 2
-    return f"{text[:head]}...{text[head + 3 - SHOWN_LENGTH_MAX :]}"
+    available_length = SHOWN_LENGTH_MAX - len("...")
+    head_length = available_length // 2
+    tail_length = available_length - head_length
+    return f"{text[:head_length]}...{text[-tail_length:]}"

@@ -54,7 +54,8 @@ class Requirements:
         seen = set[str]()
         while pending:
             line = pending.pop()
-            if line in seen or not (name := _NAME.match(line)):
+            name = _NAME.match(line)
+            if line in seen or not name:
                 continue
             seen.add(line)
             try:
@@ -62,11 +63,11 @@ class Requirements:
             except metadata.PackageNotFoundError:  # The newest version is as good as any other.
                 continue
             versions[installed.name.lower()] = installed.version
-            pending += (
-                requirement
-                for requirement in installed.requires or ()
-                if "[" in line or "extra" not in requirement.partition(";")[2]
-            )
+            requests_extras = "[" in line
+            for requirement in installed.requires or ():
+                _, _, marker = requirement.partition(";")
+                if requests_extras or "extra" not in marker:
+                    pending.append(requirement)
         return replace(self, preferences=[f"{name}=={version}" for name, version in sorted(versions.items())])
 
 
@@ -101,7 +102,7 @@ class _Reader:
                 self.add(line.strip(), path.parent, target, str(path))
             return
         joined = ""
-        for number, line in enumerate([*text.splitlines(), ""], 1):
+        for number, line in enumerate([*text.splitlines(), ""], 1):  # The empty line ends a final continuation.
             joined += re.sub(r"(^|\s)#.*", "", line).rstrip()
             if joined.endswith("\\"):
                 joined = joined[:-1]
@@ -110,12 +111,14 @@ class _Reader:
                 joined = ""
 
     def add(self, line: str, base: Path, target: list[str], source: str) -> None:
-        local = _FILE_URL.fullmatch(line)
-        if local and os.path.isfile(unquote(local[1])):
-            line = unquote(local[1])
-        if include := _INCLUDE.fullmatch(line):
-            destination = self.result.constraints if "c" in include.groups()[:3] else target
-            self.read_file(base / include[4], destination)
+        file_url = _FILE_URL.fullmatch(line)
+        if file_url and os.path.isfile(unquote(file_url[1])):
+            line = unquote(file_url[1])
+        include = _INCLUDE.fullmatch(line)
+        if include:
+            *option_letters, included_path = include.groups()
+            destination = self.result.constraints if "c" in option_letters else target
+            self.read_file(base / included_path, destination)
         elif line.endswith(_DISTRIBUTIONS) and "://" not in line:
             self.result.distributions[Path(line).name] = _read(base / line, WHEEL_BYTES_MAX)
             target.append(f"./{Path(line).name}")
@@ -159,12 +162,12 @@ def _dependencies(path: Path, text: str) -> list[str]:
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise InvalidArgument("pip", str(path), f"The file is not valid TOML: {error}.") from None
     project = document.get("project")
-    listed = project.get("dependencies") if isinstance(project, dict) else None
-    if not isinstance(listed, list) or not all(isinstance(dependency, str) for dependency in listed):
+    dependencies = project.get("dependencies") if isinstance(project, dict) else None
+    if not isinstance(dependencies, list) or not all(isinstance(dependency, str) for dependency in dependencies):
         expected = "The file needs a list `dependencies` in [project]. Otherwise export a requirements file."
         raise InvalidArgument("pip", str(path), expected)
     try:
-        return [*_index_options(path, document.get("tool", {})), *listed]
+        return [*_index_options(path, document.get("tool", {})), *dependencies]
     except (AttributeError, KeyError, TypeError):
         raise InvalidArgument("pip", str(path), "Its [tool] table is malformed. Each index needs a `url`.") from None
 
@@ -181,7 +184,8 @@ def _index_options(path: Path, tools: dict[str, Any]) -> list[str]:
     options = [f"--index-url {uv['index-url']}"] if "index-url" in uv else []
     for index in uv.get("index", ()):
         if not index.get("explicit"):
-            options.append(f"--{'' if index.get('default') else 'extra-'}index-url {index['url']}")
+            option = "--index-url" if index.get("default") else "--extra-index-url"
+            options.append(f"{option} {index['url']}")
     for key in ("extra-index-url", "find-links"):
         options += [f"--{key} {url}" for url in uv.get(key, ())]
     if uv.get("no-index"):

@@ -34,13 +34,15 @@ def parse_timestamp(text: str, field: str, now_unix_s: float, *, past: bool = Fa
     A time without a date means its next occurrence, or today if `past` is true. A date without a year means its next
     occurrence, or the most recent one if `past` is true.
     """
-    if match := _RELATIVE.fullmatch(text.replace(" ", "")):
-        shift_s = int(match[2] or 0) * _UNITS[(match[3] or "")[:1].lower()]
-        return now_unix_s - shift_s if match[1] == "-" else now_unix_s + shift_s
+    match = _RELATIVE.fullmatch(text.replace(" ", ""))
+    if match:
+        sign, count, unit = match.groups(default="")
+        shift_s = int(count or 0) * _UNITS[unit[:1].lower()]
+        return now_unix_s - shift_s if sign == "-" else now_unix_s + shift_s
     if text.startswith("now+"):
         return now_unix_s + parse_duration(text.removeprefix("now+"), field)
     if re.fullmatch(r"uts\d{7,11}", text, re.ASCII):
-        return float(text[3:])
+        return float(text.removeprefix("uts"))
     try:
         return _parse_datetime(text, datetime.fromtimestamp(now_unix_s), past).timestamp()
     except (ValueError, KeyError, OverflowError):
@@ -79,7 +81,8 @@ def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
         if part is None:
             raise ValueError(rest)
         rest = re.sub(r"^(?:[\s-]+|T(?=\d))", "", rest[part.end() :])
-        if word := (part["word"] or "").lower():
+        word = (part["word"] or "").lower()
+        if word:
             if word in _DAYS:
                 day = now + timedelta(days=_DAYS[word])
             else:
@@ -98,8 +101,10 @@ def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
     timestamp = (day or now).replace(hour=hour, minute=minute, second=second, microsecond=0)
     if day is None and timestamp <= now and not past:
         return timestamp + timedelta(days=1)
-    if not has_year and (timestamp > now if past else timestamp <= now):
-        return timestamp.replace(year=timestamp.year + (-1 if past else 1))
+    if not has_year and past and timestamp > now:
+        return timestamp.replace(year=timestamp.year - 1)
+    if not has_year and not past and timestamp <= now:
+        return timestamp.replace(year=timestamp.year + 1)
     return timestamp
 
 

@@ -13,15 +13,16 @@ def parse_port(text: str) -> dict[str, Any]:
     scope = next((scope for scope in ("local", "loopback") if text.endswith(f":{scope}")), "")
     mapping = text.removesuffix(f":{scope}") if scope else text
     ports, _, protocol = mapping.partition("/")
-    host, colon, port = ports.rpartition(":")
-    is_host_valid = host.isascii() and host.isdigit() if colon else not host
-    is_valid = port.isascii() and port.isdigit() and is_host_valid
-    if not is_valid or protocol not in ("", "tcp", "udp") or (mapping.endswith("/")):
+    host_port, colon, port = ports.rpartition(":")
+    is_valid = port.isascii() and port.isdigit()
+    if colon:
+        is_valid = is_valid and host_port.isascii() and host_port.isdigit()
+    if not is_valid or protocol not in ("", "tcp", "udp") or mapping.endswith("/"):
         expected = "[HOST:]PORT[/tcp or /udp][:local or :loopback], such as 8080:80"
         raise InvalidArgument("publish", text, f"Use {expected}.")
     fields: dict[str, Any] = {"port": int(port)}
-    if host:
-        fields["host_port"] = int(host)
+    if host_port:
+        fields["host_port"] = int(host_port)
     if protocol:
         fields["protocol"] = protocol
     if scope:

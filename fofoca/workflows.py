@@ -56,15 +56,18 @@ def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
     defaults = _options("defaults", document.get("defaults", {}))
     steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
     for name, step in steps.items():
-        for unknown in (dependency for dependency in step.needs if dependency not in steps):
+        for dependency in step.needs:
+            if dependency in steps:
+                continue
             names = ", ".join(list(steps)[:NAMED_MAX])
             if len(steps) > NAMED_MAX:
                 names += " and others"
-            raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {names}.")
+            raise WorkflowError(f"jobs.{name}.needs: There is no step {dependency!r}. The steps are {names}.")
     try:
         TopologicalSorter({name: step.needs for name, step in steps.items()}).prepare()
     except CycleError as error:
-        raise WorkflowError(f"The steps form a cycle: {' needs '.join(reversed(error.args[1]))}.") from None
+        _, cycle = error.args
+        raise WorkflowError(f"The steps form a cycle: {' needs '.join(reversed(cycle))}.") from None
     return steps
 
 

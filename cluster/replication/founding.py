@@ -179,7 +179,7 @@ def retirement_step(
     if all(member.id != member_id for member in members):
         return Retirement.DONE
     voters = {
-        member.id: EtcdMember(member.id, member.name, silent_s=float(member.id not in probes))
+        member.id: EtcdMember(member.id, member.name, silent_s=0.0 if member.id in probes else 1.0)
         for member in members
         if not member.is_learner
     }

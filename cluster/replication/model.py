@@ -172,7 +172,9 @@ def version_conflict(version: tuple[int, ...], member_versions: Iterable[tuple[i
     that are one minor version ahead. Empty versions are unknown and cause no conflict.
     """
     lowest = min((member_version[:2] for member_version in member_versions if member_version), default=())
-    if not version or not lowest or lowest <= version[:2] <= (lowest[0], lowest[1] + 1):
+    if not version or not lowest:
+        return ""
+    if lowest <= version[:2] <= (lowest[0], lowest[1] + 1):
         return ""
     return f"has etcd {format_version(version)}, which cannot join members that run {format_version(lowest)}"
 

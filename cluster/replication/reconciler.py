@@ -80,22 +80,27 @@ class Reconciler:
         members = self._members(now_s, view)
         for listed, member in zip(view.members, members, strict=True):
             host = view.hosts.get(member.host)
-            is_free = host is not None and _member_at(host.peer_url, view, members) is None
-            if host and host.alive and is_free and _has_data(host, listed, view.location):
+            is_url_unused = host is not None and _member_at(host.peer_url, view, members) is None
+            if host and host.alive and is_url_unused and _has_data(host, listed, view.location):
                 return UpdateAddress(member, host.peer_url)
         step = next_step(self._candidates(now_s, view, members), members, self._replace_after_s, view.location.asked)
         match step:
             case Add(name) if holder := _member_at(view.hosts[name].peer_url, view, members):
                 # etcd requires unique URLs. The old member cannot return, because another host has its address.
-                return next_step((), [msgspec.structs.replace(peer, lost=peer is holder) for peer in members], 0.0)
+                marked_members = [msgspec.structs.replace(peer, lost=peer is holder) for peer in members]
+                return next_step(hosts=(), members=marked_members, replace_after_s=0.0)
             case Promote(member):
                 self._learner_failed_s.pop(member.host, None)
             case Remove(member) if member.is_learner and member.silent_s:
                 self._learner_failed_s[member.host] = now_s
             case Remove(member) if member.id == view.leader.id:
-                others = [peer for peer in members if peer is not member and not (peer.is_learner or peer.silent_s)]
-                managed = [peer for peer in others if peer.host in view.hosts and view.hosts[peer.host].alive]
-                return TransferLeadership(managed[0]) if managed else step
+                healthy_voters = [
+                    peer for peer in members if peer is not member and not (peer.is_learner or peer.silent_s)
+                ]
+                voters_with_agent = [
+                    peer for peer in healthy_voters if peer.host in view.hosts and view.hosts[peer.host].alive
+                ]
+                return TransferLeadership(voters_with_agent[0]) if voters_with_agent else step
         return step
 
     def _members(self, now_s: float, view: ClusterView) -> list[EtcdMember]:
@@ -122,20 +127,18 @@ class Reconciler:
         return members
 
     def _candidates(self, now_s: float, view: ClusterView, members: Sequence[EtcdMember]) -> list[CandidateHost]:
-        present = {member.host for member in members}
+        member_hosts = {member.host for member in members}
         versions = [probe.version for probe in view.probes.values() if not probe.is_learner]
         drained_s = self._drained.update(now_s, [name for name, host in view.hosts.items() if host.draining])
-        unknown_s = self._unknown.update(now_s, sorted(present - view.hosts.keys() - {""}))
-        failed_s = self._learner_failed_s
-        self._learner_failed_s = failed_s = {
-            name: at_s for name, at_s in failed_s.items() if now_s < at_s + AVOID_HOST_S
-        }
+        unknown_s = self._unknown.update(now_s, sorted(member_hosts - view.hosts.keys() - {""}))
+        failed_s = {name: at_s for name, at_s in self._learner_failed_s.items() if now_s < at_s + AVOID_HOST_S}
+        self._learner_failed_s = failed_s
         candidates = [CandidateHost(name, alive=False) for name, age_s in unknown_s.items() if age_s < UNKNOWN_HOST_S]
         for name, host in view.hosts.items():
             if host.status is None or host.ineligible_reason:
                 continue
             must_wait = name in failed_s and now_s < failed_s[name] + RETRY_HOST_S
-            if name in present or not (must_wait or version_conflict(host.status.etcd_version, versions)):
+            if name in member_hosts or not (must_wait or version_conflict(host.status.etcd_version, versions)):
                 leaving = drained_s.get(name, 0.0) > self._replace_after_s
                 candidates.append(CandidateHost(name, host.status.rack, host.alive, leaving, name in failed_s))
         return candidates
@@ -148,9 +151,10 @@ def _has_data(host: HostView, member: ListedMember, location: LedgerLocation) ->
 
 
 def _member_at(peer_url: str, view: ClusterView, members: Sequence[EtcdMember]) -> EtcdMember | None:
-    return next(
-        (member for member, listed in zip(members, view.members, strict=True) if listed.peer_url == peer_url), None
-    )
+    for member, listed in zip(members, view.members, strict=True):
+        if listed.peer_url == peer_url:
+            return member
+    return None
 
 
 def host_of(member: ListedMember, hosts: Mapping[str, HostView]) -> str:

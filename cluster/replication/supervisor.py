@@ -158,7 +158,10 @@ class Supervisor:
         is_unpublished = membership is not None and membership.version > view.location.version
         self._unpublished_s = self._unpublished.held_s(now_s, str(identity), holds=is_unpublished)
         is_stable = self._running.held_s(now_s, str(identity), holds=view.exit is None) > STABLE_S
-        self._exits = 0 if is_stable else self._exits + (view.exit is not None)
+        if is_stable:
+            self._exits = 0
+        elif view.exit is not None:
+            self._exits += 1
         if membership is None:
             signal = Signal.ABSENT
         elif membership.started_as and not view.has_data:
@@ -191,13 +194,14 @@ class Supervisor:
 
     def _should_lead(self, view: LocalView, probe: MemberProbe) -> bool:
         """Return whether no agent runs on the leader's host, and this host is the first that can replace it."""
-        managed = {
+        member_id_by_host = {
             name: host.status.member_id
             for name, host in view.hosts.items()
             if host.alive and host.status and host.status.serves
         }
-        is_unmanaged = probe.leader != probe.id and not {probe.leader, ""} & set(managed.values())
-        return is_unmanaged and min(managed, default="") == self._name
+        # A member whose ID is not known yet ("") may be the leader.
+        is_unmanaged = probe.leader != probe.id and not {probe.leader, ""} & set(member_id_by_host.values())
+        return is_unmanaged and min(member_id_by_host, default="") == self._name
 
     def may_replace(self, present: EtcdMembership, location: LedgerLocation) -> bool:
         """Return whether a member of another etcd may replace `present`, which must be abandoned or superseded."""

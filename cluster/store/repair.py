@@ -44,8 +44,8 @@ def reply_to(replica: Replica, message: Sync) -> Sync | None:
     """Return the reply to a message whose records have been merged, or None if the exchange is complete."""
     if message.hashes:
         return _differing_buckets(replica, message.hashes)
-    theirs = {record.key: record for record in message.records}
-    newer = (record for record in replica.in_buckets(message.buckets) if record.outranks(theirs.get(record.key)))
+    peer_records = {record.key: record for record in message.records}
+    newer = (record for record in replica.in_buckets(message.buckets) if record.outranks(peer_records.get(record.key)))
     return next(split(newer), None)
 
 
@@ -68,8 +68,8 @@ def _differing_buckets(replica: Replica, hashes: tuple[int, ...]) -> Sync | None
     records: list[Record] = []
     buckets: list[int] = []
     size = 0
-    for bucket, (mine, theirs) in enumerate(zip(replica.bucket_hashes, hashes, strict=False)):
-        if mine != theirs and size < MESSAGE_BYTES:
+    for bucket, (local_hash, peer_hash) in enumerate(zip(replica.bucket_hashes, hashes, strict=False)):
+        if local_hash != peer_hash and size < MESSAGE_BYTES:
             content = replica.in_buckets([bucket])
             buckets.append(bucket)
             records += content
@@ -106,5 +106,5 @@ class PeerDigests:
         """Return the node for the next exchange, or "" if all agree. A node that keeps differing delays no other."""
         node = next(iter(self.differing(digest, reachable)), "")
         if node:
-            self._digests[node] = self._digests.pop(node)
+            self._digests[node] = self._digests.pop(node)  # Reinsertion moves the node to the end of the order.
         return node

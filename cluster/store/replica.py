@@ -73,7 +73,7 @@ def successor(key: str, current: Record | None, value: bytes, unix_s: float) -> 
     """Return the record that replaces `current` with `value`. An empty value removes the object."""
     version = next_version(current.version if current is not None else 0, unix_s)
     expires_unix_s = 0.0 if value else unix_s + TOMBSTONE_TTL_S
-    return Record(key, version, 0, value, expires_unix_s)
+    return Record(key, version, value=value, expires_unix_s=expires_unix_s)
 
 
 def _hash(data: bytes) -> int:

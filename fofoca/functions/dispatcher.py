@@ -241,11 +241,13 @@ class Dispatcher:
             except ClientError as error:  # The submission that follows reports a persistent error to the future.
                 log.debug("Cannot determine the cluster's capacity: %s", error)
         with self._changed:
-            if self._is_stopped or not (calls := self._next_calls()):
+            calls = [] if self._is_stopped else self._next_calls()
+            if not calls:
                 self._is_idle = True
                 self._changed.notify_all()
                 return False
-            shipment = Shipment(self, calls, os.urandom(16) if len(calls) > 1 else b"")
+            secret = os.urandom(16) if len(calls) > 1 else b""  # Signs the worker's report of a slow call.
+            shipment = Shipment(self, calls, secret)
             self._active[calls[0].key] += 1
             self._shipments.add(shipment)
             if len(calls) > 1:
@@ -321,7 +323,7 @@ class Dispatcher:
         with self._changed:
             shipment.job = job
             if len(calls) == 1:
-                _store(calls[0], job, None)
+                _store(calls[0], job, position=None)
                 calls[0].data = b""
                 calls[0].needs = []
             self._changed.notify_all()
@@ -356,23 +358,28 @@ class Dispatcher:
                 log.debug("Cannot read the output of %s: %s", shipment.job, error)
                 continue
             shipment.partial_line = rest[-2 * budget.REPORT_BYTES_MAX :]
-            if report := payload.decode_report(lines, shipment.secret):
-                self.settle(shipment, report[1], report[0], is_final=False)
+            report = payload.decode_report(lines, shipment.secret)
+            if report:
+                started, outcomes = report
+                self.settle(shipment, outcomes, started, is_final=False)
 
     def settle(self, shipment: Shipment, outcomes: Sequence[Outcome | None], started: int, *, is_final: bool) -> None:
         """Deliver the outcomes of a job's first calls, and queue the calls after the first `started` again."""
         key = shipment.calls[0].key
         finished = []
-        returned = []
+        requeued_calls = []
         with self._changed:
             if not is_final and shipment not in self._undecided:
                 return
             self._undecided.pop(shipment, None)
-            self._shipments -= {shipment} if is_final else set()
-            self._active -= Counter({key: int(is_final)})
-            measured = [outcome.seconds for outcome in outcomes if outcome is not None and outcome.seconds is not None]
-            if measured or not is_final:
-                seconds = sum(measured) / len(measured) if is_final else budget.BUDGET_S
+            if is_final:
+                self._shipments.discard(shipment)
+                self._active -= Counter({key: 1})  # This also removes a count that reaches zero.
+            durations_s = [
+                outcome.seconds for outcome in outcomes if outcome is not None and outcome.seconds is not None
+            ]
+            if durations_s or not is_final:
+                seconds = sum(durations_s) / len(durations_s) if is_final else budget.BUDGET_S
                 self._expected_s[key] = max(min(seconds, budget.BUDGET_S), DECAY * self._expected_s.get(key, 0.0))
             for position, call in enumerate(shipment.calls):
                 if call.shipment is not shipment:
@@ -381,7 +388,7 @@ class Dispatcher:
                     call.shipment = None
                     call.future._is_started = False
                     call.future._stored.clear()  # It is set if an earlier attempt of the job got further.
-                    returned.append(call)
+                    requeued_calls.append(call)
                     continue
                 _store(call, shipment.job, position if len(shipment.calls) > 1 else None)
                 if position < len(outcomes):
@@ -389,9 +396,9 @@ class Dispatcher:
                     call.data = b""
                     call.needs = []
                     finished.append((call.future, outcomes[position]))
-            if returned:
-                self._backlog = dict.fromkeys(returned) | self._backlog
-            self._backlog_bytes += sum(len(call.data) for call in returned)
+            if requeued_calls:
+                self._backlog = dict.fromkeys(requeued_calls) | self._backlog
+            self._backlog_bytes += sum(len(call.data) for call in requeued_calls)
             self._changed.notify_all()
             if self._backlog or self._undecided:
                 self._wake()

@@ -74,11 +74,13 @@ class _CallReceiver:
     def deliver(self, outcomes: list[Outcome]) -> None:
         future = self._future
         position = self._future._position
-        if (position is None and len(outcomes) > 1) or (position or 0) >= len(outcomes):
+        index = position or 0
+        is_ambiguous = position is None and len(outcomes) > 1
+        if is_ambiguous or index >= len(outcomes):
             expected = f"The job ran {len(outcomes)} calls. Pass the `id` of a call's future."
             self.fail(InvalidArgument("call", future.id, expected))
         else:
-            future._finish(outcomes[position or 0])
+            future._finish(outcomes[index])
 
     def fail(self, error: BaseException | None) -> None:
         self._future._finish(None if error is None else Outcome([], error))
@@ -192,7 +194,7 @@ class Executor(concurrent.futures.Executor):
         future = Future[Any]()
         future._needs = needs
         if self._warm is not None:
-            size = self.parallelism
+            workers_max = self.parallelism
             future._repeat = partial(_repeat_weakly, weakref.ref(self), call)  # A failed future must not hold workers.
             receiver = _CallReceiver(self._track(future))
             self._warm.add(
@@ -205,7 +207,7 @@ class Executor(concurrent.futures.Executor):
                     code=call.code,
                     origin=find_caller(),
                 ),
-                size,
+                workers_max,
             )
         else:
             uploads = self._jobs.store(call.blobs, call.code)
@@ -242,10 +244,10 @@ class Executor(concurrent.futures.Executor):
                 continue
             pending.pop()
             repeat = current._repeat
-            original = current._needs
-            needs = [_latest(original_future) for original_future in original]
+            original_needs = current._needs
+            needs = [_latest(original_future) for original_future in original_needs]
             # A call is certain to fail if one that it needs had to be repeated, even if it has not finished yet.
-            if current not in settled and (_has_failed(current) or needs != original):
+            if current not in settled and (_has_failed(current) or needs != original_needs):
                 if repeat is None:
                     raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
                 current._repetition = repeat(needs)
@@ -362,8 +364,9 @@ class Executor(concurrent.futures.Executor):
         match = re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())
         if not match:
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
-        job = self._existing(int(match[1]), is_map=False)
-        future = self._track(Future[Any](job, int(match[2]) if match[2] else None), is_own=False)
+        job_id, position = match.groups()
+        job = self._existing(int(job_id), is_map=False)
+        future = self._track(Future[Any](job, int(position) if position else None), is_own=False)
         self._jobs.watch(job, _CallReceiver(future))
         return future
 
@@ -385,12 +388,14 @@ class Executor(concurrent.futures.Executor):
                 "To attach to a whole map, create it without buffersize=."
             )
         sources = {job: [task.index for task in job.tasks()]}
-        if missing := sizes.keys() - set(sources[job]):
-            for other in sorted(
-                self.client.jobs(name=status.name, owner=status.owner), key=lambda candidate: -candidate.id
-            ):
-                if missing and other.id < job.id and MapShape.of(other.raw["asked"].get("command", ())) == shape:
-                    earlier = self.client.job(other.id)
+        missing = sizes.keys() - set(sources[job])
+        if missing:
+            candidates = self.client.jobs(name=status.name, owner=status.owner)
+            for candidate in sorted(candidates, key=lambda candidate: -candidate.id):
+                if not missing or candidate.id >= job.id:
+                    continue
+                if MapShape.of(candidate.raw["asked"].get("command", ())) == shape:
+                    earlier = self.client.job(candidate.id)
                     sources[earlier] = [task.index for task in earlier.tasks() if task.index in missing]
                     missing -= set(sources[earlier])
         if missing:
@@ -399,7 +404,7 @@ class Executor(concurrent.futures.Executor):
         for source, indices in sources.items():
             batches |= self._watch_batches(source, {index: sizes[index] for index in indices}, is_own=False)
         ordered = [batches[index] for index in sorted(batches)]
-        return Results(job, ordered, None, owns_job=False, return_exceptions=return_exceptions)
+        return Results(job, ordered, deadline=None, owns_job=False, return_exceptions=return_exceptions)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls. All calls are submitted before this process exits, and their jobs continue.
@@ -414,10 +419,10 @@ class Executor(concurrent.futures.Executor):
             self._warm.cancel_waiting(unfinished)
         elif cancel_futures:
             self._dispatcher.wait_for_first_job()
-            started = {future._job.id for future in unfinished if future._is_started and future._job}
+            started_job_ids = {future._job.id for future in unfinished if future._is_started and future._job}
             for future in reversed(unfinished):
                 job = future._job
-                if not future.done() and (job is None or (job.id not in started and _is_waiting(job))):
+                if not future.done() and (job is None or (job.id not in started_job_ids and _is_waiting(job))):
                     future.cancel()
         try:
             if wait:
@@ -432,10 +437,12 @@ class Executor(concurrent.futures.Executor):
         """Cancel all calls that this executor has submitted, including running ones and those in shared jobs."""
         with self._lock:
             self._is_shut_down = True
-            own = [future for future, is_own in self._unfinished.items() if is_own]
-        jobs = self._dispatcher.stop() | {future._job.id for future in own if future._job and not future._is_warm}
+            own_futures = [future for future, is_own in self._unfinished.items() if is_own]
+        jobs = self._dispatcher.stop() | {
+            future._job.id for future in own_futures if future._job and not future._is_warm
+        }
         try:
-            for future in reversed(own):
+            for future in reversed(own_futures):
                 if future._is_warm:
                     future.cancel()
                 else:
@@ -532,8 +539,9 @@ def _keep_warm_s(keep_warm: float | str | None, options: Mapping[str, object]) -
         return 0.0
     if isinstance(keep_warm, bool):
         raise InvalidArgument("keep_warm", keep_warm, 'Use the time for which idle workers stay alive, such as "5m".')
-    for name in filter(options.get, COLD_OPTIONS):
-        raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
+    for name in COLD_OPTIONS:
+        if options.get(name):
+            raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
     text = f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm)
     return parse_duration(text, "keep_warm")
 

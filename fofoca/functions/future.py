@@ -79,7 +79,11 @@ class Future(concurrent.futures.Future[Value]):
 
     def cancel(self) -> bool:
         """Cancel the call and its job. Return False if it has finished, or shares its job with unfinished calls."""
-        return (self.done() or (self._stop or self._cancel_own_job)()) and self._mark_cancelled()
+        if not self.done():
+            stop = self._stop or self._cancel_own_job
+            if not stop():
+                return False
+        return self._mark_cancelled()
 
     def _cancel_own_job(self) -> bool:
         if self._job is not None and self._position is None:
@@ -147,13 +151,15 @@ def is_passed_by_job(future: Future[Any]) -> bool:
 def resolve(needs: list[Future[Any]]) -> list[int | bytes]:
     """Return the job ID or the pickled value of each future. Raises DependencyFailed. `can_resolve` must be true."""
     finished = {future for future in needs if future.done()}
-    spare = DEPENDENCIES_MAX - (len(needs) - len(finished))
+    spare_dependencies = DEPENDENCIES_MAX - (len(needs) - len(finished))
     resolved: list[int | bytes] = []
     for future in needs:
-        if future in finished:
-            _require_success(future)
-        if future not in finished or (is_passed_by_job(future) and spare > 0):
-            spare -= future in finished
+        if future not in finished:
+            resolved.append(future.job.id)
+            continue
+        _require_success(future)
+        if is_passed_by_job(future) and spare_dependencies > 0:
+            spare_dependencies -= 1
             resolved.append(future.job.id)
         else:
             resolved += resolve_values([future])

@@ -110,7 +110,7 @@ class Jobs:
     def prepare(self, references: pickling.References, *, throttle: bool) -> Code:
         """Upload the user's files at the first call, issue a call's warnings, and return the code that it must run."""
         with self._lock:
-            _ = self._common_uploads
+            _ = self._common_uploads  # The first access of this cached property uploads the files.
             code = self._modules.current(references.modules, throttle=throttle)
             if self._initializer is None:  # An initializer may set up that state.
                 self._lost_state.check_generators(references.generators)
@@ -155,8 +155,8 @@ class Jobs:
     def submit_calls(
         self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: Collection[str]
     ) -> Job:
-        needs = [dependency for _, needs in calls for dependency in needs]
-        return self.submit(name, payload.calls_archive(calls, secret), needs, uploads, {})
+        needs = [dependency for _, call_needs in calls for dependency in call_needs]
+        return self.submit(name, payload.calls_archive(calls, secret), needs, uploads, fields={})
 
     def submit(
         self, name: str, archive: Archive, needs: list[int | bytes], uploads: Collection[str], fields: Mapping[str, Any]
@@ -169,7 +169,8 @@ class Jobs:
         artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
         files: dict[str, Any] = {"uploads": digests, "artifacts": artifacts}
         body = {"name": name, "argv": self.command(), **self._body, **fields}
-        if jobs := dict.fromkeys(dependency for dependency in needs if isinstance(dependency, int)):
+        jobs = dict.fromkeys(dependency for dependency in needs if isinstance(dependency, int))
+        if jobs:
             files["inputs"] = [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in jobs]
             after = [{"kind": "afterok", "job": job_id} for job_id in jobs]
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
@@ -177,7 +178,8 @@ class Jobs:
 
     def submit_worker(self, blobs: list[Blob]) -> tuple[Job, list[Blob]]:
         """Submit a warm worker with as many of the objects as fit. Return its job and those objects."""
-        included = blobs[: max(0, UPLOADS_MAX - len(self._common_uploads) - 1)]
+        free_uploads = UPLOADS_MAX - len(self._common_uploads) - 1  # The runtime takes one.
+        included = blobs[: max(0, free_uploads)]
         digests = [*self._common_uploads, *map(self.objects.digest_of, included), self._runtime]
         body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": {"uploads": digests}})
         try:
@@ -194,16 +196,16 @@ class Jobs:
 
     def stderr_reader(self, job: Job) -> Callable[[], bytes]:
         position = LogPosition(0, "stderr")
-        return lambda: self.run(self.operations.next_output(job.id, position, False))
+        return lambda: self.run(self.operations.next_output(job.id, position, follow=False))
 
 
 def _globals_in(initializer: Initializer) -> dict[str, object]:
     """Return the main script's variables that an initializer receives as `self` or as arguments, and can modify."""
-    function = initializer[0]
-    received = [*initializer[1]]
+    function, arguments = initializer
+    received = list(arguments)
     while isinstance(function, partial):
         received += [*function.args, *function.keywords.values()]
         function = function.func
     received += [function.__self__ if isinstance(function, MethodType) else function]
-    mutable = {id(value) for value in received if not isinstance(value, int | float | str | bytes | tuple | None)}
-    return {name: value for name, value in list(vars(sys.modules["__main__"]).items()) if id(value) in mutable}
+    mutable_ids = {id(value) for value in received if not isinstance(value, int | float | str | bytes | tuple | None)}
+    return {name: value for name, value in list(vars(sys.modules["__main__"]).items()) if id(value) in mutable_ids}

@@ -83,7 +83,8 @@ def fingerprint(module: ModuleType) -> list[object]:
 @cache
 def _process_start_unix_s() -> float:
     try:
-        ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+        fields_after_name = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+        ticks = int(fields_after_name[19])  # `starttime` in proc(5)
     except OSError:  # Outside Linux, every file is compared.
         return 0.0
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
@@ -95,6 +96,7 @@ def _outdated_bytecode(path: Path) -> CodeType | None:
         cached = Path(cache_from_source(str(path)))
         data = cached.read_bytes()
         status = path.stat()
+        # The header has four 4-byte fields: the magic number, flags, and the source's time and size (PEP 552).
         is_current = data[8:16] == struct.pack("<II", int(status.st_mtime), status.st_size)
         if is_current and cached.stat().st_mtime_ns >= status.st_mtime_ns:
             return None
@@ -157,10 +159,10 @@ def _has_functions(module: ModuleType, code: CodeType) -> bool:
     for nested in _nested(code):
         defined.setdefault(nested.co_name, []).append(nested)
     for function in _functions(module):
-        live = function.__code__
-        is_generated = live.co_qualname.startswith("__create_fn__")  # a method of a dataclass
-        candidates = defined.get(live.co_name, [])
-        if not (is_generated or live in candidates or _behaviour(live) in map(_behaviour, candidates)):
+        loaded_code = function.__code__
+        is_generated = loaded_code.co_qualname.startswith("__create_fn__")  # a method of a dataclass
+        candidates = defined.get(loaded_code.co_name, [])
+        if not (is_generated or loaded_code in candidates or _behaviour(loaded_code) in map(_behaviour, candidates)):
             return False
     return True
 
@@ -190,11 +192,13 @@ def _functions(module: ModuleType) -> Iterator[FunctionType]:
 
 def _has_literals(namespace: Mapping[str, Any], scope: ast.Module | ast.ClassDef) -> bool:
     """Return whether the literal variables and default arguments of a source have their values in a namespace."""
-    assigned = Counter(_assigned_names(scope))
+    assignment_counts = Counter(_assigned_names(scope))
     for statement in scope.body:
         is_same = True
         match statement:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if assigned[name] == 1:
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if (
+                assignment_counts[name] == 1
+            ):
                 is_same = name not in namespace or _may_equal(value, namespace[name])
             case ast.ClassDef(name) if isinstance(namespace.get(name), type):
                 is_same = _has_literals(vars(namespace[name]), statement)

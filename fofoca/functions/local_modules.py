@@ -64,7 +64,8 @@ class _SourceFile:
         module = sys.modules[self._name] if self.is_loaded else None
         is_reloaded = self.is_reloaded
         is_edited = is_reloaded or version != self._loaded_version
-        seen = version, fingerprint(module) if module is not None and is_edited else None
+        module_fingerprint = fingerprint(module) if module is not None and is_edited else None
+        seen = (version, module_fingerprint)
         if self._seen is not None and not is_reloaded and (not is_edited or seen == self._seen):
             return False
         earlier = self.source
@@ -73,7 +74,7 @@ class _SourceFile:
         else:
             self.source = loaded_source(module, self.path, None if is_reloaded else earlier)
         is_as_on_disk = version is not None and self.source.text == self.path.read_bytes()
-        self._loaded_version = version if is_as_on_disk else ()
+        self._loaded_version = version if is_as_on_disk else ()  # No version equals (), not even None.
         self._spec = self._current_spec()
         self._seen = seen
         return self.source != earlier
@@ -93,7 +94,7 @@ class _Package:
         targets = set(self.files)
         if any(_version(path) != version for path, version in self._directories.items()):
             self._scan()
-        changed = [file for file in self.files.values() if file.refresh()]
+        changed = [file for file in self.files.values() if file.refresh()]  # `any` would skip the later files.
         return bool(changed) or targets != self.files.keys()
 
     def _scan(self) -> None:
@@ -255,7 +256,7 @@ def _own_locations(name: str) -> list[Path]:
 
 def _imports(source: bytes) -> Iterator[str]:
     """Yield the top-level names in absolute imports. A pattern is faster than the parser, but may find too many."""
-    for first, listed in _IMPORT.findall(source):
-        clauses = [first] if first else listed.split(b",")
+    for from_module, import_list in _IMPORT.findall(source):
+        clauses = [from_module] if from_module else import_list.split(b",")
         for clause in clauses:
             yield from re.findall(r"^\s*(\w+)", clause.decode())

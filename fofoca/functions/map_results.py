@@ -57,7 +57,10 @@ def _with_errors(outcomes: list[Outcome], size: int) -> list[Any]:
     else:  # If all calls have returned, their task has failed.
         returned = first.values if len(first.values) != size else ()
         values = [*returned, first.error]
-    return (values + values[-1:] * (size - len(values)))[: size or None]
+    if not size:
+        return list(values)
+    padding = values[-1:] * (size - len(values))
+    return (values + padding)[:size]
 
 
 class Results(Iterator[Value]):
@@ -77,7 +80,7 @@ class Results(Iterator[Value]):
         return_exceptions: bool = False,
     ) -> None:
         self.job: Job | Any = job  # With `Any`, type checkers do not demand a test for None.
-        self._batches = batches[::-1]
+        self._batches = batches[::-1]  # Batches and values are reversed, so that `pop` returns the next one.
         self._deadline = deadline
         self._owns_job = owns_job
         self._returns_exceptions = return_exceptions
@@ -92,11 +95,11 @@ class Results(Iterator[Value]):
                     self._take_batch()
                     continue
                 if self._error is None and self._submit_next is not None:
-                    following = self._submit_next()
-                    self.job = following.job or self.job
-                    if not following._batches:
+                    next_part = self._submit_next()
+                    self.job = next_part.job or self.job
+                    if not next_part._batches:
                         self._submit_next = None
-                    self._batches, following._batches = following._batches, []
+                    self._batches, next_part._batches = next_part._batches, []
                     continue
             except BaseException:
                 self.close()
@@ -114,9 +117,11 @@ class Results(Iterator[Value]):
             outcomes = future.result(None if self._deadline is None else self._deadline - time.monotonic())
         except concurrent.futures.CancelledError as error:
             outcomes = [Outcome([], error)]
-        values, self._error = (
-            (_with_errors(outcomes, size), None) if self._returns_exceptions else _until_error(outcomes)
-        )
+        if self._returns_exceptions:
+            values = _with_errors(outcomes, size)
+            self._error = None
+        else:
+            values, self._error = _until_error(outcomes)
         self._values = values[::-1]
         self._batches.pop()
         for outcome in outcomes:  # A background thread may still refer to the batch.

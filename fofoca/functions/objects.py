@@ -81,11 +81,13 @@ class Objects:
         if not self._is_direct:
             return None
         # A sample and a comparison find a repeated argument many times faster than a hash of its content.
-        key = is_put, len(content), bytes(content[:: len(content) // SAMPLE_BYTES | 1])
+        stride = (len(content) // SAMPLE_BYTES) | 1  # Odd, and therefore never 0.
+        key = is_put, len(content), bytes(content[::stride])
         blob = self._live.get(key)
         if blob is not None and blob.content is not None and blob.content.startswith(content):
             return blob
-        if sum(self._held_sizes.copy().values()) + len(content) > HELD_BYTES_MAX:
+        held_bytes = sum(self._held_sizes.copy().values())  # A finalizer can remove an entry at any time.
+        if held_bytes + len(content) > HELD_BYTES_MAX:
             return None
         source = content.obj
         snapshot = source if type(source) is bytes and len(source) == len(content) else bytes(content)

@@ -66,7 +66,9 @@ class MapShape(NamedTuple):
     def of(cls, argv: Sequence[str]) -> MapShape | None:
         """Return the shape in a job's command, or None if an earlier release has submitted the job."""
         match = re.search(r"\(map (\w+) of (\d+) calls in batches of (\d+)\)", " ".join(argv))
-        return match and cls(match[1], int(match[2]), int(match[3]))
+        if match is None:
+            return None
+        return cls(token=match[1], calls=int(match[2]), chunksize=int(match[3]))
 
     def batch_sizes(self) -> list[int]:
         return [min(self.chunksize, self.calls - start) for start in range(0, self.calls, self.chunksize)]
@@ -116,9 +118,10 @@ def batches_archive(
     sections = [pickle.dumps(needs), *function_and_batches]
     offsets = accumulate(map(len, sections), initial=layout.OFFSET_BYTES * (len(sections) + 1))
     table = b"".join(offset.to_bytes(layout.OFFSET_BYTES, "big") for offset in offsets)
-    return pack_bytes(
-        {layout.BATCHES: b"".join((table, *sections)), **({layout.KEEP_GOING: b""} if keep_going else {})}
-    )
+    contents = {layout.BATCHES: b"".join((table, *sections))}
+    if keep_going:
+        contents[layout.KEEP_GOING] = b""
+    return pack_bytes(contents)
 
 
 def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Archive:
@@ -134,6 +137,7 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
     file = io.BytesIO(data)
     outcomes = list[Outcome]()
     versions = dict[str, str]()
+    # A record has the values, exception, traceback, seconds and versions, followed by the fields of `TaskEvents`.
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.
@@ -147,10 +151,13 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
 def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | None:
     """Find the report of a slow call. Return the number of started calls, and the outcomes of the first ones."""
     for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(budget.REPORT), stderr):
-        if match[1] == budget.sign(secret, match[2]):
-            is_intact = match[3] == budget.sign(secret, match[4])  # The call's own output can interrupt a long line.
-            outcomes = decode_results(binascii.a2b_base64(match[4]))[0] if is_intact else []
-            return int(match[2]), outcomes
+        started_signature, started, records_signature, records = match.groups()
+        if started_signature != budget.sign(secret, started):
+            continue
+        if records_signature != budget.sign(secret, records):  # The call's own output can interrupt a long line.
+            return int(started), []
+        outcomes, _ = decode_results(binascii.a2b_base64(records))
+        return int(started), outcomes
     return None
 
 
@@ -205,8 +212,9 @@ def _with_source_lines(traceback: str) -> str:
     """Add the lines of the main script or notebook, whose files the task does not have."""
 
     def complete(frame: re.Match[str]) -> str:
-        if frame[1] in sent_sources:
-            line = linecache.getline(frame[1], int(frame[2])).strip()
+        filename, line_number = frame.groups()
+        if filename in sent_sources:
+            line = linecache.getline(filename, int(line_number)).strip()
         else:
             line = ""
         return f"{frame[0]}    {line}\n" if line else frame[0]

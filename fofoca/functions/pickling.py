@@ -118,6 +118,7 @@ def reduce_cached(function: Any) -> Any:
 
 
 CACHED: Any = type(lru_cache(int))
+"""The type of the functions that `functools.cache` and `lru_cache` return, which has no public name."""
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
 _SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect, type})
 
@@ -136,7 +137,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def persistent_id(self, value: Any) -> object:
         if isinstance(value, self._kind):
             return self._needs.setdefault(value, len(self._needs))
-        if type(value) not in _SPECIAL or (references := self._references) is None:
+        if type(value) not in _SPECIAL:
+            return None
+        references = self._references
+        if references is None:
             return None
         if isinstance(value, type):
             if not _is_importable_warning(value):
@@ -157,8 +161,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 kind = "read-only"
             else:
                 kind = _BUFFERS[type(value)]
-            self._large[id(value)] = value, (kind, references.add(pickle.PickleBuffer(view).raw()), len(self._large))
-        return self._large[id(value)][1]
+            name = references.add(pickle.PickleBuffer(view).raw())
+            self._large[id(value)] = value, (kind, name, len(self._large))
+        _, reference = self._large[id(value)]
+        return reference
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, MethodType | BuiltinMethodType) and value.__self__ is random.random.__self__:  # type: ignore[attr-defined]

@@ -103,7 +103,7 @@ class Session:
 
     def _evict(self, *, is_growing: bool) -> list[str]:
         """Forget and return the dropped objects and, before new ones arrive, the oldest ones beyond the limits."""
-        spare_bytes = {True: PUT_BYTES_MAX, False: self._jobs.cache_bytes}
+        spare_bytes = {True: PUT_BYTES_MAX, False: self._jobs.cache_bytes}  # The key is `Blob.is_put`.
         evicted = []
         for name, reference in reversed(list(self._objects.items())):
             blob = reference()
@@ -129,7 +129,8 @@ class Session:
         data, sizes, self.is_reusable = response
         with ExitStack() as opened:
             large = {name: opened.enter_context(spool(read_chunks(self._read, size))) for name, size in sizes.items()}
-            return decode_results(data, large)[0]
+            outcomes, _ = decode_results(data, large)
+            return outcomes
 
     @property
     def has_responded(self) -> bool:
@@ -137,7 +138,7 @@ class Session:
 
     def keep_alive(self) -> None:
         """Reset the session's timeout. Raises ClientError if the worker has exited."""
-        self._poll(0.0)
+        self._poll(wait_s=0.0)
         if self._buffer:  # An idle worker sends a message only when it yields.
             self._read_response()
 
@@ -166,12 +167,12 @@ class Session:
         response = self._send(
             lambda agents: agents.get_session_output(self._id, read_timeout_s=wait_s + MARGIN_S, **query)
         )
-        count = int(response.headers["x-stdout-bytes"])
-        self._buffer += response.body[:count]
-        self._errors = (self._errors + response.body[count:])[-1000:]
-        self._read_bytes += count
-        self._error_bytes += len(response.body) - count
-        if "x-exit-code" in response.headers and not count:
+        stdout_bytes = int(response.headers["x-stdout-bytes"])
+        self._buffer += response.body[:stdout_bytes]
+        self._errors = (self._errors + response.body[stdout_bytes:])[-1000:]
+        self._read_bytes += stdout_bytes
+        self._error_bytes += len(response.body) - stdout_bytes
+        if "x-exit-code" in response.headers and not stdout_bytes:
             raise WorkerLost(f"The worker has exited. {self._errors.decode(errors='replace')}".strip())
 
     def _send(self, request: Callable[[Agents], ApiResponse]) -> ApiResponse:

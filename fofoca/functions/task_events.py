@@ -62,8 +62,9 @@ def _instantiate(text: str, classes: list[tuple[str, str]]) -> Warning:
     for position, (module, name) in enumerate(classes):
         category = getattr(sys.modules.get(module), name, None)
         if isinstance(category, type) and issubclass(category, Warning):
+            _, original_name = classes[0]
             try:
-                return category(f"{classes[0][1]}: {text}" if position else text)
+                return category(text if position == 0 else f"{original_name}: {text}")
             except Exception as error:  # noqa: BLE001 (its constructor needs other arguments)
                 log.debug("Cannot create a %s: %s", name, error)
     return Warning(text)

@@ -119,11 +119,12 @@ class WarmPool:
         """Cancel the calls that have not started, except for the first call of each worker that is about to take it."""
         with self._changed:
             self._changed.wait_for(lambda: all(worker.is_placed is not None for worker in self._workers))
-            free = sum(bool(worker.is_placed) and worker.call is None for worker in self._workers)
+            idle_workers = sum(bool(worker.is_placed) and worker.call is None for worker in self._workers)
             spared = {worker.call.future for worker in self._workers if worker.call is not None}
-            spared.update(islice((call.future for call in self._backlog if not call.is_cancelled), free))
+            spared.update(islice((call.future for call in self._backlog if not call.is_cancelled), idle_workers))
             for call in self._backlog:
-                call.is_cancelled |= call.future not in spared
+                if call.future not in spared:
+                    call.is_cancelled = True
         for future in reversed(futures):
             if future._is_warm and future not in spared and not future._is_started:
                 future.cancel()
@@ -142,9 +143,9 @@ class WarmPool:
 
     def _grow(self) -> None:
         self._changed.notify_all()
-        free = sum(worker.call is None for worker in self._workers)
+        idle_workers = sum(worker.call is None for worker in self._workers)
         waiting = len(self._backlog) if self._has_calls() else 0
-        for _ in range(min(waiting - free, self._workers_max - len(self._workers))):
+        for _ in range(min(waiting - idle_workers, self._workers_max - len(self._workers))):
             worker = _Worker()
             self._workers.add(worker)
             self._threads += 1
@@ -186,13 +187,13 @@ class WarmPool:
     def _start(self, worker: _Worker) -> Session | None:
         """Submit the worker's job and connect to it. Return None if it is no longer needed before it is placed."""
         with self._changed:
-            first = list(islice(self._backlog, UPLOADS_MAX)) if self._has_calls() else []
-        if not first:
+            next_calls = list(islice(self._backlog, UPLOADS_MAX)) if self._has_calls() else []
+        if not next_calls:
             self._remove(worker)
             return None
-        with warnings_from(first[0].origin):
-            worker.job, blobs = self._jobs.submit_worker(self._worth_uploading(first))
-        del first  # The job may be pending long after other workers have finished these calls.
+        with warnings_from(next_calls[0].origin):
+            worker.job, blobs = self._jobs.submit_worker(self._worth_uploading(next_calls))
+        del next_calls  # The job may be pending long after other workers have finished these calls.
         pause_s = START_POLL_S
         while True:
             status, (task,) = self._jobs.run(self._jobs.operations.tasks(worker.job.id))

@@ -82,7 +82,7 @@ class Watcher:
         resync_at = 0.0
         while True:
             try:
-                events = run_blocking(self._operations.cluster, self._operations.next_events(position, True))
+                events = run_blocking(self._operations.cluster, self._operations.next_events(position, follow=True))
             except ClientError as error:  # Reading the records reports a persistent error to the futures.
                 log.debug("Cannot follow events: %s", error)
                 events = []
@@ -97,7 +97,8 @@ class Watcher:
             for event in events:
                 if event.kind == "task.started":
                     for receivers in watched.get(event.job or 0, ()):
-                        if receiver := receivers.get(0):
+                        receiver = receivers.get(0)
+                        if receiver:
                             receiver.mark_started()
             self._mark_stale([event.job for event in events if event.job and event.kind != "task.started"])
             if time.monotonic() >= resync_at:
@@ -128,11 +129,13 @@ class Watcher:
                     self._read(job_id, receivers)
                 except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
                     while receivers:
-                        receivers.popitem()[1].fail(error)
+                        _, receiver = receivers.popitem()
+                        receiver.fail(error)
             with self._lock:
                 state.reading.remove(job_id)
-                if remaining := [receiver for receiver in state.receivers.pop(job_id, ()) if receiver]:
-                    state.receivers[job_id] = remaining
+                unfinished_watches = [watch for watch in state.receivers.pop(job_id, ()) if watch]
+                if unfinished_watches:
+                    state.receivers[job_id] = unfinished_watches
 
     def _read(self, job_id: int, receivers: dict[int, Receiver]) -> None:
         status, tasks = run_blocking(self._operations.cluster, self._operations.tasks(job_id))
@@ -150,7 +153,8 @@ class Watcher:
     def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | JobFailed | None]:
         if task.state == "cancelled":
             for dependency in job.raw["asked"].get("after", ()):
-                needed = yield from self._operations.status(int(dependency.split(":")[1].partition("+")[0]))
+                needed_id, _, _ = dependency.split(":")[1].partition("+")
+                needed = yield from self._operations.status(int(needed_id))
                 if needed.is_finished and needed.state != "succeeded":
                     return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result. {_CAUSE}")
             return None

@@ -74,7 +74,8 @@ def rename_top(member: ArchiveMember, name: str) -> None:
     """Replace the first component of a member's name, and of a hard link's target, with `name`."""
 
     def renamed(path: bytes) -> bytes:
-        return os.fsencode(name) + b"".join(path.partition(b"/")[1:])
+        _, slash, rest = path.partition(b"/")
+        return os.fsencode(name) + slash + rest
 
     member.name = renamed(member.name)
     if member.kind is EntryKind.HARD_LINK:
@@ -137,8 +138,8 @@ def _rename(source: str, target: str) -> bool:
     try:
         os.replace(source, target)
     except OSError as error:
-        is_plain = stat.S_ISREG(os.lstat(source).st_mode) and not os.path.islink(target)
-        if error.errno not in (errno.EBUSY, errno.EPERM) or not is_plain:
+        can_copy_instead = stat.S_ISREG(os.lstat(source).st_mode) and not os.path.islink(target)
+        if error.errno not in (errno.EBUSY, errno.EPERM) or not can_copy_instead:
             raise
         return False
     return True

@@ -19,6 +19,12 @@ SPARSE_MAJOR = b"GNU.sparse.major"
 SPARSE_SIZES = (b"GNU.sparse.realsize", b"GNU.sparse.size")
 SPARSE_NAME = b"GNU.sparse.name"
 
+# The positions of the fields in a header block.
+_NAME = slice(0, 100)
+_CHECKSUM = slice(148, 156)
+_MAGIC = slice(257, 263)
+_PREFIX = slice(345, 500)
+
 # All other records are dropped while reading, so that headers cannot accumulate in memory.
 _RECORDS = frozenset(
     (
@@ -34,23 +40,24 @@ _PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]*))?")
 def checksum_matches(block: bytes) -> bool:
     """Return whether a block has a valid header checksum."""
     try:
-        expected = parse_number(block[148:156], "checksum")
+        expected = parse_number(block[_CHECKSUM], "checksum")
     except TarError:
         return False
-    summed = block[:148] + b" " * 8 + block[156:]
+    summed = block[: _CHECKSUM.start] + b" " * 8 + block[_CHECKSUM.stop :]  # The field itself counts as spaces.
     # Some old tools summed signed characters.
     return expected == sum(summed) or expected == sum(summed) - 256 * sum(byte > 127 for byte in summed)
 
 
 def parse_number(text: bytes, field: str, name: bytes = b"") -> int:
     """Parse a number in octal or base-256 notation."""
-    if text[0] in (0x80, 0xFF):
-        return int.from_bytes(bytes([text[0] & 0x7F if text[0] == 0x80 else 0xFF]) + text[1:], "big", signed=True)
+    if text[0] == 0x80:  # base 256, positive
+        return int.from_bytes(text[1:], "big")
+    if text[0] == 0xFF:  # base 256, negative
+        return int.from_bytes(text, "big", signed=True)
     digits = text.strip(b" \0").partition(b"\0")[0]
     if digits.strip(b"01234567"):
-        raise TarError(
-            f"{format_name(name) + ': ' if name else ''}The {field} field of a tar header is not a number: {text!r}."
-        )
+        prefix = f"{format_name(name)}: " if name else ""
+        raise TarError(f"{prefix}The {field} field of a tar header is not a number: {text!r}.")
     return int(digits or b"0", 8)
 
 
@@ -70,15 +77,17 @@ def billionths(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: by
             f"The {key.decode()} record in the extended header of {format_name(name)} is not a number: {value[:40]!r}."
         )
     fraction = match[2] or b""
-    # Round down, as a file timestamp does.
-    return int(match[1] + fraction[:9].ljust(9, b"0")) - (value.startswith(b"-") and bool(fraction[9:].strip(b"0")))
+    truncated = int(match[1] + fraction[:9].ljust(9, b"0"))
+    if value.startswith(b"-") and fraction[9:].strip(b"0"):
+        return truncated - 1  # Round down, as a file timestamp does.
+    return truncated
 
 
 def name_of(block: bytes) -> bytes:
-    name = block[:100].partition(b"\0")[0]
-    prefix = block[345:500].partition(b"\0")[0]
+    name, _, _ = block[_NAME].partition(b"\0")
+    prefix, _, _ = block[_PREFIX].partition(b"\0")
     # The GNU format stores timestamps where POSIX stores the prefix.
-    if prefix and block[257:263] == b"ustar\0":
+    if prefix and block[_MAGIC] == b"ustar\0":
         return prefix + b"/" + name
     return name
 
@@ -90,8 +99,10 @@ def pax_records(text: bytes) -> dict[bytes, bytes]:
     start = 0
     while start < len(text) and text[start]:
         match = _RECORD_LENGTH.match(text, start)
-        end = start + int(match[1]) if match else 0
-        key, equals, value = text[match.end() : end - 1].partition(b"=") if match else (b"", b"", b"")
+        if match is None:
+            raise TarError("An extended tar header is damaged.")
+        end = start + int(match[1])
+        key, equals, value = text[match.end() : end - 1].partition(b"=")
         if not equals or end > len(text) or text[end - 1 : end] != b"\n":
             raise TarError("An extended tar header is damaged.")
         if key in _RECORDS or key.startswith(XATTR):
@@ -101,4 +112,6 @@ def pax_records(text: bytes) -> dict[bytes, bytes]:
         elif key in _SPARSE_PIECE:
             pieces.append(value)
         start = end
-    return records | {SPARSE_MAP: b",".join(pieces)} if pieces else records
+    if pieces:
+        records[SPARSE_MAP] = b",".join(pieces)
+    return records

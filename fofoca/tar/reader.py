@@ -39,6 +39,17 @@ LISTED_DIRECTORY = b"D"
 children.
 """
 
+# The positions of the fields in a header block.
+_MODE = slice(100, 108)
+_UID = slice(108, 116)
+_GID = slice(116, 124)
+_SIZE = slice(124, 136)
+_MTIME = slice(136, 148)
+_TYPE_FLAG = slice(156, 157)
+_LINK_NAME = slice(157, 257)
+_DEVICE_MAJOR = slice(329, 337)
+_DEVICE_MINOR = slice(337, 345)
+
 _KINDS = {
     b"0": EntryKind.FILE,
     b"\0": EntryKind.FILE,
@@ -52,6 +63,11 @@ _KINDS = {
     LISTED_DIRECTORY: EntryKind.DIRECTORY,
     b"6": EntryKind.FIFO,
 }
+
+
+def _padding_bytes(size_bytes: int) -> int:
+    """Return the number of bytes from the end of an entry's data to the next block boundary."""
+    return -size_bytes % BLOCK_BYTES
 
 
 class ByteSource(Protocol):
@@ -91,7 +107,7 @@ class TarReader:
         while (block := self._next_header()) is not None:
             attributes: dict[bytes, bytes] = {}
             for _ in range(EXTENDED_HEADERS_IN_A_ROW_MAX):
-                if block[156:157] not in (b"x", b"X", b"g", b"L", b"K"):
+                if block[_TYPE_FLAG] not in (b"x", b"X", b"g", b"L", b"K"):
                     break
                 self._read_extended(block, attributes)
                 next_block = self._next_header()
@@ -102,7 +118,7 @@ class TarReader:
                 raise TarError(
                     f"The tar archive has more than {EXTENDED_HEADERS_IN_A_ROW_MAX} consecutive extended headers."
                 )
-            if block[156:157] != VOLUME_LABEL:
+            if block[_TYPE_FLAG] != VOLUME_LABEL:
                 yield self._member(block, self._global | attributes)
         self._read_to_end()
 
@@ -110,7 +126,10 @@ class TarReader:
         self._skip(self._unread_bytes)
         self._unread_bytes = 0
         block = self._source.read(BLOCK_BYTES)
-        if not block.strip(b"\0") and (len(block) == BLOCK_BYTES or not (block or self._needs_end_mark)):
+        if not block and not self._needs_end_mark:
+            return None
+        is_end_mark = len(block) == BLOCK_BYTES and not block.strip(b"\0")
+        if is_end_mark:
             return None
         if len(block) < BLOCK_BYTES or not checksum_matches(block):
             if self._first:
@@ -122,7 +141,7 @@ class TarReader:
         return block
 
     def _read_extended(self, block: bytes, attributes: dict[bytes, bytes]) -> None:
-        size_bytes = parse_number(block[124:136], "size")
+        size_bytes = parse_number(block[_SIZE], "size")
         if size_bytes < 0:
             raise TarError("The tar archive is damaged: an extended header has a negative size.")
         if size_bytes > EXTENDED_HEADER_BYTES_MAX:
@@ -131,14 +150,16 @@ class TarReader:
                 f"The limit is {EXTENDED_HEADER_BYTES_MAX} bytes."
             )
         text = self._read_exactly(size_bytes)
-        self._unread_bytes = -size_bytes % BLOCK_BYTES
-        kind = block[156:157]
+        self._unread_bytes = _padding_bytes(size_bytes)
+        kind = block[_TYPE_FLAG]
         if kind == b"L":
             attributes[b"path"] = text.rstrip(b"\0")
         elif kind == b"K":
             attributes[b"linkpath"] = text.rstrip(b"\0")
+        elif kind == b"g":
+            self._global.update(pax_records(text))
         else:
-            (self._global if kind == b"g" else attributes).update(pax_records(text))
+            attributes.update(pax_records(text))
         if len(attributes) > RECORDS_MAX or len(self._global) > GLOBAL_RECORDS_MAX:
             raise TarError(
                 f"The tar archive has too many extended attributes. The limits are {RECORDS_MAX} for one file, and "
@@ -147,46 +168,46 @@ class TarReader:
 
     def _member(self, block: bytes, attributes: dict[bytes, bytes]) -> ArchiveMember:
         name = attributes.get(SPARSE_NAME) or attributes.get(b"path") or name_of(block)
-        kind = _KINDS.get(block[156:157])
+        kind = _KINDS.get(block[_TYPE_FLAG])
         if kind is None:
-            raise TarError(f"{format_name(name)} has the unsupported tar type {block[156:157]!r}.")
+            raise TarError(f"{format_name(name)} has the unsupported tar type {block[_TYPE_FLAG]!r}.")
         if kind is EntryKind.FILE and name.endswith(b"/"):
             kind = EntryKind.DIRECTORY  # old tar formats had no directory type
         member = ArchiveMember(
             name=name,
             kind=kind,
-            mode=parse_number(block[100:108], "mode", name) & 0o7777,
-            uid=numeric_attribute(attributes, b"uid", block[108:116], name),
-            gid=numeric_attribute(attributes, b"gid", block[116:124], name),
-            mtime_ns=billionths(attributes, b"mtime", block[136:148], name),
-            target=attributes.get(b"linkpath") or block[157:257].partition(b"\0")[0],
+            mode=parse_number(block[_MODE], "mode", name) & 0o7777,
+            uid=numeric_attribute(attributes, b"uid", block[_UID], name),
+            gid=numeric_attribute(attributes, b"gid", block[_GID], name),
+            mtime_ns=billionths(attributes, b"mtime", block[_MTIME], name),
+            target=attributes.get(b"linkpath") or block[_LINK_NAME].partition(b"\0")[0],
             xattrs={key.removeprefix(XATTR): value for key, value in attributes.items() if key.startswith(XATTR)},
             has_text_acl=ACL in attributes,
         )
         if kind is EntryKind.FILE:
             self._begin_file(member, block, attributes)
-        elif block[156:157] == LISTED_DIRECTORY:
-            size_bytes = parse_number(block[124:136], "size", name)
-            self._unread_bytes = size_bytes + -size_bytes % BLOCK_BYTES
+        elif block[_TYPE_FLAG] == LISTED_DIRECTORY:
+            size_bytes = parse_number(block[_SIZE], "size", name)
+            self._unread_bytes = size_bytes + _padding_bytes(size_bytes)
         elif kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
-            member.device = (parse_number(block[329:337], "device"), parse_number(block[337:345], "device"))
+            member.device = (parse_number(block[_DEVICE_MAJOR], "device"), parse_number(block[_DEVICE_MINOR], "device"))
         return member
 
     def _begin_file(self, member: ArchiveMember, block: bytes, attributes: dict[bytes, bytes]) -> None:
         name = member.name
-        data_bytes = numeric_attribute(attributes, b"size", block[124:136], name)
+        data_bytes = numeric_attribute(attributes, b"size", block[_SIZE], name)
         if data_bytes < 0:
             raise TarError(f"{format_name(name)} has a negative size in its tar header.")
-        if not sparse.is_sparse(block[156:157], attributes):
-            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+        if not sparse.is_sparse(block[_TYPE_FLAG], attributes):
+            self._unread_bytes = data_bytes + _padding_bytes(data_bytes)
             member.size_bytes = data_bytes
             member.content = self._content(data_bytes)
             return
-        if block[156:157] == b"S":
+        if block[_TYPE_FLAG] == b"S":
             segments = sparse.read_old_map(block, lambda: self._read_exactly(BLOCK_BYTES), name, self._segments_max)
-            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+            self._unread_bytes = data_bytes + _padding_bytes(data_bytes)
         else:
-            self._unread_bytes = data_bytes + -data_bytes % BLOCK_BYTES
+            self._unread_bytes = data_bytes + _padding_bytes(data_bytes)
             segments = sparse.read_pax_map(attributes, self._next_data_block, name, self._segments_max)
         member.size_bytes = sparse.size_of(block, attributes, name)
         member.extents = sparse.extents(segments, member.size_bytes, self._content, name)

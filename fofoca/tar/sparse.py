@@ -18,6 +18,13 @@ SEGMENTS_MAX = 1_000_000
 _OFFSET_MAX = 2**63 - 1
 _ZEROS = bytes(256 * 1024)
 
+# The positions of the fields in a type S header and in its continuation blocks.
+_HEADER_MAP = slice(386, 482)
+_HEADER_HAS_MORE = 482
+_HEADER_REAL_SIZE = slice(483, 495)
+_CONTINUATION_MAP = slice(0, 504)
+_CONTINUATION_HAS_MORE = 504
+
 NextBlock = Callable[[], bytes]
 
 
@@ -28,23 +35,23 @@ def is_sparse(type_flag: bytes, attributes: dict[bytes, bytes]) -> bool:
 
 def size_of(block: bytes, attributes: dict[bytes, bytes], name: bytes) -> int:
     key = next((key for key in SPARSE_SIZES if key in attributes), SPARSE_SIZES[0])
-    return _checked(numeric_attribute(attributes, key, block[483:495], name), name)
+    return _checked(numeric_attribute(attributes, key, block[_HEADER_REAL_SIZE], name), name)
 
 
 def read_old_map(block: bytes, next_block: NextBlock, name: bytes, segments_max: int) -> Sequence[int]:
     """Read alternating offsets and lengths from a type S header and its continuation blocks."""
-    numbers = array("q", _fields(block[386:482], name))
-    more = block[482]
-    while more:
+    numbers = array("q", _fields(block[_HEADER_MAP], name))
+    has_more = block[_HEADER_HAS_MORE]
+    while has_more:
         block = next_block()
-        more = block[504]
-        numbers.extend(_fields(block[:504], name))
+        has_more = block[_CONTINUATION_HAS_MORE]
+        numbers.extend(_fields(block[_CONTINUATION_MAP], name))
         _check_count(len(numbers) // 2, name, segments_max)
     return numbers
 
 
 def _fields(text: bytes, name: bytes) -> Iterator[int]:
-    for start in range(0, len(text), 24):
+    for start in range(0, len(text), 24):  # A slot has an offset and a length of 12 bytes each.
         if text[start]:  # unused slots are empty
             yield _checked(parse_number(text[start : start + 12], "sparse map", name), name)
             yield _checked(parse_number(text[start + 12 : start + 24], "sparse map", name), name)
@@ -67,7 +74,7 @@ def _lines(next_block: NextBlock, name: bytes) -> Iterator[bytes]:
     while True:
         *lines, rest = (rest + next_block()).split(b"\n")
         yield from lines
-        _decimal(rest or b"0", name)
+        _decimal(rest or b"0", name)  # Raises TarError before an incomplete line can grow without limit.
 
 
 def _decimal(word: bytes, name: bytes) -> int:
@@ -91,7 +98,7 @@ def extents(
     """Yield the offset and content of each chunk of a sparse file. `data(n)` yields the next n bytes of the tar."""
     position = 0
     remaining = iter(numbers)
-    for offset, length in zip(remaining, remaining, strict=False):
+    for offset, length in zip(remaining, remaining, strict=False):  # Takes two numbers at a time.
         if offset < position or offset + length > size_bytes:
             raise TarError(
                 f"The sparse map of {format_name(name)} does not match the file's size of {size_bytes} bytes."

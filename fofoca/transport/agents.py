@@ -406,7 +406,8 @@ def _describe_error(error: Exception) -> str:
     """Describe a connection error. TLS errors are recognized by their attributes, because `ssl` is slow to import."""
     if isinstance(error, FileNotFoundError):
         return "no such socket"
-    if verify_message := getattr(error, "verify_message", ""):
+    verify_message = getattr(error, "verify_message", "")
+    if verify_message:
         return (
             f"its certificate is not trusted ({verify_message}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
         )

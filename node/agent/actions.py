@@ -86,7 +86,8 @@ class ActionHandlers:
 
         Actions without an entry in the dispatch table concern sites.
         """
-        self._handlers_by_type.get(type(action), self.sites.perform)(action)
+        handler = self._handlers_by_type.get(type(action), self.sites.perform)
+        handler(action)
 
     def _on_service_changed(self, change: ServiceChanged) -> None:
         self.service_changed(change.key)

@@ -101,10 +101,10 @@ async def reconcile_allocations(
     `replaced` means that the ledger is a copy. A copy can list containers that ran at another time or run on another
     host. Those allocations are dropped, and are neither started nor reported as finished.
     """
-    known = read_table(rows, ALLOCATIONS, AllocationRecord)
+    records = read_table(rows, ALLOCATIONS, AllocationRecord)
     on_host = {str(allocation.id): encode_allocation(AllocationRecord(allocation)) for allocation in containers}
-    unrecorded = {key: value for key, value in on_host.items() if key not in known}
-    absent = [key for key, record in known.items() if replaced and record.result is None and key not in on_host]
+    unrecorded = {key: value for key, value in on_host.items() if key not in records}
+    absent = [key for key, record in records.items() if replaced and record.result is None and key not in on_host]
     if not unrecorded and not absent:
         return rows
     if unrecorded:
@@ -269,20 +269,20 @@ class Agent:
         """Start the components in three dependent stages, serve requests, and then leave the cluster."""
         rows = await record.load()
         await trio.to_thread.run_sync(check_rows, rows, f"this node's ledger in {record.location_text}")
-        other_name = "" if self._failover_host else previous_name_in_use(self._config, rows)
-        if other_name and not self._config.node.name:
+        previous_name = "" if self._failover_host else previous_name_in_use(self._config, rows)
+        if previous_name and not self._config.node.name:
             log.warning(
                 "the host was renamed; the node keeps its previous name until its jobs and tasks have finished",
-                it=other_name,
+                it=previous_name,
             )
-            self.retained_name = other_name
+            self.retained_name = previous_name
             return
         base = await self._assembly.build_base(record, reserve, self._managed_etcd, self._location)
         if (self._is_new or record.in_etcd) and await self._discover_moved_ledger(base.gossip):
             base.events.local.close()
             self.must_restart = True
             return
-        peer_evidence = await check_name(self._config, base.gossip, other_name, last_sequence(rows), record.in_etcd)
+        peer_evidence = await check_name(self._config, base.gossip, previous_name, last_sequence(rows), record.in_etcd)
         identity = HomeIdentity(
             self._config,
             self._directory,
@@ -313,8 +313,10 @@ class Agent:
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
             if is_replacement and DRAIN_KEY in rows.get(META, {}):  # The ledger has the removed host's drain.
                 parts.driver.post(SetAccepting(accepting=True, reason="a new host has replaced the removed one"))
-            elif DRAIN_KEY not in rows.get(META, {}) and (cordon := base.hosts.recorded_cordon(self._name)):
-                parts.driver.post(cordon)
+            elif DRAIN_KEY not in rows.get(META, {}):
+                cordon = base.hosts.recorded_cordon(self._name)
+                if cordon:
+                    parts.driver.post(cordon)
             self._connect(base, parts, identity, nursery)
             await self._serve(base, parts, Wiring(nursery))
             await self._leave_cluster(parts, base.gossip)
@@ -340,10 +342,10 @@ class Agent:
         if self._managed_etcd is None or self._managed_etcd.has_external_etcd:
             return False
         location = self._managed_etcd.place
-        known = await gossip.query_name(self._name)
-        if self._is_new and known.alive_at is not None and HOST_ID_KEY in known.latest_keys:
+        peer_view = await gossip.query_name(self._name)
+        if self._is_new and peer_view.alive_at is not None and HOST_ID_KEY in peer_view.latest_keys:
             return False  # The ledger belongs to a running host, because a failover agent has no host ID.
-        status = decode_status(known.state.get(PROTECTION))
+        status = decode_status(peer_view.state.get(PROTECTION))
         return status is not None and await location.adopt(status.place) and location.etcd is not None
 
     async def _start_scheduler(
@@ -486,8 +488,8 @@ class Agent:
         if record.in_etcd:  # With etcd, the ledger's lock decides which agent owns the name.
             return
         assert gossip.taken_at is not None
-        where = join_address(*gossip.taken_at)
-        conflict = f"Another node with this name is running at {where}. Rename one of the two nodes."
+        address = join_address(*gossip.taken_at)
+        conflict = f"Another node with this name is running at {address}. Rename one of the two nodes."
         raise IdentityTaken(
             "node.name", self._name, f"{conflict} If its data directory is a copy, also give it an empty node.data_dir."
         )

@@ -85,9 +85,9 @@ def _admission_rules(config: AgentConfig, parts: SchedulerParts) -> AdmissionRul
 
 
 def _authenticator(base: BaseParts, parts: SchedulerParts) -> Authenticator:
-    first_seen = partial(_record_first_token_use, base.events)
+    on_first_use = partial(_record_first_token_use, base.events)
     task_owner = parts.runner.credentials.owner_of
-    return Authenticator(base.gossip.key_ring, base.tokens, first_seen, base.suspensions, task_owner)
+    return Authenticator(base.gossip.key_ring, base.tokens, on_first_use, base.suspensions, task_owner)
 
 
 def application(services: Services, providers: Providers) -> Load:

@@ -202,8 +202,8 @@ class Assembly:
         if not self._failover_host:
             member_events = MemberEvents(events.local.emit)
             gossip.subscribe(member_events.on_member, member_events.on_state)
-        allowed = AllowedRegistries(store, SecretBox(gossip.key_ring, REGISTRIES))
-        client = RegistryClient(allowed, self._name)
+        allowed_registries = AllowedRegistries(store, SecretBox(gossip.key_ring, REGISTRIES))
+        client = RegistryClient(allowed_registries, self._name)
         volumes = self._volumes(store, peers, events.local.emit)
         instance_volumes = InstanceVolumes(volumes)
         box = SecretBox(gossip.key_ring, STORED_SECRETS)
@@ -224,7 +224,7 @@ class Assembly:
             tokens=TokenRegistry(self._directory.tokens, store),
             suspensions=Suspensions(store),
             images=await self._images(ImageNames(store), peers, members, hosts, client, runtime),
-            registries=SharedRegistries(allowed, client),
+            registries=SharedRegistries(allowed_registries, client),
             secrets=StoredSecrets(store, box),
             credentials=Credentials(store, box),
             operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name, hosts.removed()),
@@ -285,10 +285,10 @@ class Assembly:
     async def _events(self, peers: Peers, members: Members) -> ClusterEvents:
         retention = self._config.events
         path = self._directory.events if self._event_sink is None else None
-        make = partial(
+        open_log = partial(
             EventLog, path, retention.keep_s, retention.count_max, forward_to=self._event_sink, node=self._name
         )
-        return ClusterEvents(await trio.to_thread.run_sync(make), peers, members.alive, members.names)
+        return ClusterEvents(await trio.to_thread.run_sync(open_log), peers, members.alive, members.names)
 
     def _backups(self, record: HomeRecord) -> Callable[[], LedgerBackups | None]:
         backups = LedgerBackups(record.copy, self._directory.ledger_copy, self._name, self._config.cluster.name)
@@ -513,8 +513,10 @@ class Assembly:
 
     def _service_control(self, home: HomeService, base: BaseParts) -> ServiceControl:
         settings = settings_of(self._config)
-        closed = (*settings.blocked_ports, settings.internal_port)
+        closed_ports = (*settings.blocked_ports, settings.internal_port)
         if base.network is None:
-            return ServiceControl(home, None, closed)
+            return ServiceControl(home, None, closed_ports)
         network = base.network
-        return ServiceControl(home, settings.published, closed, network.service_addresses.address_of, network.gateways)
+        return ServiceControl(
+            home, settings.published, closed_ports, network.service_addresses.address_of, network.gateways
+        )

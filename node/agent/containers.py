@@ -215,8 +215,8 @@ class NodeContainers:
     @cached_property
     def ranges(self) -> UserRanges:
         """The host user id ranges of each owner's containers. Raises HostError if their file is damaged."""
-        first = self._config.runtime.first_user_id
-        return UserRanges(self._directory.root / "user_ranges.json", first, OWNERS_MAX)
+        first_user_id = self._config.runtime.first_user_id
+        return UserRanges(self._directory.root / "user_ranges.json", first_user_id, OWNERS_MAX)
 
     @property
     def tasks_socket(self) -> Path:
@@ -293,22 +293,25 @@ class NodeContainers:
         network = base.network
         policy = base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
-        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS})
-        built_in |= self._host_grants(base).labels(runtime.features)
+        built_in_labels = policy.labels(
+            runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS}
+        )
+        built_in_labels |= self._host_grants(base).labels(runtime.features)
         if network is not None:
-            built_in |= network.labels()
-        built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
+            built_in_labels |= network.labels()
+        built_in_labels |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
         image_features = [ARGUMENTS, INIT]
         if "rootfs" in runtime.features:
             image_features.append(PREFETCH)
-        built_in |= {SERVICES: INSTANCES, IMAGES: ",".join(image_features), RANGES: RANGES_FOR_ALL}
-        if mode := self._core_mode(base):
-            built_in |= {CPU_BINDING: mode}
-        labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
+        built_in_labels |= {SERVICES: INSTANCES, IMAGES: ",".join(image_features), RANGES: RANGES_FOR_ALL}
+        mode = self._core_mode(base)
+        if mode:
+            built_in_labels |= {CPU_BINDING: mode}
+        labels = {"node": self._name, VERSION: version(), **self._labels, **built_in_labels}
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
         period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
-        allowed = cache(partial(base.grants.allowances.labels, runtime.features))
+        allowance_labels = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
             inventory=base.inventory,
             labels=labels,
@@ -316,7 +319,7 @@ class NodeContainers:
             containers=runtime.meter,
             check_fault=base.new_work.check,
             period_s=period_s,
-            dynamic_labels=lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
+            dynamic_labels=lambda: allowance_labels(has_user_volume_quota=base.volumes.are_offered()),
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )

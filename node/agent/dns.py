@@ -100,8 +100,10 @@ class NodeDns:
 
     async def _serve(self, sockets: Sequence[socket.socket]) -> None:
         upstream = HostNameservers(self._network.gateways)
-        previous = self._previous.service_names()
-        resolver = Resolver(self._requester_at, self._tasks_of, upstream, self._services, previous, self._tasks.refresh)
+        previous_services = self._previous.service_names()
+        resolver = Resolver(
+            self._requester_at, self._tasks_of, upstream, self._services, previous_services, self._tasks.refresh
+        )
         with ExitStack() as cleanup:
             for bound in sockets:
                 cleanup.enter_context(bound)
@@ -126,8 +128,9 @@ class NodeDns:
         if trio.current_time() >= self._caught_up_s:
             return self._tasks.tasks_of(query)
         tasks = self._tasks.tasks_of(query)
-        reported = {task.index for task in tasks}
-        return tasks + [task for task in self._previous.remote_tasks.get(query.job, ()) if task.index not in reported]
+        reported_indices = {task.index for task in tasks}
+        previous_tasks = self._previous.remote_tasks.get(query.job, ())
+        return tasks + [task for task in previous_tasks if task.index not in reported_indices]
 
     # --- The snapshot
 
@@ -202,12 +205,12 @@ class NodeDns:
 
     async def _update_aliases(self, sources: object) -> None:
         """Compute the aliases of new scopes, or of all scopes if a service has changed."""
-        known = self._aliases if sources == self._alias_sources else {}
+        cached_aliases = self._aliases if sources == self._alias_sources else {}
         aliases: dict[str, dict[str, str]] = {"": {}}
         for attachment in list(self._network.attachments().values()):
             scope = self._scope(attachment)
-            if scope in known:
-                aliases[scope] = known[scope]
+            if scope in cached_aliases:
+                aliases[scope] = cached_aliases[scope]
             elif scope not in aliases:
                 aliases[scope] = self._aliases_of(attachment.name, self._definitions(attachment.owner))
                 await trio.lowlevel.checkpoint()

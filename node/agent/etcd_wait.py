@@ -105,7 +105,9 @@ class EtcdWait:
         await trio.sleep(POLL_S)
         for name in itertools.cycle(dict.fromkeys([*locator.urls, self.gossip.settings.name, *self.homes.names()])):
             locator.reload()
-            if status := decode_status((await self.gossip.query_name(name)).state.get(KEY)):
+            peer_view = await self.gossip.query_name(name)
+            status = decode_status(peer_view.state.get(KEY))
+            if status:
                 await locator.adopt(status.place)
             await trio.sleep(POLL_S)
 
@@ -131,10 +133,10 @@ class EtcdWait:
     async def _describe(self) -> str:
         urls = self.local.place.urls
         fault = self.local.supervisor.fault
-        down = await member_calls.unreachable(urls)
+        unreachable_members = await member_calls.unreachable(urls)
         parts = [f"etcd has no quorum, which needs {quorum(len(urls))} of the members {', '.join(urls)}."]
-        if down:
-            parts.append(f"Unreachable: {', '.join(down)}.")
+        if unreachable_members:
+            parts.append(f"Unreachable: {', '.join(unreachable_members)}.")
         if fault:
             parts.append(f"This host {describe_fault(fault)}.")
         waiting = self.membership.other_waiting_nodes()
@@ -155,7 +157,8 @@ class EtcdWait:
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
         services = self.membership.services
         try:
-            principal = (services or self).authenticator.principal(headers, scope["state"])
+            authenticator = services.authenticator if services else self.authenticator
+            principal = authenticator.principal(headers, scope["state"])
         except NodeError:  # The token may be one that only a running agent can verify.
             await problems.from_error(Starting("This node is starting."))(scope, receive, send)
             return

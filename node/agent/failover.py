@@ -158,16 +158,16 @@ def failover_config(
 
 def _choose_ports(config: AgentConfig, home: str, reserved: Collection[int]) -> list[int]:
     """Return two ports that are free for both TCP and UDP, from `ledger.failover_ports` if possible. Raises OSError."""
-    allowed = config.ledger.failover_port_range
+    port_range = config.ledger.failover_port_range
     # Peers remember a former failover agent's address, so different homes should rarely get the same port.
-    start = zlib.crc32(f"{config.node_name} {home}".encode()) % len(allowed)
-    candidates = chain(allowed[start:], allowed[:start], repeat(0, RANDOM_PORT_ATTEMPTS))
+    start = zlib.crc32(f"{config.node_name} {home}".encode()) % len(port_range)
+    candidates = chain(port_range[start:], port_range[:start], repeat(0, RANDOM_PORT_ATTEMPTS))
     ports: list[int] = []
     for candidate in candidates:
         port = _try_port(config.api.host, candidate)
         if port is None or port in reserved or port in ports:
             continue
-        if port not in allowed:
+        if port not in port_range:
             log.warning("all of ledger.failover_ports are in use; a firewall may block the substitute", port=port)
         ports.append(port)
         if len(ports) == 2:

@@ -64,12 +64,12 @@ def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
 
     Other nodes query jobs and tasks by node name. Under a new name, that work would be started a second time.
     """
-    former = GossipIdentity(config.node_name, config.data_dir).last()[0]
-    if former in ("", config.node_name):
+    former_name = GossipIdentity(config.node_name, config.data_dir).last().name
+    if former_name in ("", config.node_name):
         return ""
     allocations = read_table(rows, ALLOCATIONS, AllocationRecord).values()
     if any(allocation.result is None for allocation in allocations) or any_unfinished(rows):
-        return former
+        return former_name
     return ""
 
 
@@ -83,24 +83,24 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
     directory, or if unfinished work is recorded under `other_name`. If the ledger is `in_etcd`, the first two checks
     are skipped: its lock decides ownership, and a failover agent may still be shutting down.
     """
-    former, last_boot = gossip.last_start()
-    known = await gossip.query_name(config.node_name)
-    if known.alive_at is not None and not in_etcd:
+    former_name, last_boot = gossip.last_start()
+    peer_view = await gossip.query_name(config.node_name)
+    if peer_view.alive_at is not None and not in_etcd:
         raise IdentityTaken(
             "node.name",
             config.node_name,
-            f"Another node with this name is running at {join_address(*known.alive_at)}. Give this host a different "
-            "name, and an empty node.data_dir if its data directory is a copy. "
+            f"Another node with this name is running at {join_address(*peer_view.alive_at)}. Give this host a "
+            "different name, and an empty node.data_dir if its data directory is a copy. "
             "To replace the other node, stop it first.",
         )
-    if former not in ("", config.node_name) and not in_etcd:
-        original = (await gossip.query_name(former)).alive_at
-        if original is not None:
+    if former_name not in ("", config.node_name) and not in_etcd:
+        original_address = (await gossip.query_name(former_name)).alive_at
+        if original_address is not None:
             raise IdentityTaken(
                 "node.data_dir",
                 str(config.data_dir),
-                f"It is a copy of the data directory of node {former}, which is running at {join_address(*original)}. "
-                "Give this node an empty directory.",
+                f"It is a copy of the data directory of node {former_name}, which is running at "
+                f"{join_address(*original_address)}. Give this node an empty directory.",
             )
     if other_name:
         raise IdentityTaken(
@@ -110,11 +110,11 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
             "name. Rename the node after they have finished. If this is a different node, give it an empty "
             "node.data_dir.",
         )
-    if int(known.state.get(NEWEST, b"0")) > newest:
+    if int(peer_view.state.get(NEWEST, b"0")) > newest:
         return "other nodes have seen jobs of this node that are newer than its ledger"
-    if known.boot_epoch <= (last_boot if former == config.node_name else 0):
+    if peer_view.boot_epoch <= (last_boot if former_name == config.node_name else 0):
         return ""
-    when = format_time(known.boot_epoch)
+    when = format_time(peer_view.boot_epoch)
     return f"other nodes saw this node start on {when}, but its ledger has no record of that start"
 
 
@@ -132,8 +132,8 @@ class NodeNumber(msgspec.Struct, frozen=True):
         if self.now == self.before:
             return Outcome()
         key = number_key(self.now)
-        other = LONG_NUMBER_KEY if key == NUMBER_KEY else NUMBER_KEY
-        return Outcome([Put(AGENT_TABLE, key, b"%d" % self.now), Delete(AGENT_TABLE, other)])
+        unused_key = LONG_NUMBER_KEY if key == NUMBER_KEY else NUMBER_KEY
+        return Outcome([Put(AGENT_TABLE, key, b"%d" % self.now), Delete(AGENT_TABLE, unused_key)])
 
 
 class HomeIdentity:
@@ -170,26 +170,28 @@ class HomeIdentity:
 
         `excluded` is a number that the node must give up.
         """
-        before = node_number(self._rows)
-        self._never_started = self._take_first_start() and not before
+        stored_number = node_number(self._rows)
+        self._never_started = self._take_first_start() and not stored_number
         configured = self._config.node.number
-        if configured and before not in (0, configured) and self._rows.get(JOBS):
+        if configured and stored_number not in (0, configured) and self._rows.get(JOBS):
             raise InvalidConfig(
                 "node.number",
                 configured,
-                f"Use {before}, because the ids of this node's existing jobs contain that number.",
+                f"Use {stored_number}, because the ids of this node's existing jobs contain that number.",
             )
-        if not before:
+        if not stored_number:
             await self._fetch_previous_homes(members, boot_epoch, wait=not configured)
-        if number := configured or (before if before != excluded else 0):
-            return NodeNumber(number, before)
+        if configured:
+            return NodeNumber(now=configured, before=stored_number)
+        if stored_number and stored_number != excluded:
+            return NodeNumber(now=stored_number, before=stored_number)
         number = await members.claim_number(
             boot_epoch=boot_epoch,
             seeds=self._has_seeds or bool(excluded),
             probe_interval_s=self._config.gossip.probe_interval_s,
             excluded=excluded,
         )
-        return NodeNumber(number, before)
+        return NodeNumber(number, stored_number)
 
     async def _fetch_previous_homes(self, members: Members, boot_epoch: int, *, wait: bool) -> None:
         """Fetch the list of previous home nodes from the peers.
@@ -207,16 +209,17 @@ class HomeIdentity:
 
         Raises ClockUnset if a new timeline is needed and the host's clock is not set.
         """
-        if reason := self._evidence(number, members).new_timeline_reason():
+        reason = self._evidence(number, members).new_timeline_reason()
+        if reason:
             log.warning("new job ids will skip ahead of all ids that may have been issued before", why=reason)
             sequence = first_sequence(time.time(), number.now, last_sequence(self._rows, number.now), random.random())
-            elsewhere = not self._in_etcd and self.witness.from_other_machine
-            return BeginTimeline(secrets.token_hex(4), sequence, elsewhere)
+            is_from_other_machine = not self._in_etcd and self.witness.from_other_machine
+            return BeginTimeline(secrets.token_hex(4), sequence, is_from_other_machine)
         if TIMELINES in self._rows.get(META, {}):
             return None
-        first = BeginTimeline(secrets.token_hex(4))
-        self._first_timeline_id = "" if number.before else first.id
-        return first
+        first_timeline = BeginTimeline(secrets.token_hex(4))
+        self._first_timeline_id = "" if number.before else first_timeline.id
+        return first_timeline
 
     def _evidence(self, number: NodeNumber, members: Members) -> StartEvidence:
         empty = not number.before
@@ -249,7 +252,8 @@ class HomeIdentity:
         )
 
     def _describe_peer_evidence(self, number: int, members: Members) -> str:
-        if name := members.homes.holder(number):
+        name = members.homes.holder(number)
+        if name:
             return f"the ledger is empty, and {name} has issued job ids with this node's number, {number}"
         return self._peer_evidence
 

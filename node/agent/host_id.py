@@ -53,16 +53,18 @@ async def refuse_copy_of_running_host(path: Path, gossip: GossipService) -> None
     could take the original's ledger.
     """
     host_id = read_host_id(path)
-    former_name = gossip.last_start()[0]
-    if host_id is None or not former_name or not (gossip.moved or former_name != gossip.settings.name):
+    former_name, _ = gossip.last_start()
+    if host_id is None or not former_name:
         return
-    known = await gossip.query_name(former_name)
-    if known.alive_at is not None and known.state.get(HOST_ID_KEY) == host_id:
+    if not gossip.moved and former_name == gossip.settings.name:
+        return
+    peer_view = await gossip.query_name(former_name)
+    if peer_view.alive_at is not None and peer_view.state.get(HOST_ID_KEY) == host_id:
         raise IdentityTaken(
             "node.data_dir",
             str(path.parent),
             f"It is a copy of the data directory of node {former_name}, which is running at "
-            f"{join_address(*known.alive_at)}. Give this node an empty directory.",
+            f"{join_address(*peer_view.alive_at)}. Give this node an empty directory.",
         )
 
 

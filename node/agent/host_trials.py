@@ -60,7 +60,7 @@ def try_network_rules(config: AgentConfig) -> Finding:
     except NetworkError as error:
         return Finding(name, severity, str(error), meaning, "correct the network settings in agent.toml")
     try:
-        with ThreadPoolExecutor(1) as thread:
+        with ThreadPoolExecutor(max_workers=1) as thread:  # Only this temporary thread leaves the host's namespace.
             thread.submit(_load_rules_in_new_namespace, settings).result()
     except NetworkError as error:
         return Finding(name, severity, str(error), meaning, "install nftables 1.0.2 or newer, and its kernel modules")

@@ -105,10 +105,11 @@ def _service_pool(config: AgentConfig, containers: Iterable[IPv4Network | IPv6Ne
         raise NetworkError(
             f"network.service_pool: {pool!r} is too small. Use a /16 or a larger network, such as 10.96.0.0/12."
         )
-    if taken := next((subnet for subnet in containers if subnet.overlaps(network)), None):
-        raise NetworkError(
-            f"network.service_pool: {pool!r} overlaps the container address pool {taken}. Choose another network."
-        )
+    for subnet in containers:
+        if subnet.overlaps(network):
+            raise NetworkError(
+                f"network.service_pool: {pool!r} overlaps the container address pool {subnet}. Choose another network."
+            )
     return pool
 
 
@@ -123,7 +124,8 @@ def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
     """
     if config.door.listen is None:
         return ()
-    return (split_address("gateway.listen", config.door.listen)[1],)
+    _, port = split_address("gateway.listen", config.door.listen)
+    return (port,)
 
 
 async def join_cluster(

@@ -89,7 +89,10 @@ async def _reap_children(children: set[int]) -> None:
     An agent that restarts within the same process is still the parent of the supervisors that it started before, but it
     no longer tracks them as its children.
     """
-    while children := {pid for pid in children if not reap(pid)}:  # noqa: ASYNC110
+    while True:
+        children = {pid for pid in children if not reap(pid)}
+        if not children:
+            return
         await trio.sleep(REAP_S)
 
 

@@ -53,17 +53,18 @@ class Separation:
             self._network.update_separation(self._network.separated.union(self._pairs(allocation.owner)))
 
     def _pairs(self, owner: str) -> Iterator[tuple[str, str]]:
-        local = _merge_equivalent(self._containers(owner))
-        if not local:
+        local_members = _merge_equivalent(self._containers(owner))
+        if not local_members:
             return
-        others = _merge_equivalent([*local, *self._services(owner)])
-        for (spec, addresses), (other_spec, other_addresses) in product(local, others):
+        all_members = _merge_equivalent([*local_members, *self._services(owner)])
+        for (spec, addresses), (other_spec, other_addresses) in product(local_members, all_members):
             if not are_separated(spec, other_spec):
                 continue
-            for address, other in product(addresses, other_addresses):
-                if address != other and (":" in address) == (":" in other):
-                    yield address, other
-                    yield other, address
+            for address, other_address in product(addresses, other_addresses):
+                is_same_ip_version = (":" in address) == (":" in other_address)
+                if address != other_address and is_same_ip_version:
+                    yield address, other_address
+                    yield other_address, address
 
     def _containers(self, owner: str) -> Iterator[_Member]:
         for attachment in self._network.attachments().values():
@@ -77,13 +78,13 @@ class Separation:
     def _services(self, owner: str) -> Iterator[_Member]:
         """Yield an owner's services with their virtual addresses, and the instances reachable on other nodes."""
         for service in self._machine.service_definitions(owner):
-            current = service.spec_of(service.version) or service.versions[-1].spec
-            yield current, (self._network.service_addresses.address_of(service.key),)
+            current_spec = service.spec_of(service.version) or service.versions[-1].spec
+            yield current_spec, (self._network.service_addresses.address_of(service.key),)
             if not self._network.routed:
                 continue
             for node, instance in self._machine.instances_of(service.key):
                 if node != self._machine.node:
-                    yield service.spec_of(instance.version) or current, instance.addresses
+                    yield service.spec_of(instance.version) or current_spec, instance.addresses
 
 
 def _merge_equivalent(members: Iterable[_Member]) -> list[_Member]:

@@ -72,8 +72,8 @@ class NodeServices:
                 self._post(PinServiceAddress(key, step))
             routes = self._without_busy_ports(routes_of(served, self._node), network.gateways)
             loopback.update_routes(routes)
-            private = loopback_ports(served)
-            routes = {key: route for key, route in routes.items() if key not in private}
+            loopback_only_ports = loopback_ports(served)
+            routes = {key: route for key, route in routes.items() if key not in loopback_only_ports}
             address_routes = {
                 address: address_route(address, served[key], self._node, routed=network.routed)
                 for key, address in addresses.items()
@@ -94,13 +94,13 @@ class NodeServices:
         Fofoca never takes over such a port.
         """
         unchecked = routes.keys() - self._published
-        taken = unchecked & listening_ports(gateways) if unchecked else set[PortKey]()
-        for protocol, port in taken - self._taken:
+        busy_ports = unchecked & listening_ports(gateways) if unchecked else set[PortKey]()
+        for protocol, port in busy_ports - self._taken:
             log.warning(
                 "a service's port is not published on this node because another program is using it",
                 port=port,
                 kind=protocol,
             )
-        self._published = routes.keys() - taken
-        self._taken = taken
-        return {key: route for key, route in routes.items() if key not in taken}
+        self._published = routes.keys() - busy_ports
+        self._taken = busy_ports
+        return {key: route for key, route in routes.items() if key not in busy_ports}

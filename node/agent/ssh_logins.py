@@ -32,13 +32,13 @@ def job_to_join(running: Iterable[Allocation], uid: int, is_origin: Callable[[st
 
     A job that also runs on the node where the connection began takes precedence, because some MPI launchers use SSH.
     """
-    own = []
+    user_tasks = []
     for allocation in running:
         user = allocation.spec.user
         if user and user.uid == uid and user.name == allocation.owner:
-            own.append(allocation)
-    on_origin = [allocation for allocation in own if any(map(is_origin, allocation.gang_nodes))]
-    candidates = on_origin or own
+            user_tasks.append(allocation)
+    on_origin = [allocation for allocation in user_tasks if any(map(is_origin, allocation.gang_nodes))]
+    candidates = on_origin or user_tasks
     return candidates[-1] if candidates else None
 
 
@@ -70,7 +70,8 @@ class SshLogins:
     async def _serve(self, stream: trio.SocketStream) -> None:
         try:
             with trio.fail_after(TIMEOUT_S):
-                verb, uid, origin = (await stream.receive_some(REQUEST_BYTES_MAX)).decode().split(" ", 2)
+                request = await stream.receive_some(REQUEST_BYTES_MAX)
+                verb, uid, origin = request.decode().split(" ", 2)
                 pid, _, _ = PEER.unpack(stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
                 text, descriptors = self._decide(int(uid), origin, pid if verb == "join" else None)
                 try:
@@ -93,15 +94,15 @@ class SshLogins:
             host = (self._address_of(node) or "").rpartition(":")[0].strip("[]")
             return origin == host or origin.partition(".")[0] == node
 
-        own = job_to_join(self._running(), uid, is_origin)
-        if own is None:
+        allocation = job_to_join(self._running(), uid, is_origin)
+        if allocation is None:
             return "no you have no running job on this node.", []
         if pid is None:
-            return f"yes {slurm_job_id(own)}", []
+            return f"yes {slurm_job_id(allocation)}", []
         try:
-            descriptor = self._runtime.access.adopt_process(str(own.id), pid)
+            descriptor = self._runtime.access.adopt_process(str(allocation.id), pid)
         except (ContainerError, OSError) as error:
-            log.warning("cannot move an SSH session into its job", allocation=str(own.id), why=str(error))
-            return f"no cannot enter job {slurm_job_id(own)}: {error}", []
-        log.info("an SSH session joined a job", user=own.owner, allocation=str(own.id), origin=origin)
-        return f"yes {slurm_job_id(own)}", [] if descriptor is None else [descriptor]
+            log.warning("cannot move an SSH session into its job", allocation=str(allocation.id), why=str(error))
+            return f"no cannot enter job {slurm_job_id(allocation)}: {error}", []
+        log.info("an SSH session joined a job", user=allocation.owner, allocation=str(allocation.id), origin=origin)
+        return f"yes {slurm_job_id(allocation)}", [] if descriptor is None else [descriptor]

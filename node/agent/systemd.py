@@ -15,7 +15,7 @@ class ServiceManager:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         address = environment.get("NOTIFY_SOCKET", "")
-        self._address = f"\0{address[1:]}" if address.startswith("@") else address
+        self._address = f"\0{address[1:]}" if address.startswith("@") else address  # "@" marks an abstract socket.
         watched = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         usec = environment.get("WATCHDOG_USEC", "")
         self._watchdog_s = int(usec) / 1e6 if watched and usec.isdigit() else 0.0

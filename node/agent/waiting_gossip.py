@@ -63,7 +63,8 @@ class WaitingGossip:
         if self.services is None:
             return []
         gossip = self.services.gossip
-        return sorted(member.name for member in gossip.members()[1:] if gossip.is_waiting(member.name))
+        peers = gossip.members()[1:]  # The first member is this node.
+        return sorted(peer.name for peer in peers if gossip.is_waiting(peer.name))
 
     async def run(self) -> None:
         """Take part in gossip whenever that is harmless, until cancelled. Raises OSError if the port is in use."""
@@ -74,13 +75,13 @@ class WaitingGossip:
             await trio.sleep(RETRY_S)
 
     async def _may_join(self, gossip: GossipService) -> bool:
-        known = await gossip.query_name(self._settings.name)
-        if known.alive_at is not None:  # A failover agent uses the name.
+        peer_view = await gossip.query_name(self._settings.name)
+        if peer_view.alive_at is not None:  # A failover agent uses the name.
             return False
+        if NETWORK_KEY not in peer_view.state:
+            return True
         # Peers drop their routes to a node's containers when it announces a new start.
-        return NETWORK_KEY not in known.state or not await trio.to_thread.run_sync(
-            running_containers, self._directory.containers
-        )
+        return not await trio.to_thread.run_sync(running_containers, self._directory.containers)
 
     async def _take_part(self, gossip: GossipService) -> None:
         """Gossip until a failover agent takes this node's name."""

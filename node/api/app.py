@@ -75,7 +75,10 @@ async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
     query = scope.get("query_string", b"").decode("latin-1")
     response: ASGIApp = problems.not_found(path)
     if path.startswith(forwarded_requests.PREFIX) and path.endswith("/") and path.strip("/") != "v1":
-        response = RedirectResponse(f"/{path.strip('/')}{f'?{query}' if query else ''}", status_code=308)
+        location = f"/{path.strip('/')}"
+        if query:
+            location += f"?{query}"
+        response = RedirectResponse(location, status_code=308)
     await response(scope, receive, send)
 
 

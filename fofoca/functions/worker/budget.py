@@ -33,11 +33,14 @@ class Budget:
 
     def start_call(self) -> bool:
         with self._lock:
-            self._started += not self._is_spent
-            return not self._is_spent
+            if self._is_spent:
+                return False
+            self._started += 1
+            return True
 
     def add(self, record: bytes) -> None:
         is_in_file = isinstance(pickle.loads(record)[0], str)  # noqa: S301
+        # A report cannot carry a file, so such a record counts as too large. That also omits all later records.
         self._size += REPORT_BYTES_MAX + 1 if is_in_file else len(record)
         if self._size <= REPORT_BYTES_MAX:
             self._records.append(record)
@@ -47,7 +50,8 @@ class Budget:
             self._is_spent = True
         line = format_report(self._secret, self._started, b"".join(self._records))
         while line:
-            line = line[os.write(self._stderr, line) :]
+            written_bytes = os.write(self._stderr, line)
+            line = line[written_bytes:]
 
 
 def sign(secret: bytes, text: bytes) -> bytes:
@@ -61,4 +65,5 @@ def format_report(secret: bytes, started: int, records: bytes) -> bytes:
     import binascii
 
     parts = b"%d" % started, binascii.b2a_base64(records, newline=False)
-    return b"\n%b%b\n" % (REPORT, b" ".join(b"%b %b" % (sign(secret, part), part) for part in parts))
+    signed_parts = [b"%b %b" % (sign(secret, part), part) for part in parts]
+    return b"\n%b%b\n" % (REPORT, b" ".join(signed_parts))

@@ -28,7 +28,7 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
     """Load a function and its calls, and run them until one raises an exception. Return the record and the success."""
     values: list[object] = []
     exception: bytes | str = b""
-    text = ""
+    traceback_text = ""
     began = None
     try:
         stored.in_use.clear()
@@ -41,35 +41,37 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
         for args, kwargs in calls:
             values.append(function(*args, **kwargs))
     except BaseException as error:  # noqa: BLE001 (the client re-raises it)
-        exception, text = describe(error)
+        exception, traceback_text = describe(error)
     seconds = None if began is None else time.monotonic() - began
     try:
         pickled = dump_value(values, CHUNK_BYTES)
     except Exception as error:  # noqa: BLE001 (the client re-raises it)
         pickled = dump_value([])
-        exception, text = describe(error)
+        exception, traceback_text = describe(error)
     module_state.compare()
     versions = module_versions() if has_versions else {}
-    record = (pickled, exception, text, seconds, versions, *events.take())
-    return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not text
+    record = (pickled, exception, traceback_text, seconds, versions, *events.take())
+    return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not traceback_text
 
 
 def run_batch(needs: list[int | bytes], sections: list[bytes], keep_going: bool) -> Iterator[tuple[bytes, bool]]:
     """Run a batch of `map`. With `keep_going`, each call has its own record, unless the batch cannot be loaded."""
     loaded: list[Any] = []
-    remaining = 0
+    call_count = 0
 
     def load() -> tuple[Any, Any]:
-        nonlocal remaining
+        nonlocal call_count
         if not loaded:
             function, calls = (loads(section, needs) for section in sections)
             loaded[:] = (function, isolated(calls))
-            remaining = len(calls)
-        return loaded[0], itertools.islice(loaded[1], 1 if keep_going else None)
+            call_count = len(calls)
+        function, remaining_calls = loaded
+        return function, itertools.islice(remaining_calls, 1 if keep_going else None)
 
     yield _run(load)
-    for _ in range(remaining - 1 if keep_going else 0):
-        yield _run(load, has_versions=False)
+    if keep_going:
+        for _ in range(call_count - 1):
+            yield _run(load, has_versions=False)
 
 
 def run_calls(secret: bytes, calls: list[tuple[bytes, list[int | bytes]]]) -> Iterator[tuple[bytes, bool]]:
@@ -109,14 +111,17 @@ def run_task() -> int:
     else:
         needs = pickle.loads(_read_section(0))  # noqa: S301
         index = int(os.environ.get("FOFOCA_TASK_INDEX", 0))
-        records = run_batch(needs, [_read_section(1), _read_section(2 + index)], os.path.exists(KEEP_GOING))
+        function = _read_section(1)
+        batch = _read_section(2 + index)
+        records = run_batch(needs, [function, batch], keep_going=os.path.exists(KEEP_GOING))
     exit_code = 0
     with open(RESULT, "w+b") as file:
         for record, has_succeeded in records:
             file.write(record)
             file.flush()  # The next call may crash the process.
-            exit_code |= not has_succeeded
-        pickle.dump(None, file)
+            if not has_succeeded:
+                exit_code = 1
+        pickle.dump(None, file)  # Marks the file as complete.
         if not os.path.exists(path_of(RESULT)):  # A call has emptied the work directory.
             os.makedirs(path_of(DIRECTORY), exist_ok=True)
             file.seek(0)

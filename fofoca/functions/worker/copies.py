@@ -19,24 +19,27 @@ def isolated(calls: list[Any]) -> Iterator[Any]:
     The client pickles a batch as a whole, so that an object that is passed to many calls is sent only once. The values
     of `put` are not copied.
     """
-    shared = {id(item): item for item in stored.values.values()}
+    put_values = {id(item): item for item in stored.values.values()}
     for call in calls[:-1]:
         try:
-            duplicate = _copy(pickle.Pickler, call, shared) if shared else pickle.loads(pickle.dumps(call, -1))  # noqa: S301
+            if put_values:
+                duplicate = _copy(pickle.Pickler, call, put_values)
+            else:
+                duplicate = pickle.loads(pickle.dumps(call, pickle.HIGHEST_PROTOCOL))  # noqa: S301
         except Exception:  # noqa: BLE001 (deepcopy is slower, but supports the classes that were sent with their code)
-            duplicate = _deep_copy(call, shared)
+            duplicate = _deep_copy(call, put_values)
         yield duplicate
-    yield from calls[-1:]
+    yield from calls[-1:]  # The last call needs no copy.
 
 
-def _copy(base: Any, value: object, shared: dict[int, object]) -> object:
+def _copy(base: Any, value: object, put_values: dict[int, object]) -> object:
     class Pickler(base):  # type: ignore[misc]
         def persistent_id(self, item: object) -> int | None:
-            return id(item) if id(item) in shared else None
+            return id(item) if id(item) in put_values else None
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, identity: int) -> object:
-            return shared[identity]
+            return put_values[identity]
 
     file = io.BytesIO()
     Pickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
@@ -44,12 +47,12 @@ def _copy(base: Any, value: object, shared: dict[int, object]) -> object:
     return Unpickler(file).load()
 
 
-def _deep_copy(value: object, shared: dict[int, object]) -> object:
+def _deep_copy(value: object, put_values: dict[int, object]) -> object:
     import copy
 
     try:
-        return copy.deepcopy(value, dict(shared))
+        return copy.deepcopy(value, dict(put_values))
     except Exception:  # noqa: BLE001 (only cloudpickle supports some objects, such as modules)
         import cloudpickle
 
-        return _copy(cloudpickle.Pickler, value, shared)
+        return _copy(cloudpickle.Pickler, value, put_values)

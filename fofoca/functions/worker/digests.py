@@ -33,7 +33,7 @@ def digests_of(module: ModuleType, packages: Container[str]) -> dict[str, int]:
     digests = {}
     for name, value in _variables(module):
         try:
-            digests[name] = _digest(value, packages, ITEMS_MAX, 0)
+            digests[name] = _digest(value, packages, ITEMS_MAX, depth=0)
         except Exception:  # noqa: BLE001 (an object that cannot be inspected must not fail the call)
             digests[name] = 0
     return digests
@@ -62,7 +62,7 @@ def _digest(value: Any, packages: Container[str], items_max: int, depth: int) ->
         return _checksum(label)
     # Equal shares of the limit make the result independent of a set's order, which differs between processes.
     digests = [_digest(part, packages, items_max // len(parts), depth + 1) for part in parts]
-    if issubclass(kind, dict):
+    if issubclass(kind, dict):  # Its parts alternate between keys and values.
         return _checksum((label, sorted(zip(digests[::2], digests[1::2], strict=True))))
     if issubclass(kind, (set, frozenset)):
         digests.sort()
@@ -89,7 +89,8 @@ def _describe(value: Any, packages: Container[str], items_max: int) -> tuple[obj
     if issubclass(kind, (set, frozenset)):
         return len(value), list(islice(value, items_max + 1))
     if issubclass(kind, type):
-        return (value.__name__, value.__module__.partition(".")[0] in packages and _is_replaced(value)), []
+        is_users_class = value.__module__.partition(".")[0] in packages
+        return (value.__name__, is_users_class and _is_replaced(value)), []
     if kind in (staticmethod, classmethod, MethodType):
         return "method", [value.__func__]
     if kind is property:
@@ -123,7 +124,8 @@ def _describe_instance(value: Any, packages: Container[str], items_max: int) -> 
 
 def _is_replaced(definition: type) -> bool:
     """Return whether a reload has replaced a class. IPython's autoreload also updates the old class."""
-    current = getattr(sys.modules.get(definition.__module__), "__dict__", {}).get(definition.__qualname__, definition)
+    namespace = getattr(sys.modules.get(definition.__module__), "__dict__", {})
+    current = namespace.get(definition.__qualname__, definition)
     return current is not definition and "IPython.extensions.autoreload" not in sys.modules
 
 
@@ -131,7 +133,8 @@ def _is_replaced(definition: type) -> bool:
 def _code_digest(code: CodeType) -> int:
     """Leave out positions and the setup of calls, which differ if autoreload has compiled a function on its own."""
     opcodes = code.co_code[::2]
-    operators = [argument for number, argument in zip(opcodes, code.co_code[1::2], strict=True) if number in _OPERATORS]
+    arguments = code.co_code[1::2]
+    operators = [argument for number, argument in zip(opcodes, arguments, strict=True) if number in _OPERATORS]
     constants = [
         _code_digest(constant) if isinstance(constant, CodeType) else _digest(constant, (), ITEMS_MAX, 0)
         for constant in code.co_consts

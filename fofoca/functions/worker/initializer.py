@@ -73,7 +73,8 @@ class _Initializer:
         """Call the initializer if it has not succeeded yet, or if the client has replaced a value that it had made."""
         if self._is_outdated:
             before = [(space, name, space[name]) for space in self._spaces for name in space]
-            self._call[0](*self._call[1])
+            function, args = self._call
+            function(*args)
             module_state.record_initializer()
             for space, name, value in before:
                 if name in space and space[name] is not value:
@@ -93,11 +94,13 @@ class _Initializer:
             return
         key = (id(namespace), name)
         if key in self._received:
-            previous, self._received[key] = self._received[key], _comparable(namespace[name])
+            previous = self._received[key]
+            self._received[key] = _comparable(namespace[name])
             if previous != self._received[key]:
                 if _comparable(own) != previous:
                     self._is_outdated = True
-                    self._call = _rebound(self._call[0], self._call[1], own, namespace[name])
+                    function, args = self._call
+                    self._call = _rebound(function, args, old=own, new=namespace[name])
                 return
         namespace[name] = own
 
@@ -123,10 +126,10 @@ def _rebound(function: Any, args: Iterable[object], old: object, new: object) ->
 def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = None) -> object:
     """Return an immutable summary of a value, which is equal for the copies that two equal pickles produce."""
     if value is None or isinstance(value, (bool, int, float, complex, str, bytes)):
-        return type(value).__name__, value if value == value else "nan"
-    if isinstance(value, type(_comparable)):
+        return type(value).__name__, value if value == value else "nan"  # NaN does not equal itself.
+    if isinstance(value, type(_comparable)):  # a function
         return value.__code__
-    if isinstance(value, (type, type(sys))):
+    if isinstance(value, (type, type(sys))):  # a class or a module
         return value.__name__
     if seen is None:
         seen = {}
@@ -149,7 +152,9 @@ def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = Non
         return type(value).__name__
     if isinstance(reduced, str):
         return reduced
-    return _comparable([*reduced[1:3], *(list(item or ()) for item in reduced[3:5])], depth + 1, seen)
+    arguments_and_state = reduced[1:3]
+    list_and_dict_items = [list(iterator or ()) for iterator in reduced[3:5]]
+    return _comparable([*arguments_and_state, *list_and_dict_items], depth + 1, seen)
 
 
 initializer = _Initializer()

@@ -29,7 +29,7 @@ class _StoredValues:
     def get(self, name: str) -> object:
         self.in_use.add(name)
         if name in self.values:
-            self.values[name] = self.values.pop(name)
+            self.values[name] = self.values.pop(name)  # Reinsertion marks it as the most recently used.
             return self.values[name]
         self._trim()
         with open(path_of(f"{OBJECTS}/{name}"), "rb") as file:
@@ -91,7 +91,7 @@ class Unpickler(pickle.Unpickler):
         definitions = self.definitions  # A reference to `self` would form a cycle that retains the arguments.
 
         def define(first: object, second: Any, *rest: object) -> object:
-            if name == "_make_function":
+            if name == "_make_function":  # Its arguments start with the code and the globals.
                 second = initializer.namespace_for(second)
             definitions.append(target(first, second, *rest))
             return definitions[-1]
@@ -134,22 +134,22 @@ class ValueUnpickler(Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         target = super().find_class(module, name)
-        new = self.new
+        new_classes = self.new
         if module.startswith("cloudpickle") and name == "_class_setstate":
 
             def set_state_if_new(kind: object, state: object) -> object:
-                if any(kind is definition for definition in new):
+                if any(kind is definition for definition in new_classes):
                     return target(kind, state)
                 return kind
 
             return set_state_if_new
         if module.startswith("cloudpickle") and name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            known = list(sys.modules[module]._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+            existing_classes = list(sys.modules[module]._DYNAMIC_CLASS_TRACKER_BY_CLASS)
 
             def define(*arguments: object) -> object:
                 kind = target(*arguments)
-                if all(kind is not definition for definition in known):
-                    new.append(kind)
+                if all(kind is not definition for definition in existing_classes):
+                    new_classes.append(kind)
                 return kind
 
             return define

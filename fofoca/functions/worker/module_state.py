@@ -52,16 +52,17 @@ class _Import:
         if not names:
             return []
         current = self._current()
-        expected = _process_specific(self._source, process_specific)
+        expected_to_differ = _process_specific(self._source, process_specific)
         differences = []
         for name in sorted(names):
             digest, change_count = client[name]
+            is_cache = name.lower().endswith(("_cache", "_memo")) or name.lower() == "cache"
             # Another module's import, or the call itself, may have made the same change here.
-            if digest == current.get(name) or name.lower().endswith(("_cache", "_memo")) or name.lower() == "cache":
+            if digest == current.get(name) or is_cache:
                 continue
             variable = name.partition(".")[0]
             is_defined = variable in vars(self._module)  # A reload retains the names that the source no longer has.
-            if change_count or (is_defined and name not in expected):
+            if change_count or (is_defined and name not in expected_to_differ):
                 differences.append(name)
         self._exempt.update(differences)
         return differences
@@ -89,7 +90,7 @@ def _process_specific(source: bytes, known: set[str]) -> set[str]:
             variables.update(assigned)
             derived.update(assigned)
         elif isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            if statement.name.endswith("init__"):
+            if statement.name.endswith("init__"):  # `__init__` and `__post_init__` affect their whole class.
                 derived.add(prefix.rstrip("."))
             else:
                 derived.add(statement.name)

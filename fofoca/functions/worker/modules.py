@@ -47,23 +47,26 @@ class _Finder:
         self.origins: dict[str, str] = {}
 
     def find_spec(self, name: str, path: Any, target: object = None) -> ModuleSpec | None:
-        top, *below = name.split(".")
+        top, *submodules = name.split(".")
         if top not in self.origins:
             return None
-        sent = os.path.join(path_of(MODULES), top, *below)
-        visible = os.path.join(_locate(top, self.origins[top]), *below)
-        suffix = next((suffix for suffix in ("/__init__.py", ".py") if os.path.isfile(sent + suffix)), "")
+        sent_path = os.path.join(path_of(MODULES), top, *submodules)
+        visible_path = os.path.join(_locate(top, self.origins[top]), *submodules)
+        suffix = next((suffix for suffix in ("/__init__.py", ".py") if os.path.isfile(sent_path + suffix)), "")
         if suffix:
-            spec = ModuleSpec(name, _Loader(name, visible + suffix, sent + suffix), origin=visible + suffix)
+            origin = visible_path + suffix
+            spec = ModuleSpec(name, _Loader(name, origin, sent_path + suffix), origin=origin)
             spec.has_location = True
             if suffix != ".py":
-                spec.submodule_search_locations = list(dict.fromkeys([visible, sent]))
+                spec.submodule_search_locations = list(dict.fromkeys([visible_path, sent_path]))
             return spec
-        if not os.path.isdir(sent):
+        if not os.path.isdir(sent_path):
             return None
         portions = [os.path.join(parent, name.rpartition(".")[2]) for parent in path or sys.path]
         spec = ModuleSpec(name, None, is_package=True)
-        spec.submodule_search_locations = list(filter(os.path.isdir, dict.fromkeys([visible, *portions, sent])))
+        spec.submodule_search_locations = list(
+            filter(os.path.isdir, dict.fromkeys([visible_path, *portions, sent_path]))
+        )
         return spec
 
 

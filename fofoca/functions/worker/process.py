@@ -70,9 +70,9 @@ def _main_attribute(name: str) -> str:
 def _exit_despite_threads(exit_code: int) -> None:
     """Exit at once if a call has left a thread for which Python would wait."""
     threading = sys.modules.get("threading")
-    if threading and any(
-        not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()
-    ):
+    if not threading:
+        return
+    if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
         import atexit
 
         atexit._run_exitfuncs()

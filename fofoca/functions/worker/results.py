@@ -29,11 +29,11 @@ class _Output:
     def write(self, data: Any) -> None:
         view = pickle.PickleBuffer(data).raw()
         if not self.name and self.file.tell() + len(view) > self._bytes_max:
-            start = self.content()
+            buffered_content = self.content()
             self.name = f"{RESULT}.{next(_result_numbers)}"
             os.makedirs(path_of(DIRECTORY), exist_ok=True)
             self.file = open(path_of(self.name), "wb")  # noqa: SIM115 (`_dump_with` closes it)
-            self.file.write(start)
+            self.file.write(buffered_content)
         self.file.write(view)
 
     def content(self) -> bytes:
@@ -69,7 +69,7 @@ def dump_value(value: object, bytes_max: float = float("inf")) -> bytes | str:
 def describe(error: BaseException) -> tuple[bytes | str, str]:
     import traceback
 
-    frames = error.__traceback__ and error.__traceback__.tb_next
+    frames = error.__traceback__.tb_next if error.__traceback__ else None  # Omits the worker's own frame.
     text = "".join(traceback.format_exception(type(error), error, frames))
     print(text, end="", file=sys.__stderr__)  # Only the log needs it, because the client raises the exception.
     try:

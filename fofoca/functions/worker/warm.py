@@ -42,7 +42,8 @@ def encode_message(value: object) -> bytes:
 
 
 def read_message(read: Callable[[int], bytes]) -> Any:
-    return pickle.loads(read(int.from_bytes(read(OFFSET_BYTES), "big")))  # noqa: S301 (the user's own data)
+    size_bytes = int.from_bytes(read(OFFSET_BYTES), "big")
+    return pickle.loads(read(size_bytes))  # noqa: S301 (the user's own data)
 
 
 def read_chunks(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes]:
@@ -66,14 +67,17 @@ class _YieldRequests:
             self._valid_until_s = time.monotonic() + YIELD_REQUEST_S
             if not self._is_awake:
                 self._is_awake = True
-                os.write(self._wakeup[1], b".")
+                _, write_end = self._wakeup
+                os.write(write_end, b".")
 
     def wait_for_input(self, descriptor: int) -> bool:
         """Wait until the descriptor is readable. Return False if the worker should yield instead."""
+        read_end, _ = self._wakeup
         while time.monotonic() >= self._valid_until_s:
-            if self._wakeup[0] not in select.select([descriptor, self._wakeup[0]], [], [])[0]:
+            readable, _, _ = select.select([descriptor, read_end], [], [])
+            if read_end not in readable:
                 return True
-            os.read(self._wakeup[0], 1)
+            os.read(read_end, 1)
             self._is_awake = False
         return False
 
@@ -98,7 +102,7 @@ def _accept() -> list[int]:
             connection, _ = listener.accept()
         except TimeoutError:
             sys.exit(f"The Executor did not connect to this worker within {CONNECT_TIMEOUT_S:g} s.")
-    descriptors = socket.recv_fds(connection, 1, 2)[1]
+    _, descriptors, _, _ = socket.recv_fds(connection, 1, 2)  # `connect` sends one byte and two descriptors.
 
     def exit_without_client() -> None:
         connection.recv(1)

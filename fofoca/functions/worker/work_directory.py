@@ -65,6 +65,7 @@ def _mount_points() -> list[str]:
     """Return all mount points. `os.path.ismount` would miss a volume on the work directory's own file system."""
     with open("/proc/self/mounts", "rb") as mounts:
         escaped = [line.split(b" ")[1] for line in mounts]
+    # The kernel writes a space as \040. The round trip through Latin-1 leaves unescaped bytes unchanged.
     return [os.fsdecode(path.decode("unicode_escape").encode("latin-1")) for path in escaped]
 
 

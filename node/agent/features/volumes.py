@@ -89,9 +89,9 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
     while True:
         await trio.sleep(CHECK_S)
         # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
-        left = [name for name, state in base.gossip.states().items() if state == "left"]
+        stopped_hosts = [name for name, state in base.gossip.states().items() if state == "left"]
         now_s = trio.current_time()
-        reachable = [*base.volumes.hosts(), *left]
+        reachable = [*base.volumes.hosts(), *stopped_hosts]
         earlier_due_s = due_s
         due_s = {}
         for key, policy in catalogue.policies.items():

@@ -34,6 +34,10 @@ def local_addresses() -> frozenset[str]:
     )
 
 
+def _is_in_any(address: Address, networks: Sequence[Network]) -> bool:
+    return any(address.version == network.version and address in network for network in networks)
+
+
 class AddressPolicy(msgspec.Struct, frozen=True):
     """The policy for webhook addresses. `networks` lists the networks that the operator always allows."""
 
@@ -45,14 +49,11 @@ class AddressPolicy(msgspec.Struct, frozen=True):
         address: Address = ip_address(text.partition("%")[0])
         if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
             address = address.ipv4_mapped
-        if any(address.version == network.version and address in network for network in self.networks):
+        if _is_in_any(address, self.networks):
             return ""
         if address.is_loopback or str(address) in self.own():
             return f"{address} is an address of this host and is not in notify.url_networks"
-        special = address.is_link_local or address.is_multicast or address.is_unspecified or address.is_reserved
-        if special or any(
-            address.version == network.version and address in network
-            for network in (*CLOUD_METADATA_NETWORKS, *TRANSLATED_NETWORKS)
-        ):
+        is_special = address.is_link_local or address.is_multicast or address.is_unspecified or address.is_reserved
+        if is_special or _is_in_any(address, (*CLOUD_METADATA_NETWORKS, *TRANSLATED_NETWORKS)):
             return f"{address} is a special-purpose address and is not in notify.url_networks"
         return ""

@@ -33,18 +33,19 @@ class JobUsage:
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
     """Summarize the usage in task documents, or return None if no task has finished."""
     results = (task.get("result") for task in tasks)
-    ended = [result for result in results if result and result["started_unix_s"]]
-    if not ended:
+    attempts = [result for result in results if result and result["started_unix_s"]]
+    if not attempts:
         return None
-    spans = [
-        max(0.0, attempt["ended_unix_s"] - attempt["started_unix_s"] - attempt.get("frozen_s", 0)) for attempt in ended
+    run_times_s = [
+        max(0.0, attempt["ended_unix_s"] - attempt["started_unix_s"] - attempt.get("frozen_s", 0))
+        for attempt in attempts
     ]
     return JobUsage(
-        len(ended),
-        sum(spans),
-        sum(attempt["cpu_ns"] for attempt in ended) / 1e9,
-        max(attempt["memory_peak_bytes"] for attempt in ended),
-        max(spans),
+        tasks=len(attempts),
+        run_s=sum(run_times_s),
+        cpu_s=sum(attempt["cpu_ns"] for attempt in attempts) / 1e9,
+        peak_bytes=max(attempt["memory_peak_bytes"] for attempt in attempts),
+        longest_s=max(run_times_s),
     )
 
 
@@ -57,10 +58,10 @@ def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
         requested, used = map(format_size, (memory, usage.peak_bytes))
         enough = _as_request(max(64 << 20, usage.peak_bytes * HEADROOM))
         lines.append(f"requested {requested} of memory but used {used}: {enough} would be enough")
-    busy = usage.cpu_s / usage.run_s if usage.run_s else 0.0
-    if cores >= 2 and usage.longest_s >= 10 and busy < cores / 2:
+    used_cores = usage.cpu_s / usage.run_s if usage.run_s else 0.0
+    if cores >= 2 and usage.longest_s >= 10 and used_cores < cores / 2:
         lines.append(
-            f"requested {cores:g} cores but used {busy:.1f}: check that the program is configured to use them all"
+            f"requested {cores:g} cores but used {used_cores:.1f}: check that the program is configured to use them all"
         )
     limit_s = request.get("time_limit_s")
     if limit_s and limit_s > LIMIT_S_MIN and usage.longest_s * 4 < limit_s:

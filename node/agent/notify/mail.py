@@ -28,13 +28,14 @@ TRY_LATER = 75
 def message(to: str, subject: str, lines: Sequence[str]) -> bytes:
     """Encode an email. The subject contains the job name, so it is sanitized to prevent header injection."""
     texts = [printable(line) for line in lines]
-    simple = all(line.isascii() and len(line) <= LINE_LENGTH_MAX for line in texts)
-    email_message = MIMEText("\n".join(texts) + "\n", "plain", "us-ascii" if simple else UTF8)  # type: ignore[arg-type]
+    is_plain_body = all(line.isascii() and len(line) <= LINE_LENGTH_MAX for line in texts)
+    charset = "us-ascii" if is_plain_body else UTF8
+    email_message = MIMEText("\n".join(texts) + "\n", "plain", charset)  # type: ignore[arg-type]
     clean_subject = printable(" ".join(subject.split()))
     # EmailMessage would decode encoded words in the subject, including line breaks.
-    plain = clean_subject.isascii() and "=?" not in clean_subject
+    is_plain_subject = clean_subject.isascii() and "=?" not in clean_subject
     email_message["To"] = to
-    header = clean_subject if plain else Header(clean_subject, "utf-8", LINE_LENGTH_MAX)
+    header = clean_subject if is_plain_subject else Header(clean_subject, "utf-8", LINE_LENGTH_MAX)
     email_message["Subject"] = header  # type: ignore[assignment]
     email_message["Auto-Submitted"] = "auto-generated"
     return email_message.as_bytes(policy=compat32.clone(max_line_length=LINE_LENGTH_MAX))
@@ -45,15 +46,15 @@ async def send(program: str | None, to: str, subject: str, lines: Sequence[str])
     content = message(to, subject, lines)
     try:
         with trio.fail_after(TIMEOUT_S):
-            done = await run_process([path, "-i", "--", to], stdin=content)
+            process = await run_process([path, "-i", "--", to], stdin=content)
     except trio.TooSlowError:
         raise DeliveryError(f"{path} timed out after {TIMEOUT_S:g} s", retryable=True) from None
     except OSError as error:
         raise DeliveryError(f"cannot run {path} (notify.sendmail): {error.strerror}", retryable=False) from None
-    if done.returncode:
-        raise DeliveryError(_failure_reason(done), retryable=done.returncode == TRY_LATER)
+    if process.returncode:
+        raise DeliveryError(_failure_reason(process), retryable=process.returncode == TRY_LATER)
 
 
-def _failure_reason(done: subprocess.CompletedProcess[bytes]) -> str:
-    output_lines = (done.stderr or done.stdout or b"").decode(errors="replace").strip().splitlines()
-    return f"exit code {done.returncode}: {output_lines[-1] if output_lines else 'no output'}"
+def _failure_reason(process: subprocess.CompletedProcess[bytes]) -> str:
+    output_lines = (process.stderr or process.stdout or b"").decode(errors="replace").strip().splitlines()
+    return f"exit code {process.returncode}: {output_lines[-1] if output_lines else 'no output'}"

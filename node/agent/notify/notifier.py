@@ -121,17 +121,15 @@ class Notifier:
             with suppress(ValueError):  # a hostname is checked when it is resolved for delivery
                 ip_address(host)
                 reason = reason or self._address_policy.blocked_reason(host)
-            if reason or (host == "localhost" and self._address_policy.blocked_reason("127.0.0.1")):
-                raise InvalidValue(
-                    "notify.url",
-                    subscription.url,
-                    (reason and f"This URL is not allowed: {reason}.")
-                    or "Use a host other than localhost, or ask an operator to allow it in notify.url_networks.",
-                )
+            if reason:
+                raise InvalidValue("notify.url", subscription.url, f"This URL is not allowed: {reason}.")
+            if host == "localhost" and self._address_policy.blocked_reason("127.0.0.1"):
+                advice = "Use a host other than localhost, or ask an operator to allow it in notify.url_networks."
+                raise InvalidValue("notify.url", subscription.url, advice)
         if not all(self._may_email(address, of_host) for address in subscription.addresses):
-            known = ", ".join(settings.mail_to or ()) or "recipients chosen by operators and this host's users"
+            recipients = ", ".join(settings.mail_to or ()) or "recipients chosen by operators and this host's users"
             raise InvalidValue(
-                "notify.mail", subscription.mail, f"This node sends email only to {known} (notify.mail_to)."
+                "notify.mail", subscription.mail, f"This node sends email only to {recipients} (notify.mail_to)."
             )
 
     def _may_email(self, address: str, of_host: bool) -> bool:
@@ -164,13 +162,15 @@ class Notifier:
             return
         self._already_queued[deduplication_key] = None
         if len(self._already_queued) > DEDUPLICATION_MAX:
-            del self._already_queued[next(iter(self._already_queued))]
+            oldest = next(iter(self._already_queued))
+            del self._already_queued[oldest]
         try:
             self.check(spec, of_host=True)
         except InvalidValue as error:  # the policy may have changed since submission
             log.warning("notification not allowed", job=notice.job, why=str(error))
             return
-        if jobs := self._jobs(JobFilter(ids=frozenset({notice.job}), tasks=ShownTasks.ALL)):
+        jobs = self._jobs(JobFilter(ids=frozenset({notice.job}), tasks=ShownTasks.ALL))
+        if jobs:
             owner = jobs[0].owner
             if not is_below_threshold(self._waiting[owner], self._waiting.total(), WAITING_MAX):
                 log.warning(
@@ -191,8 +191,8 @@ class Notifier:
         key = f"{job['id']}-{occasion.value}-{attempt}"
         now = time.time()
         if subscription.url:
-            brief = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
-            content = texts.document(occasion, brief, self._cluster).decode()
+            truncated_job = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
+            content = texts.document(occasion, truncated_job, self._cluster).decode()
             yield Notification(
                 key=f"{key}-url", to=subscription.url, subject="", content=content, since_unix_s=now, owner=job["owner"]
             )

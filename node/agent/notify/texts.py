@@ -23,9 +23,9 @@ STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED"
 
 def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     """Return the subject, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
-    start = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {OCCASION_NAMES[occasion]}"
+    prefix = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {OCCASION_NAMES[occasion]}"
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
-        return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
+        return f"{prefix}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
     was_preempted = any(
         "preempted_unix_s" in task or released_reasons.is_preemption(task.get("reason", ""))
@@ -37,16 +37,15 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     if job["state"] == "failed" and results:
         if results[0]["timed_out"]:
             state = "TIMEOUT"
-        else:
-            if results[0]["oom_killed"]:
-                state = "OUT_OF_MEMORY"
+        elif results[0]["oom_killed"]:
+            state = "OUT_OF_MEMORY"
     codes = [result["exit_code"] for result in results if result["exit_code"] is not None]
     ran_s = job.get("ended_unix_s", 0.0) - (job.get("started_unix_s") or job.get("ended_unix_s", 0.0))
     if not job["asked"].get("array") and any(task.get("previous") for task in job.get("listed", ())):
         # The job's own start time is that of its first attempt.
         spans = (result["ended_unix_s"] - result["started_unix_s"] for result in results if result["started_unix_s"])
         ran_s = max(spans, default=0.0)
-    return f"{start}, Run time {format_elapsed(ran_s)}, {state}, ExitCode {max(codes, default=0)}"
+    return f"{prefix}, Run time {format_elapsed(ran_s)}, {state}, ExitCode {max(codes, default=0)}"
 
 
 def lines(job: Mapping[str, Any]) -> list[str]:
@@ -55,14 +54,17 @@ def lines(job: Mapping[str, Any]) -> list[str]:
     nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
     texts = [f"on {abbreviate_list(nodes, 20)}"] if nodes else []
     if usage is not None:
-        ran, busy = map(format_duration, (usage.longest_s, usage.cpu_s))
+        run_time, cpu_time = map(format_duration, (usage.longest_s, usage.cpu_s))
         memory = f" and {format_size(usage.peak_bytes)} of memory" if usage.peak_bytes else ""
-        texts.append(f"ran {ran}, used {busy} of CPU{memory}")
+        texts.append(f"ran {run_time}, used {cpu_time} of CPU{memory}")
         texts += advice(job["asked"], usage)
-    failed = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
-    if failed is not None:
-        written = (failed.get("result") or {}).get("last_lines", "")
-        texts += [f"task {failed['index']}: {failed['reason']}", *(f"  {line}" for line in written.splitlines())]
+    failed_task = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
+    if failed_task is not None:
+        last_lines = (failed_task.get("result") or {}).get("last_lines", "")
+        texts += [
+            f"task {failed_task['index']}: {failed_task['reason']}",
+            *(f"  {line}" for line in last_lines.splitlines()),
+        ]
     return texts
 
 

@@ -87,9 +87,11 @@ def _backend(policy: AddressPolicy) -> Any:
             socket_options: Iterable[Any] | None = None,
         ) -> Any:
             resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
-            addresses = list(dict.fromkeys(str(address_info[4][0]) for address_info in resolved))
-            for reason in filter(None, map(policy.blocked_reason, addresses)):
-                raise DeliveryError(reason, retryable=False)
+            addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in resolved))
+            for address in addresses:
+                reason = policy.blocked_reason(address)
+                if reason:
+                    raise DeliveryError(reason, retryable=False)
             return await self._real.connect_tcp(addresses[0], port, timeout, local_address, socket_options)
 
         async def sleep(self, seconds: float) -> None:

@@ -69,7 +69,7 @@ def method_name(http_method: str, path: str, *, returns_list: bool) -> str:
     """Return a name such as `list_jobs`, `get_job`, `list_job_steps` or `hold_job`."""
     if f"{http_method} {path}" in NAMES:
         return NAMES[f"{http_method} {path}"]
-    singular = path.replace("ies/{", "y/{").replace("s/{", "/{")
+    singular = path.replace("ies/{", "y/{").replace("s/{", "/{")  # /v1/jobs/{id} becomes /v1/job/{id}.
     words = [word.replace("-", "_") for word in singular.split("/")[2:] if not word.startswith("{")]
     verb = _VERBS[http_method]
     if not path.endswith("}"):
@@ -128,8 +128,11 @@ def _control_methods(methods: list[Method], types: TypedDicts) -> Iterator[Metho
     groups: dict[tuple[str, str], list[Method]] = defaultdict(list)
     for method in methods:
         match = _ACTION.fullmatch(method.path)
-        if match and match[2] in CONTROLLED and method.http_method == "POST" and method.name not in NAMES.values():
-            groups[match[1], match[2]].append(method)
+        if match is None:
+            continue
+        path, collection, _ = match.groups()
+        if collection in CONTROLLED and method.http_method == "POST" and method.name not in NAMES.values():
+            groups[path, collection].append(method)
     for (path, collection), actions in groups.items():
         noun = collection.removesuffix("s")
         alias = f"{noun.title()}Action"

@@ -64,22 +64,22 @@ async def back_up(
 ) -> Response:
     """Return an encrypted backup of the cluster's job records and archive, settings, services, schedules and keys."""
     services = context.services
-    place = protection.place
+    locator = protection.place
     backup = await collector.collect(
         {services.node, *services.homes.states()},
         images.imported_names(),
         partial=body.partial,
-        ha_disabled=place.now.version > 0 and place.etcd is None,
+        ha_disabled=locator.now.version > 0 and locator.etcd is None,
     )
     recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
-    jobs = services.jobs.archive
-    if jobs is not None:
-        backup = await history.with_archive(backup, jobs.segments, partial=body.partial)
+    job_archive = services.jobs.archive
+    if job_archive is not None:
+        backup = await history.with_archive(backup, job_archive.segments, partial=body.partial)
     backup = await trio.to_thread.run_sync(summary.for_clients, backup, services.jobs.machine.version)
     try:
-        if jobs is not None and backup.archived_jobs:
+        if job_archive is not None and backup.archived_jobs:
             writer = history.choose_writer(backup, recipient)
-            return StreamingResponse(history.stream(backup, jobs.segments, writer), media_type=MEDIA_TYPE)
+            return StreamingResponse(history.stream(backup, job_archive.segments, writer), media_type=MEDIA_TYPE)
         content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
     except ValueError:
         raise InvalidValue("public_key", body.public_key, "Use an X25519 public key.") from None
@@ -111,7 +111,7 @@ async def single_copies(
         if len(holders) == 1 and image.name and not images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
     if services.jobs.archive is not None and principal.operator:
-        single = await services.jobs.archive.segments.single_copies(diskless)
-        copies += (SingleCopyDocument("history", home, node) for home, node in single)
+        history_copies = await services.jobs.archive.segments.single_copies(diskless)
+        copies += (SingleCopyDocument("history", home, node) for home, node in history_copies)
     files = await services.files.single_copies("" if principal.operator else principal.name, diskless)
     return copies + [SingleCopyDocument("files", owner, node) for owner, node in files]

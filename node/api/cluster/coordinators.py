@@ -29,10 +29,11 @@ def require_coordinator(settings: ClusterSettings, user: str, name: str) -> None
 
 def check_change(settings: ClusterSettings, name: str, value: Setting | None) -> None:
     """Raise NotPermitted if a coordinator's change of an association affects a field that only operators may set."""
-    account = name.partition("/")[2].partition(":")[0]
+    _, _, short_name = name.partition("/")
+    account, _, _ = short_name.partition(":")
     if value is None and not is_closed(settings, account):  # Without its last member, it would be open.
         raise NotPermitted(f"An operator must first run `fofoca settings set account/{account} members_only=true`.")
-    old = settings.get(Association, name.partition("/")[2]) or Association()
+    old = settings.get(Association, short_name) or Association()
     new = value or Association()
     for field in Association.__struct_fields__:
         if field not in FIELDS and getattr(old, field) != getattr(new, field):

@@ -85,7 +85,7 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
     if follow:
         context.refuse("limit", "wait_s", because="a stream of events has no end")
         if from_now:
-            await events.page(event_filter, cursor, 0, newest=True)
+            await events.page(event_filter, cursor, 0, newest=True)  # An empty page only advances the cursor.
         stream = _stream(context, events.follow(event_filter, cursor))
         return StreamingResponse(stream, media_type=STREAM, headers={"cache-control": "no-store"})
     call_nodes = RollingCalls(context, EventPage, lambda response: bool(response.events))
@@ -120,10 +120,11 @@ async def _stream(context: RequestContext, followed: AsyncGenerator[EventBatch, 
         async with aclosing(followed):
             yield b": events\n\n"
             async for batch in followed:
-                encoded = (
-                    (_encode(redact_for_caller(context, document(event))), after.encode()) for event, after in batch
-                )
-                yield b"".join(b"id: %s\ndata: %s\n\n" % (after, data) for data, after in encoded) or b":\n\n"
+                messages = []
+                for event, after in batch:
+                    data = _encode(redact_for_caller(context, document(event)))
+                    messages.append(b"id: %s\ndata: %s\n\n" % (after.encode(), data))
+                yield b"".join(messages) if messages else b":\n\n"
 
 
 def document(event: Event) -> EventDocument:

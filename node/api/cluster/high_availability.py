@@ -80,10 +80,11 @@ async def show(
     if archive is not None and (segments := archive.catalogue.segments()):
         document = msgspec.structs.replace(document, archived_jobs=sum(segment.jobs for segment in segments))
         if counts_copies:
-            jobs = await archive.segments.jobs_by_copies(context.services.hosts.records.unfit_for_storage())
-            document = msgspec.structs.replace(document, archive_copies=min(jobs))
+            jobs_by_copies = await archive.segments.jobs_by_copies(context.services.hosts.records.unfit_for_storage())
+            document = msgspec.structs.replace(document, archive_copies=min(jobs_by_copies))
     statuses = {member.name: gossip.state_of(member.name).get(NETWORK_KEY, b"") for member in gossip.members()}
-    if pairs := overlapping_nodes(statuses):
+    pairs = overlapping_nodes(statuses)
+    if pairs:
         document = msgspec.structs.replace(document, overlapping_pools=pairs)
     return msgspec.structs.replace(document, version=monitor.status())
 

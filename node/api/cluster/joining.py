@@ -53,8 +53,8 @@ async def invite(
 @route("GET /v1/cluster/invitations", headers=MISSING, admins="list invitations")
 async def list_invitations(context: RequestContext, *, invitations: Invitations | None) -> list[InvitationStatus]:
     """List the invitations of all nodes that have not expired."""
-    own = invitations.statuses(context.services.node) if invitations is not None else []
-    statuses = own + await collect_from_all(context, InvitationStatus)
+    local_statuses = invitations.statuses(context.services.node) if invitations is not None else []
+    statuses = local_statuses + await collect_from_all(context, InvitationStatus)
     return sorted(statuses, key=lambda invitation: invitation.until)
 
 

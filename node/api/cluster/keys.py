@@ -118,8 +118,9 @@ async def _reencrypt_secrets(services: Services, keys: KeyRotation, store: Store
             findings = await dependents.reencrypt()
     remaining = findings.merged()
     remaining += [f"the stored {kind}" for kind in await _reencrypt_objects(store)]
-    if nodes := sorted({*unreachable, *findings.silent, *findings.unsupported}):
-        remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(nodes, 5)}")
+    unconfirmed = sorted({*unreachable, *findings.silent, *findings.unsupported})
+    if unconfirmed:
+        remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(unconfirmed, 5)}")
     if not remaining:
         return []
     danger = f"Without key {key_id}, these may become unreadable: {abbreviate_list(remaining, 10)}."
@@ -143,9 +144,11 @@ def _parse_operation(body: bytes) -> tuple[str, str]:
         operations = list(_decode(body).items())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         operations = []
-    if len(operations) != 1 or operations[0][0] not in ("add", "use", "remove"):
-        raise InvalidValue("body", "(not shown)", f"Use {VALID_BODIES}.")
-    return operations[0]
+    if len(operations) == 1:
+        operation, value = operations[0]
+        if operation in ("add", "use", "remove"):
+            return operation, value
+    raise InvalidValue("body", "(not shown)", f"Use {VALID_BODIES}.")
 
 
 def _key(context: RequestContext, text: str) -> bytes:
@@ -175,8 +178,8 @@ def _keys_document(context: RequestContext, table: KeyTable, key_id: str = "") -
     for row in hosts:
         primary_id = row.ids[0] if row.ids else None
         rows.append(NodeKeysDocument(row.node, primary_id, row.ids, row.why))
-    named = {row.node for row in hosts}
+    listed_hosts = {row.node for row in hosts}
     for name, host in context.services.hosts.statuses().items():
-        if name not in named and not host.is_removed:
+        if name not in listed_hosts and not host.is_removed:
             rows.append(NodeKeysDocument(name, None, (), f"not contacted (state: {host.state})"))
     return KeysDocument(key_id, table.version, sorted(rows, key=lambda row: row.name), table.lacking)

@@ -59,9 +59,9 @@ class NodeCollector:
         measures = self._measures.read()
         yield _gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
-        host = read_pressure()
-        yield _pressure("node_pressure_ratio", "a process on the host", host)
-        yield _pressure("tasks_pressure_ratio", "one of the node's tasks", measures.pressure or host)
+        host_pressure = read_pressure()
+        yield _pressure("node_pressure_ratio", "a process on the host", host_pressure)
+        yield _pressure("tasks_pressure_ratio", "one of the node's tasks", measures.pressure or host_pressure)
         yield from self._cluster()
         yield from self._high_availability()
         yield from self._queue()
@@ -129,9 +129,9 @@ class NodeCollector:
     def _queue(self) -> Iterator[Metric]:
         """Yield the queue metrics. Nodes other than the queue leader report only `queue_leader`."""
         jobs = self._services.jobs
-        leads = jobs.machine.leader == self._services.node
-        yield _gauge("queue_leader", "Whether this node is the queue leader.", int(leads))
-        if not leads:
+        is_leader = jobs.machine.leader == self._services.node
+        yield _gauge("queue_leader", "Whether this node is the queue leader.", int(is_leader))
+        if not is_leader:
             return
         queue_length = jobs.machine.queue_length(trio.current_time())
         yield _gauge("queue_jobs", "Jobs in the queue.", queue_length.queued)
@@ -171,7 +171,8 @@ class NodeCollector:
         expiring = {route.host for route in routes if route.expires_soon}
         help_text = "Certificates in use that have expired, or whose renewal is overdue."
         yield _gauge("ingress_expiring_certificates", help_text, len(expiring))
-        if expiries := [route.expires_unix_s for route in routes if route.expires_unix_s]:
+        expiries = [route.expires_unix_s for route in routes if route.expires_unix_s]
+        if expiries:
             help_text = "The time at which the first certificate in use expires."
             yield _gauge("ingress_certificate_expiry_timestamp_seconds", help_text, min(expiries))
 
@@ -263,7 +264,7 @@ class Monitoring:
 
         registry = CollectorRegistry()
         registry.register(self._collector)
-        ProcessCollector(registry=registry)
+        ProcessCollector(registry=registry)  # It registers itself.
         encoder, content_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encoder(registry), headers={"content-type": content_type})
 

@@ -122,7 +122,10 @@ async def remove(
 
 async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
     archive = context.services.jobs.archive
-    jobs = (await archive.segments.jobs_by_copies())[0] if archive is not None else 0
+    if archive is None:
+        return []
+    jobs_by_copy_count = await archive.segments.jobs_by_copies()
+    jobs = jobs_by_copy_count[0]
     if not jobs:
         return []
     danger = f"No reachable host has a copy of {jobs:,} archived jobs, so they may be lost with {name}."
@@ -131,10 +134,10 @@ async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
 
 
 def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
-    stored = [volume.key for volume in context.services.volumes.registry.of("") if volume.node == name]
-    if not stored:
+    volumes = [volume.key for volume in context.services.volumes.registry.of("") if volume.node == name]
+    if not volumes:
         return []
-    names = abbreviate_list(stored, NAMED_MAX)
+    names = abbreviate_list(volumes, NAMED_MAX)
     danger = f"{name} holds the only copy of these volumes, which become unavailable: {names}."
     remedy = (
         f"Move them with `fofoca node drain {name} --move-volumes`. Or restore those that have backups with "
@@ -146,10 +149,10 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
 
 def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
     catalogue = backups.catalogue
-    stored = [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]
-    if not stored:
+    volumes = [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]
+    if not volumes:
         return []
-    danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(stored, NAMED_MAX)}."
+    danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(volumes, NAMED_MAX)}."
     remedy = f"If the host still works, start it and run `fofoca node drain {name} --move-volumes` first."
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
@@ -175,13 +178,13 @@ async def members(context: RequestContext, *, gossip: GossipService) -> list[Mem
 @route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")
 async def cordon(context: RequestContext) -> NodeOrderDocument:
     """Mark a node as unschedulable."""
-    return await _set_accepting(context, False, context.text("reason"))
+    return await _set_accepting(context, accepting=False, reason=context.text("reason"))
 
 
 @route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="uncordon a node")
 async def uncordon(context: RequestContext) -> NodeOrderDocument:
     """Mark a node as schedulable again. This also stops a drain."""
-    return await _set_accepting(context, True)
+    return await _set_accepting(context, accepting=True)
 
 
 @route("POST /v1/node/accepting", operators="cordon a node")
@@ -209,7 +212,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     reason = context.text("reason")
     stranded = context.services.jobs.machine.stranded_services(trio.current_time())
     await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
-    services = Counter(
+    instance_counts = Counter(
         (
             allocation.owner,
             (allocation.spec.service or allocation.spec).name,
@@ -220,7 +223,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     node = context.services.node
     warnings = []
     codes = []
-    for (owner, name, volumes), count in services.items():
+    for (owner, name, volumes), count in instance_counts.items():
         if volumes:
             codes.append("local-volumes")
             warnings.append(

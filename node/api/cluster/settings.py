@@ -32,15 +32,15 @@ SERVICES_NAMED_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 
 
-def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
+def _struct(kind: str, *document_fields: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
     """Define the API struct for a kind of setting, with constraints as strings."""
     fields = []
     for field in msgspec.structs.fields(KINDS[kind]):
         field_type = tuple[str, ...] if field.name == "constraints" else field.type
         fields.append((field.name, field_type, _default_of(field)))
-    name = f"{KINDS[kind].__name__}{'Document' if more else 'Body'}"
+    name = f"{KINDS[kind].__name__}{'Document' if document_fields else 'Body'}"
     return msgspec.defstruct(
-        name, [*more, *fields], kw_only=True, namespace={"__doc__": KINDS[kind].__doc__}, **options
+        name, [*document_fields, *fields], kw_only=True, namespace={"__doc__": KINDS[kind].__doc__}, **options
     )
 
 
@@ -132,7 +132,7 @@ async def _atomically(context: RequestContext, store: Store, merge: Callable[[],
 @route("DELETE /v1/settings/{kind}/{name}", status=202)
 async def remove(context: RequestContext) -> SettingNameDocument:
     """Remove a setting."""
-    await _apply(context, [SettingChangeBody(context.path("kind"), context.path("name"), None)])
+    await _apply(context, [SettingChangeBody(context.path("kind"), context.path("name"), fields=None)])
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 
@@ -181,43 +181,45 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     return [document(name, value) for name, value in values.items() if value is not None]
 
 
-def _new_value(name: str, change: SettingChangeBody, known: Mapping[str, Setting]) -> Setting | None:
-    old = _fields(known[name]) if name in known else {}
-    shown = document(name, known[name]) if name in known else {}
+def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
+    old_fields = _fields(current_settings[name]) if name in current_settings else {}
+    old_document = document(name, current_settings[name]) if name in current_settings else {}
     for field, expected in change.expected.items():
-        stored = msgspec.json.decode(msgspec.json.encode(shown.get(field)))
+        # The round trip gives the stored value the JSON types that `expected` has.
+        stored = msgspec.json.decode(msgspec.json.encode(old_document.get(field)))
         if (stored or None) != (expected or None):
             raise Conflict(f"Nothing was changed, because another command has just changed {name}. Try again.")
     if change.fields is None:
-        if name not in known:
-            raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
+        if name not in current_settings:
+            raise NotFound(f"Setting {name} not found.{did_you_mean(name, current_settings)}")
         return None
     fields = change.fields
     if not change.replace:
-        fields = {field: value for field, value in (old | fields).items() if value is not None}
+        fields = {field: value for field, value in (old_fields | fields).items() if value is not None}
     return setting(_checked_kind(change.kind), fields)
 
 
 async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], Any]]) -> None:
     """Change settings, and warn about the services whose instances can no longer be replaced because of that."""
     jobs = context.services.jobs
-    of_scheduler = {}
-    of_volumes = {}
+    scheduler_decisions = {}
+    quota_changes = {}
     for name, decide in decisions.items():
         kind, _, short_name = name.partition("/")
         if kind == quotas.KIND:
-            of_volumes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
+            quota_changes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
         else:
-            of_scheduler[name] = decide
-    refused = partial(jobs.machine.refused_services, time.time())
-    before = refused()
-    await jobs.change_settings(of_scheduler, context.principal.name, list(of_volumes.values()))
-    for name in of_volumes:
+            scheduler_decisions[name] = decide
+    refused_services = partial(jobs.machine.refused_services, time.time())
+    already_refused = refused_services()
+    await jobs.change_settings(scheduler_decisions, context.principal.name, list(quota_changes.values()))
+    for name in quota_changes:
         if name in _all(context):
             context.record_event(NoticeKind.SETTING_CHANGED, f"{name} is set")
         else:
             context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
-    if reasons := {key: reason for key, reason in refused().items() if key not in before}:
+    reasons = {key: reason for key, reason in refused_services().items() if key not in already_refused}
+    if reasons:
         names = abbreviate_list(list(reasons), SERVICES_NAMED_MAX)
         reason = next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."

@@ -69,10 +69,11 @@ async def revoke(
         raise NotFound(f"You have no token with ID {id_}. Ask an administrator to revoke it.")
     token = token or _unused_token(id_)
     unresponsive = await tokens.revoke(id_, token.expires_unix_s)
-    running = await workloads(context, sites, token.name) if token.name else msgspec.UNSET
+    user_workloads = await workloads(context, sites, token.name) if token.name else msgspec.UNSET
     context.missing = [*unresponsive, *context.services.homes.others().unreachable]
-    context.record_event(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
-    return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=running)
+    owner_text = f" of {token.name}" if token.name else ""
+    context.record_event(NoticeKind.TOKEN_REVOKED, f"token {id_}{owner_text} is revoked")
+    return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=user_workloads)
 
 
 def _unused_token(id_: str) -> TokenDocument:
@@ -80,8 +81,8 @@ def _unused_token(id_: str) -> TokenDocument:
 
     Its expiry is the maximum lifetime of ten years.
     """
-    last = int(time.time()) + LIFETIME_S_MAX
-    return TokenDocument(id=id_, name="", role=Role.USER, issued_unix_s=0, expires_unix_s=last)
+    expires_unix_s = int(time.time()) + LIFETIME_S_MAX
+    return TokenDocument(id=id_, name="", role=Role.USER, issued_unix_s=0, expires_unix_s=expires_unix_s)
 
 
 async def _list_cluster_tokens(
@@ -93,6 +94,6 @@ async def _list_cluster_tokens(
         for claims in tokens.seen(time.time(), keys.key_ids())
         if principal.admin or claims.name == principal.name
     }
-    others = await collect_from_all(context, TokenDocument, get=PATH)
-    by_id |= {token.id: token for token in others if not tokens.is_revoked(token.id)}
+    remote_tokens = await collect_from_all(context, TokenDocument, get=PATH)
+    by_id |= {token.id: token for token in remote_tokens if not tokens.is_revoked(token.id)}
     return sorted(by_id.values(), key=lambda token: (token.name, token.issued_unix_s))

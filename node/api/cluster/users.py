@@ -77,17 +77,17 @@ async def workloads(context: RequestContext, sites: SiteDirectory, user: str) ->
     """Collect a user's workloads from all nodes. Nodes that do not respond are added to `context.missing`."""
     services = context.services
     query = f"/v1/jobs?owner={user}&state=pending,running&limit={JOBS_MAX + 1}"
-    others = await collect_from_all(context, JobSummaryDocument, get=query)
-    own = services.jobs.machine.jobs(JobFilter(owner=user, states=UNFINISHED, limit=JOBS_MAX + 1))
-    jobs = {job.id for job in own} | {job.id for job in others}
+    remote_jobs = await collect_from_all(context, JobSummaryDocument, get=query)
+    local_jobs = services.jobs.machine.jobs(JobFilter(owner=user, states=UNFINISHED, limit=JOBS_MAX + 1))
+    job_ids = {job.id for job in local_jobs} | {job.id for job in remote_jobs}
     views, missing = await sites.list_sites(user)
     context.missing = sorted({*context.missing, *missing})
     return WorkloadsDocument(
         schedules=sorted(schedule.name for schedule in services.jobs.machine.schedule_definitions(user)),
         services=[view.service.name for view in services.services.all_of(user)],
         sites=sorted(view.key for view in views),
-        jobs=sorted(jobs)[:JOBS_MAX],
-        more_jobs=len(jobs) > JOBS_MAX,
+        jobs=sorted(job_ids)[:JOBS_MAX],
+        more_jobs=len(job_ids) > JOBS_MAX,
     )
 
 

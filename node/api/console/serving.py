@@ -91,7 +91,7 @@ def _to_console(_request: Request) -> Response:
 
 def _file_response(request: Request, file: _File) -> Response:
     headers = {**HEADERS, "etag": file.etag}
-    known = {tag.strip().removeprefix("W/") for tag in request.headers.get("if-none-match", "").split(",")}
-    if known & {file.etag, "*"}:
+    client_etags = {tag.strip().removeprefix("W/") for tag in request.headers.get("if-none-match", "").split(",")}
+    if client_etags & {file.etag, "*"}:
         return Response(status_code=304, headers=headers)
     return Response(file.content, 200, {**headers, "content-type": file.media_type})

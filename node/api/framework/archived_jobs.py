@@ -21,7 +21,9 @@ async def use_archived_job(context: RequestContext, id_: int) -> bool:
     """
     jobs = context.services.jobs
     finished = await jobs.archive.get(id_) if jobs.archive is not None else None
-    if finished is None or not (context.principal.operator or context.principal.name == finished.job.record.owner):
+    if finished is None:
+        return False
+    if not context.principal.operator and context.principal.name != finished.job.record.owner:
         return False
     context.services = replace(context.services, jobs=jobs.view_of(finished))
     return True

@@ -170,8 +170,10 @@ class Authenticator:
     def _verify(self, token: str) -> Principal:
         now = time.time()
         cached = self._cache.get(token)
-        if cached is not None and 0 <= now - cached[0] < CACHE_S:
-            return cached[1]
+        if cached is not None:
+            verified_unix_s, principal = cached
+            if 0 <= now - verified_unix_s < CACHE_S:
+                return principal
         self._cache.pop(token, None)
         claims = self._tokens.read(token, now)
         if self._register is not None:
@@ -220,7 +222,8 @@ def check_local(headers: Mapping[str, str]) -> None:
 
 
 def _is_local_name(host: str) -> bool:
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
+    before_port, _, port = host.rpartition(":")
+    name = before_port if port.isdigit() else host
     name = name.removeprefix("[").removesuffix("]").lower()
     if "." not in name or name.endswith(".localhost"):
         return True

@@ -91,11 +91,12 @@ def chosen_tasks(context: RequestContext) -> Ranges:
 
     The ID of an array element whose home is this node selects that element.
     """
-    word, _, listed = context.path("id").partition(".")
-    text = listed or context.text("tasks")
-    if listed and not context.forwarded and context.text("tasks") != listed:  # Forwarding copies them into the path.
+    id_text, _, path_tasks = context.path("id").partition(".")
+    text = path_tasks or context.text("tasks")
+    # Forwarding copies the query's tasks into the path.
+    if path_tasks and not context.forwarded and context.text("tasks") != path_tasks:
         context.refuse("tasks", because="the job's id already selects tasks")
-    return select_tasks(context.services, job_id(word), text)
+    return select_tasks(context.services, job_id(id_text), text)
 
 
 def select_tasks(services: Services, requested_id: int, text: str) -> Ranges:
@@ -106,15 +107,19 @@ def select_tasks(services: Services, requested_id: int, text: str) -> Ranges:
     if text:
         # Ownership is not checked yet, so reveal nothing more.
         raise UnknownJob(f"Job {requested_id}.{text} not found.")
-    return ((element[1], element[1]),)
+    _, index = element
+    return ((index, index),)
 
 
 def chosen_task(context: RequestContext) -> int:
     """Return the index of the task selected by `?task=3` or by an array element's ID."""
     element = context.services.jobs.machine.element(job_id(context.path("id")))
-    if element is not None and context.integer("task") not in (0, element[1]):  # Clients send 0 by default.
-        context.refuse("task", because=f"the job's id already selects task {element[1]}")
-    return context.integer("task") if element is None else element[1]
+    if element is None:
+        return context.integer("task")
+    _, index = element
+    if context.integer("task") not in (0, index):  # Clients send 0 by default.
+        context.refuse("task", because=f"the job's id already selects task {index}")
+    return index
 
 
 def home_of(services: Services, requested_id: int) -> str | None:
@@ -131,14 +136,15 @@ def issuing_home(services: Services, id_: int) -> str:
 
 
 def known_home(services: Services, requested_id: int) -> str:
-    """Return the home node for a job ID. Raises HomeUnreachable if that node is unreachable, and UnknownJob if there
-    is no
-    such node.
+    """Return the home node for a job ID.
+
+    Raises HomeUnreachable if that node is unreachable, and UnknownJob if there is no such node.
     """
     home = home_of(services, requested_id)
     if home is None:
-        if absent := issuing_home(services, requested_id):
-            raise HomeUnreachable(absent, requested_id, "it has not been seen recently")
+        issuer = issuing_home(services, requested_id)
+        if issuer:
+            raise HomeUnreachable(issuer, requested_id, "it has not been seen recently")
         raise unknown_job(services, requested_id, "no node in this cluster has issued this ID")
     return home
 
@@ -177,8 +183,10 @@ async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: f
     path = str(context.request.scope["path"])
     if context.declares("wait_s"):
         wait_s = context.wait_s()
-    if context.declares("tasks") and (tasks := chosen_tasks(context)):
-        path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
+    tasks = chosen_tasks(context) if context.declares("tasks") else ()
+    if tasks:
+        suffix = path.removeprefix(f"{PREFIX}jobs/{text}")
+        path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{suffix}"
     return await send_to_home(context, requested_id, path, wait_s)
 
 
@@ -188,15 +196,15 @@ async def send_to_home(context: RequestContext, requested_id: int, path: str = "
     home = home_of(services, requested_id)
     if context.forwarded:
         raise ForeignJob(f"Node {services.node} is not the home node of job {requested_id}.")
-    former = issuing_home(services, requested_id)
-    is_archived = _is_archived(services, former)
-    if is_archived or (home is None and former):
-        recorded = await serve_from_record(services, former, _as_forwarded(context, path))
+    issuer = issuing_home(services, requested_id)
+    is_archived = _is_archived(services, issuer)
+    if is_archived or (home is None and issuer):
+        recorded = await serve_from_record(services, issuer, _as_forwarded(context, path))
         if recorded is not None:
             return _to_http_response(recorded)
         if is_archived and context.request.method != "GET":
             raise Conflict(
-                f"Cannot change or rerun job {requested_id}: its home node, {former}, was removed from the cluster. "
+                f"Cannot change or rerun job {requested_id}: its home node, {issuer}, was removed from the cluster. "
                 "Submit a new job instead."
             )
     home = known_home(services, requested_id)
@@ -247,10 +255,10 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
         name = context.path("name")
     if name == context.services.node:
         return await handle_locally()
-    if _is_archived(context.services, name) and (
-        recorded := await serve_from_record(context.services, name, _as_forwarded(context))
-    ):
-        return _to_http_response(recorded)
+    if _is_archived(context.services, name):
+        recorded = await serve_from_record(context.services, name, _as_forwarded(context))
+        if recorded:
+            return _to_http_response(recorded)
     if (
         not context.forwarded
         and context.services.peers.address_of(name) is None
@@ -292,9 +300,9 @@ async def at_controller(
     stores. Raises OutcomeUnknown if that key cannot be checked, because the service is gone or during an upgrade.
     """
     services = context.services.services
-    before = f"{PREFIX}services/"
-    rest = str(context.request.scope["path"]).removeprefix(before + context.path("name"))
-    path = before + key.rpartition("/")[2] + rest
+    prefix = f"{PREFIX}services/"
+    suffix = str(context.request.scope["path"]).removeprefix(prefix + context.path("name"))
+    path = prefix + key.rpartition("/")[2] + suffix
     deadline_s = trio.current_time() + CONTROLLER_TIMEOUT_S
     timeout_s = FAN_OUT_TIMEOUT_S if local_fallback and not wait_s else FORWARD_TIMEOUT_S + wait_s
     is_unconfirmed = False
@@ -375,8 +383,8 @@ async def collect_from_all(
     """
     if context.forwarded:
         return []
-    others, unreachable = context.services.hosts.others() if from_disk else context.services.homes.others()
-    responses, missing = await fan_out(context, others, get=get)
+    reachable, unreachable = context.services.hosts.others() if from_disk else context.services.homes.others()
+    responses, missing = await fan_out(context, reachable, get=get)
     context.missing += [*missing, *unreachable]
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]
     return [row for response in responses.values() for row in decode(response.body)]
@@ -432,14 +440,19 @@ async def _forward(
         path, _, query = get.partition("?")
         request = ForwardedRequest("GET", path, query.encode(), context.principal.name, context.principal.role)
     services = context.services
-    waits = method == WAITING_METHOD
+    is_long_poll = method == WAITING_METHOD
     is_unreachable = services.homes.status(node).state != "alive"
-    if is_unreachable and not waits and (recorded := await serve_from_record(services, node, request)) is not None:
-        return recorded
+    if is_unreachable and not is_long_poll:
+        recorded = await serve_from_record(services, node, request)
+        if recorded is not None:
+            return recorded
     try:
         return await services.peers.call(node, method, request, timeout_s)
     except PeerUnreachable:
-        if is_unreachable or waits or (recorded := await serve_from_record(services, node, request)) is None:
+        if is_unreachable or is_long_poll:
+            raise
+        recorded = await serve_from_record(services, node, request)
+        if recorded is None:
             raise
         return recorded
 
@@ -450,17 +463,14 @@ async def serve_from_record(services: Services, home: str, request: ForwardedReq
     Return None if only that node can serve it.
     """
     is_job_query = request.method == "GET" and _RECORD_PATH.fullmatch(request.path)
-    if services.recorded is not None and is_job_query:
-        jobs = await services.recorded.jobs_of(home)
-    else:
-        jobs = None
+    if services.recorded is None or not is_job_query:
+        return None
+    jobs = await services.recorded.jobs_of(home)
     if jobs is None:
         return None
     # The caller has established that `home` issued the ID. Gossip may have no record of that node.
-    if match := re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path):
-        number = home_number(int(match[1]))
-    else:
-        number = None
+    match = re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path)
+    number = home_number(int(match[1])) if match else None
     home_services = replace(services, node=home, number=number, jobs=jobs, recorded=None)
     routes = [Route(path, Resource(home_services, Providers(), {"GET": ROUTES[path]["GET"]})) for path in RECORD_ROUTES]
     return await run_forwarded(Router(routes, redirect_slashes=False), request)

@@ -73,7 +73,7 @@ async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tupl
     path, _, query = request.target.partition("?")
     body = b"" if request.body is None else msgspec.json.encode(request.body)
     principal = caller.principal
-    local = ForwardedRequest(
+    local_request = ForwardedRequest(
         method=request.method,
         path=unquote(path),
         query=query.encode(),
@@ -83,9 +83,9 @@ async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tupl
         consent=caller.consent,
         is_host_user=caller.is_host_user,
     )
-    scope = {**_scope(local), FORWARDED: None, DELEGATED: principal}
+    scope = {**_scope(local_request), FORWARDED: None, DELEGATED: principal}
     collector = _ResponseCollector()
-    await app(scope, _body_of(local), collector.send)
+    await app(scope, _body_of(local_request), collector.send)
     collected = collector.response()
     if collected.status >= 400:
         raise problem_of(collected.status, collected.body)

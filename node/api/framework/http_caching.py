@@ -23,6 +23,7 @@ GZIP_WBITS = 16 + zlib.MAX_WBITS
 GZIP_LEVEL = 1
 """For JSON, level 1 compresses almost as well as higher levels in a third of the time."""
 _HEADERS_IN_304 = re.compile(r"x-|vary|cache-control|etag")
+# Matches an Accept-Encoding header that lists `gzip` or `*`, unless `q=0` refuses it.
 _GZIP = re.compile(r"(?:^|,)\s*(?:gzip|\*)\s*(?:;\s*q=(?!0(?:\.0*)?\s*(?:,|$))[^,]*)?(?:,|$)", re.IGNORECASE)
 
 
@@ -31,7 +32,7 @@ class LongJsonArray(Response):
 
     def __init__(self, items: Sequence[bytes]) -> None:
         self._items = items
-        size_bytes = sum(map(len, items)) + len(items) + 1
+        size_bytes = sum(map(len, items)) + len(items) + 1  # Includes the commas and both brackets.
         super().__init__(media_type="application/json", headers={"content-length": str(size_bytes)})
 
     def chunks(self) -> Iterator[bytes]:

@@ -99,11 +99,13 @@ class HttpServer:
 
     def _date_now(self) -> bytes:
         now = int(time.time())
-        if self._date[0] != now:
+        cached_unix_s, date = self._date
+        if cached_unix_s != now:
             from email.utils import formatdate  # slow import that nodes without API requests never need
 
-            self._date = now, formatdate(now, usegmt=True).encode("ascii")
-        return self._date[1]
+            date = formatdate(now, usegmt=True).encode("ascii")
+            self._date = now, date
+        return date
 
 
 def _scope(request: Request, client: tuple[str, int] | None, state: Mapping[str, object], exchange: _Exchange) -> Scope:
@@ -171,8 +173,10 @@ class _Exchange:
     async def _read_chunk(self) -> None:
         """Read until the next body chunk is available or the client disconnects."""
         try:
-            while (chunk := self.body.take(self._stream.buffer)) is None and not self._disconnected:
+            chunk = self.body.take(self._stream.buffer)
+            while chunk is None and not self._disconnected:
                 self._disconnected = not await self._stream.receive_more(BODY_READ_BYTES)
+                chunk = self.body.take(self._stream.buffer)
         except Refused as refusal:
             self._close_after = True
             raise InvalidValue("body", "", f"The body is not valid HTTP/1.1: {refusal.detail.rstrip('.')}.") from None
@@ -212,7 +216,8 @@ class _Exchange:
         self._bodiless = status in _NO_BODY or self._request.method == "HEAD"
         if not self._bodiless and all(name != b"content-length" for name, _ in fields):
             self._chunked = self._request.minor == 1
-            self._close_after |= not self._chunked  # HTTP/1.0 clients read until the connection closes
+            if not self._chunked:
+                self._close_after = True  # HTTP/1.0 clients read until the connection closes
         if self._chunked:
             fields.append((b"transfer-encoding", b"chunked"))
         if self._close_after:

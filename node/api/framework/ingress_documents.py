@@ -40,8 +40,12 @@ def host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument
     """Return the routes and the unused names of one owner, or of all if `owner` is empty."""
     requested = [route for route in directory.requested_routes() if directory.names.get(route.host) == route.owner]
     active = set(active_routes(requested, directory.names.get))
-    used = {route.host for route in requested}
-    unused = [Route(host, "", 0, user, "") for host, user in directory.names.items() if host not in used]
+    routed_hosts = {route.host for route in requested}
+    unused = [
+        Route(host, path="", port=0, owner=user, service="")
+        for host, user in directory.names.items()
+        if host not in routed_hosts
+    ]
     settings = directory.settings
     uploaded = directory.uploaded()
     certificates = directory.issued() | uploaded
@@ -87,6 +91,8 @@ def node_problems(services: Services, directory: IngressDirectory) -> dict[str, 
     for node in directory.settings.nodes:
         if not services.hosts.status(node).is_running:
             problems[node] = "its agent is unreachable"
-        elif problem := directory.problems.get(node):
+            continue
+        problem = directory.problems.get(node)
+        if problem:
             problems[node] = problem
     return problems

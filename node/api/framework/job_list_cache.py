@@ -56,8 +56,9 @@ class JobListCache:
         return responses.get(key)
 
     def _drop_oldest(self, bytes_by_user: Counter[str]) -> None:
-        user = bytes_by_user.most_common(1)[0][0]
-        self._drop(user, next(iter(self._responses[user])))
+        user, _ = bytes_by_user.most_common(1)[0]
+        oldest_key = next(iter(self._responses[user]))
+        self._drop(user, oldest_key)
 
     def _drop(self, user: str, key: bytes) -> None:
         responses = self._responses.get(user, OrderedDict())

@@ -84,34 +84,37 @@ async def encode_all(services: Services) -> bytes:
     """Return all known nodes as a JSON array."""
     leader = services.jobs.machine.leader
     cache = services.encoded_nodes
-    encoded = 0
+    encoded_count = 0
     reservations = _reservations(services)
-    texts: dict[str, tuple[object, bytes]] = {}
+    new_cache: dict[str, tuple[object, bytes]] = {}
     for node in services.jobs.machine.nodes():
         facts = _facts(services, node, leader, reservations)
-        known = cache.get(node.name)
-        if known is None or known[0] != facts:
-            known = facts, msgspec.json.encode(_document(facts))
-            encoded += 1
-            if encoded % ENCODE_BATCH_SIZE == 0:
+        cached_facts, text = cache.get(node.name, (None, b""))
+        if cached_facts != facts:
+            cached_facts = facts
+            text = msgspec.json.encode(_document(facts))
+            encoded_count += 1
+            if encoded_count % ENCODE_BATCH_SIZE == 0:
                 await trio.lowlevel.checkpoint()
-        texts[node.name] = known
+        new_cache[node.name] = cached_facts, text
     cache.clear()
-    cache.update(texts)
-    return b"[" + b",".join([text for _, text in texts.values()]) + b"]"
+    cache.update(new_cache)
+    return b"[" + b",".join([text for _, text in new_cache.values()]) + b"]"
 
 
 def _reservations(services: Services) -> Reservations:
     """Return the current and future reservations of each node, earliest first."""
     by_node: dict[str, tuple[NodeReservationDocument, ...]] = {}
-    known = [(name, setting) for name, setting in services.jobs.machine.settings() if isinstance(setting, Reservation)]
-    for name, value in sorted(known, key=lambda pair: pair[1].start_unix_s):
-        if value.end_unix_s > time.time():
+    reservations = [
+        (name, setting) for name, setting in services.jobs.machine.settings() if isinstance(setting, Reservation)
+    ]
+    for name, reservation in sorted(reservations, key=lambda pair: pair[1].start_unix_s):
+        if reservation.end_unix_s > time.time():
             reservation_name = name.partition("/")[2]
             window = NodeReservationDocument(
-                name=reservation_name, start_unix_s=value.start_unix_s, end_unix_s=value.end_unix_s
+                name=reservation_name, start_unix_s=reservation.start_unix_s, end_unix_s=reservation.end_unix_s
             )
-            by_node |= {node: (*by_node.get(node, ()), window) for node in value.nodes}
+            by_node |= {node: (*by_node.get(node, ()), window) for node in reservation.nodes}
     return by_node
 
 
@@ -121,17 +124,17 @@ def _facts(services: Services, node: NodeStatus, leader: str, reservations: Rese
     announced = services.peers.address_of(name) or own_address
     host = services.hosts.status(name)
     # The scheduler has a failover agent's last report until the returned host sends its own.
-    is_foreign = host.is_taken_over or bool(failover_host(node.report))
+    describes_failover_agent = host.is_taken_over or bool(failover_host(node.report))
     return NodeFacts(
         name=name,
         number=node.number,
-        state="failed" if is_foreign and host.is_running else host.state,
+        state="failed" if describes_failover_agent and host.is_running else host.state,
         leads=name == leader,
         address=services.hosts.records.api_address(name) or announced,
         report=node.report or _UNKNOWN,
         reservations=reservations.get(name, ()),
         home=services.homes.status(name),
-        failed_host=_profile(services, name) if is_foreign else None,
+        failed_host=_profile(services, name) if describes_failover_agent else None,
     )
 
 

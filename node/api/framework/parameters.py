@@ -38,7 +38,7 @@ class Parameter(NamedTuple):
     @classmethod
     def up_to(cls, name: str, meaning: str, high: int, low: int = 1) -> Parameter:
         """Declare an integer parameter that defaults to its maximum."""
-        return cls(name, "integer", meaning, high, low, high)
+        return cls(name, "integer", meaning, high=high, low=low, default=high)
 
     def choice(self, text: str | None) -> str:
         """Parse one of the declared values. Raises InvalidValue."""
@@ -64,7 +64,7 @@ class Parameter(NamedTuple):
         try:
             number = float(text)
         except ValueError:
-            number = math.nan
+            number = math.nan  # It fails the range check below.
         high = math.inf if self.high is None else self.high
         if not self.low <= number <= high:
             raise InvalidValue(self.name, text, f"Use a number of seconds from {self.low} to {high:g}.")
@@ -98,7 +98,7 @@ def with_unix_times(query: bytes, known: Sequence[Parameter], now_unix_s: float)
 
 def _seconds_since_1970(name: str, text: str, now_unix_s: float) -> str:
     with suppress(ValueError):
-        float(text)
+        float(text)  # A plain number is already a Unix time.
         return text
     return f"{max(0.0, parse_since(text, now_unix_s, name)):.3f}"
 

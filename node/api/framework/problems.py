@@ -74,6 +74,7 @@ class MethodNotAllowed(Exception):
         self.allowed = allowed
 
 
+# Each row has an exception class, the HTTP status, the problem's type and its title. The first matching row applies.
 _PROBLEM_TYPES: list[tuple[type[Exception], int, str, str]] = [
     (UnknownImage, 400, "unknown-image", "Image not found"),
     (InvalidValue, 400, "invalid-value", "Invalid value"),

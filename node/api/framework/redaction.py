@@ -71,5 +71,7 @@ def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[
             text = hide_jobs(value, is_own)
             if text != value:
                 yield name, text
-        elif name in _NESTED_FIELDS and value and (redacted := _redact(value, is_own)) is not value:
-            yield name, redacted
+        elif name in _NESTED_FIELDS and value:
+            redacted = _redact(value, is_own)
+            if redacted is not value:
+                yield name, redacted

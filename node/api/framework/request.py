@@ -89,7 +89,8 @@ class RequestContext:
             return self.content
         bounds = self.services.bounds
         content = await read_body(self.request, scale * bounds.body_bytes_max, bounds.stall_timeout_s)
-        if not content[:1] < b"\x80" or b"\0" in content[:2]:
+        # JSON starts with an ASCII character, so these indicate a byte order mark or a wider encoding such as UTF-16.
+        if not content[:1].isascii() or b"\0" in content[:2]:
             try:
                 content = decode_text(content).encode()
             except BadText as error:
@@ -111,7 +112,9 @@ class RequestContext:
         """Return a string or choice parameter. An omitted string is "", and an omitted choice is its default."""
         declared = self._declared(name)
         text = self.request.query_params.get(name)
-        return text or "" if declared.values == "string" else declared.choice(text)
+        if declared.values == "string":
+            return text or ""
+        return declared.choice(text)
 
     def flag(self, name: str) -> bool:
         """Return whether a boolean query parameter is set. The default is false."""
@@ -161,8 +164,9 @@ class RequestContext:
 
     def refuse(self, *names: str, because: str) -> None:
         """Raise InvalidValue if the request has one of these query parameters, which could have no effect."""
-        for name in filter(self.is_given, names):
-            raise InvalidValue(name, self.request.query_params[name], f"Omit this parameter, because {because}.")
+        for name in names:
+            if self.is_given(name):
+                raise InvalidValue(name, self.request.query_params[name], f"Omit this parameter, because {because}.")
 
     def declares(self, name: str) -> bool:
         return any(parameter.name == name for parameter in self.parameters)

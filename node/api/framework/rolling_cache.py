@@ -65,7 +65,8 @@ class RollingCalls(Generic[T]):
         now_s = trio.current_time()
         results = await call_all([node for node in nodes if node not in entries], call)
         for node, result in results.items():
-            entry = _Entry(now_s, result is None or self._has_items(result), zlib.compress(_encode(result), 1))
+            is_active = result is None or self._has_items(result)
+            entry = _Entry(called_s=now_s, active=is_active, compressed=zlib.compress(_encode(result), level=1))
             cache.store(node, key, _encode(entry), user)
         decode = msgspec.msgpack.Decoder(self._kind | None).decode
         for node, entry in entries.items():
