@@ -85,7 +85,8 @@ class StoredUsage:
         ids = _ids(timelines)
         if not ids:
             return {}
-        ledger = min((name for name, known in self._timelines.items() if not known.isdisjoint(ids)), default=ids[0])
+        matching_ledgers = (name for name, stored_ids in self._timelines.items() if not stored_ids.isdisjoint(ids))
+        ledger = min(matching_ledgers, default=ids[0])
         days: dict[int, UsageDay] = {}
         for key, used in totals:
             days.setdefault(key.day, UsageDay(ids, {})).rows[key.encode()] = used
@@ -94,8 +95,8 @@ class StoredUsage:
 
     def expired(self, unix_s: float) -> list[str]:
         """Return the keys of the entries that are older than the retention period."""
-        first = unix_s // DAY_S - RETENTION_DAYS
-        return [f"{ledger}/{day}" for ledger, days in self._days.items() for day in days if day < first]
+        first_retained_day = unix_s // DAY_S - RETENTION_DAYS
+        return [f"{ledger}/{day}" for ledger, days in self._days.items() for day in days if day < first_retained_day]
 
     # --- Reading
 
@@ -142,7 +143,8 @@ class StoredUsage:
             absent = self._ledgers_without({*parts.view.alive_nodes(), *leader.reported_homes})
         else:
             absent = set()
-        is_outdated = absent != self._counted or (absent and (self._must_recount or self._epoch != leader.epoch))
+        sums_are_stale = self._must_recount or self._epoch != leader.epoch
+        is_outdated = absent != self._counted or (absent and sums_are_stale)
         self._counted = absent
         self._epoch = leader.epoch
         self._must_check = False

@@ -81,10 +81,11 @@ def detect_encoding(head: bytes) -> str:
     marked = next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None)
     if marked:
         return marked
-    even = head[::2].count(0)
-    odd = head[1::2].count(0)
-    if max(even, odd) * 4 > len(head) and not min(even, odd):
-        return "utf-16-le" if odd else "utf-16-be"
+    # In UTF-16, each ASCII character has a zero byte, which comes second in little-endian order.
+    even_zeros = head[::2].count(0)
+    odd_zeros = head[1::2].count(0)
+    if max(even_zeros, odd_zeros) * 4 > len(head) and min(even_zeros, odd_zeros) == 0:
+        return "utf-16-le" if odd_zeros else "utf-16-be"
     return "utf-8"
 
 
@@ -111,10 +112,13 @@ def parse_toml(text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         position = _TOML_POSITION.search(str(error))
         if position:
-            character = text.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :][:1]
+            line_number, column = map(int, position.groups())
+            line = text.split("\n")[line_number - 1]
+            character = line[column - 1 : column]
         else:
             character = ""
-        raise BadText(f"{error}{f': {character!r}' if character else ''}") from None
+        suffix = f": {character!r}" if character else ""
+        raise BadText(f"{error}{suffix}") from None
     if _depth(tables) > DEPTH_MAX:
         raise BadText(TOO_DEEP)
     return tables
@@ -127,8 +131,14 @@ def _check_toml_limits(text: str) -> None:
     for match in re.finditer(_TOML_LEXEME, text):
         lexeme = match[0]
         problem = ""
-        brackets += (lexeme in "[{") - (lexeme in "]}")
-        dots = 0 if lexeme in "[]{},=\n" else dots + (lexeme == ".")
+        if lexeme in "[{":
+            brackets += 1
+        elif lexeme in "]}":
+            brackets -= 1
+        if lexeme in "[]{},=\n":
+            dots = 0
+        elif lexeme == ".":
+            dots += 1
         if max(brackets, dots) > DEPTH_MAX:
             problem = f"the document {TOO_DEEP}"
         elif len(lexeme) > NUMBER_LENGTH_MAX and lexeme[0] in "+-0123456789":
@@ -158,7 +168,9 @@ def check_json_depth(document: str | bytes) -> None:
     content = document.encode(errors="replace") if isinstance(document, str) else document
     if content.count(b"[") + content.count(b"{") <= DEPTH_MAX:
         return
-    marks = content.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_JSON_STEPS, _JSON_OTHERS)
+    unescaped = content.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Only quotes and brackets remain. Brackets become the signed bytes 1 and -1, whose running sum is the depth.
+    marks = unescaped.translate(_JSON_STEPS, delete=_JSON_OTHERS)
     outside_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
     if max(accumulate(memoryview(outside_strings).cast("b")), default=0) > DEPTH_MAX:
         raise BadText(TOO_DEEP)
@@ -181,9 +193,11 @@ def describe_field_error(error: Exception) -> tuple[str, str]:
     """Return the field and the reason of a msgspec validation error, in TOML terms."""
     reason, _, path = str(error).partition(" - at `$")
     field = path.removesuffix("`").replace("[...]", "").removeprefix(".")
-    if fault := _FIELD_ERROR.fullmatch(reason):
-        field = ".".join(filter(None, (field, fault[2])))
-        return field, "is required" if fault[1].startswith("missing") else "is an unknown field"
+    field_error = _FIELD_ERROR.fullmatch(reason)
+    if field_error:
+        problem, name = field_error.groups()
+        field = ".".join(filter(None, (field, name)))
+        return field, "is required" if problem.startswith("missing") else "is an unknown field"
     if reason.startswith("Invalid enum value "):
         return field, f"{reason.removeprefix('Invalid enum value ')} is not valid"
     return field, translate_type_names(reason)
@@ -203,6 +217,7 @@ def _translate_union(match: re.Match[str]) -> str:
 
 def undecodable_word(error: UnicodeDecodeError) -> str:
     """Return the word that is not valid UTF-8, decoded as Windows-1252 and quoted for an error message."""
-    around = error.object[max(0, error.start - 20) : error.start], error.object[error.start : error.start + 20]
-    word = _WORD_SEPARATOR.split(around[0])[-1] + _WORD_SEPARATOR.split(around[1])[0]
+    before = error.object[max(0, error.start - 20) : error.start]
+    after = error.object[error.start : error.start + 20]
+    word = _WORD_SEPARATOR.split(before)[-1] + _WORD_SEPARATOR.split(after)[0]
     return repr(word.decode("cp1252", "replace"))

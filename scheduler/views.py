@@ -206,14 +206,16 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     record = job.record
     frozen = sum(condition.frozen for condition in job.conditions.values())
     unhealthy = sum(condition.health is HealthState.UNHEALTHY for condition in job.conditions.values())
-    waiting = _waits_for(job)
-    may_retry = not job.finished and waiting.kind in ("", "pause", "priority", "resources")
-    if may_retry and (cause := describe_failed_start(job)):
-        waiting = PendingReason(waiting.kind, cause, "failed-start")
+    reason = _waits_for(job)
+    may_retry = not job.finished and reason.kind in ("", "pause", "priority", "resources")
+    start_failure = describe_failed_start(job) if may_retry else ""
+    if start_failure:
+        reason = PendingReason(reason.kind, start_failure, code="failed-start")
     free, held = job.unattempted_ranges
     ended_unix_s = job.ended_unix_s if job.finished else 0.0
     listed = islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
-    task_views = tuple(_task_view(job, index, job.task(index), "") for index in listed)
+    task_views = tuple(_task_view(job, index, job.task(index), pending_reason="") for index in listed)
+    schedule, _ = parse_run_key(record.key)
     return JobSummary(
         *_facts(job, home),
         frozen=frozen,
@@ -221,17 +223,17 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         spec=record.spec,
         started_unix_s=job.first_start_unix_s,
         ended_unix_s=ended_unix_s,
-        waits_for=waiting.kind,
-        why=waiting.text,
-        why_code=waiting.code,
+        waits_for=reason.kind,
+        why=reason.text,
+        why_code=reason.code,
         tasks=task_views,
         untouched=_unattempted_bounds(job, free, held),
         untried=_unattempted_by_state(job, free, held),
-        schedule=parse_run_key(record.key)[0],
+        schedule=schedule,
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
-        why_limit=waiting.limit,
+        why_limit=reason.limit,
         nodes=_nodes(job),
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
@@ -256,7 +258,7 @@ def with_running(view: _View, indices: Collection[int]) -> _View:
 def _nodes(job: Job) -> tuple[str, ...]:
     indices = job.indices if job.finished and len(job.indices) == 1 else job.live
     nodes = {job.task(index).node for index in indices}
-    nodes.update(bound.node for bound in job.ranges.values())
+    nodes.update(task_range.node for task_range in job.ranges.values())
     return tuple(sorted(nodes - {""}))
 
 
@@ -373,12 +375,13 @@ def job_view(
     end = None if count is None else first + count
     indices = islice(chosen, first, end) if chosen is not None else job.indices[first:end]
     record = job.record
+    schedule, _ = parse_run_key(record.key)
     return JobView(
         *_facts(job, home),
         spec=record.spec,
         tasks=tuple(_task_view(job, index, job.task(index), pending_reason) for index in indices),
         last_failure=last_failure(job),
-        schedule=parse_run_key(record.key)[0],
+        schedule=schedule,
     )
 
 

@@ -55,7 +55,11 @@ class VolumeClaim:
     @property
     def recipient(self) -> str:
         """The node to which the next proposal goes, or "" if the claim is complete."""
-        return {Phase.DECIDE_ALONE: self._claimant, Phase.DONE: ""}.get(self.phase, self._arbiter)
+        if self.phase is Phase.DONE:
+            return ""
+        if self.phase is Phase.DECIDE_ALONE:
+            return self._claimant
+        return self._arbiter
 
     def on_response(self, node: str) -> None:
         """Handle a response. `node` is the volume's node after the returned entry was merged, or "" if it has none."""

@@ -18,7 +18,8 @@ class BadTrace(SimulationError):
     """A file cannot be read, or it contains an invalid line."""
 
     def __init__(self, path: str, why: str, line: int = 0) -> None:
-        super().__init__(f"{path}{f':{line}' if line else ''}: {why}")
+        location = f"{path}:{line}" if line else path
+        super().__init__(f"{location}: {why}")
         self.path = path
         self.line = line
         self.why = why

@@ -85,20 +85,25 @@ def _is_cordoned(node: Mapping[str, Any]) -> bool:
 def _notes(kind: str, items: list[Any]) -> Iterable[str]:
     """Describe the fields of Kubernetes objects that the table omits although they affect placement."""
     specs = [manifest["spec"] for manifest in items if isinstance(manifest.get("spec"), dict)]
-    if kind == "Node" and (count := sum(map(_is_cordoned, items))):
-        yield f"{count} cordoned nodes are left out"
+    if kind == "Node":
+        cordoned_count = sum(map(_is_cordoned, items))
+        if cordoned_count:
+            yield f"{cordoned_count} cordoned nodes are left out"
     for field, count in Counter(name for spec in specs for name in _unused_fields(kind, spec)).items():
-        yield f"the field {field} of {count} {kind.lower()}{'s'[: count != 1]} is ignored"
+        plural = "" if count == 1 else "s"
+        yield f"the field {field} of {count} {kind.lower()}{plural} is ignored"
     if kind == "Node":
         amounts = (node["status"]["allocatable"] for node in items)
     else:
         amounts = (_requested(spec) for spec in specs)
-    if names := sorted({name for amount in amounts for name in amount if _is_unused_resource(name, amount[name])}):
+    names = sorted({name for amount in amounts for name in amount if _is_unused_resource(name, amount[name])})
+    if names:
         yield f"these resources are ignored: {', '.join(names)}"
     if kind == "Node" and any("pods" in node["status"]["allocatable"] for node in items):
         yield "the maximum number of pods per node is ignored"
     owners = (str((pod.get("metadata") or {}).get("ownerReferences")) for pod in items if kind == "Pod")
-    if count := sum("'DaemonSet'" in owner for owner in owners):
+    count = sum("'DaemonSet'" in owner for owner in owners)
+    if count:
         yield f"{count} DaemonSet pods are placed like other pods, although each added node would run its own"
 
 
@@ -261,7 +266,7 @@ def _requests(container: Mapping[str, Any]) -> dict[str, object]:
 def _end_time(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:
     if status.get("phase") not in ("Succeeded", "Failed"):
         return str(meta.get("deletionTimestamp") or "")
-    states = (containerstatuse.get("state") or {} for containerstatuse in status.get("containerStatuses") or ())
+    states = (container.get("state") or {} for container in status.get("containerStatuses") or ())
     return max((str((state.get("terminated") or {}).get("finishedAt") or "") for state in states), default="")
 
 
@@ -281,8 +286,11 @@ def _amount(amounts: Mapping[str, object], name: str) -> float:
 
     For "gpu", sum all extended resources whose names end in `/gpu`, such as `nvidia.com/gpu`.
     """
-    matches: Callable[[str], bool] = (lambda resource: resource.endswith("/gpu")) if name == "gpu" else name.__eq__
-    return sum(_quantity(str(value)) for resource, value in amounts.items() if matches(resource))
+    if name == "gpu":
+        values = [value for resource, value in amounts.items() if resource.endswith("/gpu")]
+    else:
+        values = [value for resource, value in amounts.items() if resource == name]
+    return sum(_quantity(str(value)) for value in values)
 
 
 def _quantity(text: str) -> float:

@@ -85,7 +85,7 @@ class Table:
                 try:
                     item = convert(row)
                 except (ValueError, IndexError) as error:
-                    self._record_bad_row(row, error, bool(results))
+                    self._record_bad_row(row, error, has_good_rows=bool(results))
                     continue
                 self._findings.good += 1
                 if item is not None:
@@ -144,9 +144,9 @@ def open_table(
             lines = (_split_fixed_width(line, ruler) for line in lines)  # type: ignore[assignment]
         header = find_header(head, needed, separator or SEPARATORS)
         if header.missing:
-            other = find_header(head, needed)
-            if not other.missing:
-                reason = f"the columns are separated by {other.separator!r}, not {separator!r}"
+            detected_header = find_header(head, needed)
+            if not detected_header.missing:
+                reason = f"the columns are separated by {detected_header.separator!r}, not {separator!r}"
             elif head:
                 reason = _describe_missing(header) + advice
             else:
@@ -173,7 +173,7 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
     """
     with open_text(findings) as lines:
         head = list(islice(lines, HEADER_LINES_MAX))
-        lines_above = int(bool(head) and head[0].startswith("sep="))
+        lines_above = 1 if head and head[0].startswith("sep=") else 0  # Excel's line that names the separator.
         wide_lines = {}
         for candidate in separator or SEPARATORS:
             wide_lines[candidate] = sum(len(_cells(line, candidate)) >= width for line in head)
@@ -237,12 +237,12 @@ def _find_column(names: Sequence[str], wanted: Names) -> int:
 
     Return -1 if it is missing.
     """
-    plain = [normalize_name(name) for name in names]
+    normalized_names = [normalize_name(name) for name in names]
     for name in wanted:
         if name in names:
             return names.index(name)
-        if normalize_name(name) in plain:
-            return plain.index(normalize_name(name))
+        if normalize_name(name) in normalized_names:
+            return normalized_names.index(normalize_name(name))
     return -1
 
 
@@ -261,21 +261,27 @@ def _describe_missing(header: _Header) -> str:
 
 def _warn_about_typos(findings: Findings, names: Sequence[str], columns: Mapping[str, int]) -> None:
     """Warn if an optional column is missing and an unused column has a similar name, which suggests a typo."""
-    others = [name for index, name in enumerate(names) if name and index not in columns.values()]
+    unused_names = [name for index, name in enumerate(names) if name and index not in columns.values()]
     for field in (field for field, index in columns.items() if index < 0):
-        similar = next((name for name in others if _are_similar(field, name)), None)
+        similar = next((name for name in unused_names if _are_similar(field, name)), None)
         if similar:
             findings.assume(f"column {field!r} is missing and is treated as empty (did you mean {similar!r}?)")
 
 
-def _are_similar(column: str, other: str) -> bool:
-    first, second = ({word.rstrip("s") for word in re.findall(r"[^\W_]+", name.casefold())} for name in (column, other))
-    letters = normalize_name(column), normalize_name(other)
-    swapped = sorted(letters[0]) == sorted(letters[1])
+def _words(name: str) -> set[str]:
+    """Return the words of a column name in lower case and without a plural ending."""
+    return {word.rstrip("s") for word in re.findall(r"[^\W_]+", name.casefold())}
+
+
+def _are_similar(first: str, second: str) -> bool:
+    first_words = _words(first)
+    second_words = _words(second)
+    first_letters = normalize_name(first)
+    second_letters = normalize_name(second)
     return (
-        swapped
-        or len(first & second) * 2 >= len(first | second)
-        or SequenceMatcher(None, *letters).ratio() > SIMILARITY_MIN
+        sorted(first_letters) == sorted(second_letters)
+        or len(first_words & second_words) * 2 >= len(first_words | second_words)
+        or SequenceMatcher(None, first_letters, second_letters).ratio() > SIMILARITY_MIN
     )
 
 
@@ -312,7 +318,11 @@ class _UnquotedRows:
         self._next = None
         self.line_num = self._rows.line_num
         for _ in range(CELL_LINES_MAX):
-            if not 1 < len(row) < self._width or (rest := next(self._rows, None)) is None:
+            if not 1 < len(row) < self._width:
+                break
+            # The row is short, so its last value may continue on the next line.
+            rest = next(self._rows, None)
+            if rest is None:
                 break
             if len(row) + max(1, len(rest)) - 1 > self._width:
                 self._next = rest

@@ -94,7 +94,7 @@ class Findings:
         """Record a bad line.
 
         Raises BadTrace in strict mode, or after very many bad lines without a good one. An ambiguous value may be
-        resolved by a later line, so it becomes fatal only in `check_resolved`.
+        resolved by a later line, so it becomes fatal only in `settle`.
         """
         if self.strict and not ambiguous:
             raise BadTrace(self.path, why, line)
@@ -111,7 +111,8 @@ class Findings:
         Call this after the whole file has been read.
         """
         if self.strict and self.unsettled is not None:
-            raise BadTrace(self.path, self.unsettled[1], self.unsettled[0])
+            line, reason = self.unsettled
+            raise BadTrace(self.path, reason, line)
 
     def check_share(self) -> None:
         """Raise BadTrace if so many rows are invalid that the remaining rows are not representative."""
@@ -142,7 +143,8 @@ class Findings:
         except Ambiguous as ambiguity:
             # Locales that write the month first also use the comma as a thousands separator.
             is_resolved = not self.decimal and (self.separator == "," or self.day_first is False)
-            if not is_resolved or ambiguity.point != ambiguity.point:
+            is_nan = ambiguity.point != ambiguity.point
+            if not is_resolved or is_nan:
                 raise
             self.assume("commas in numbers are read as thousands separators", f"{text.strip()}, {ambiguity.point:g}")
             return ambiguity.point
@@ -327,10 +329,10 @@ class _Utf8Stream(io.BufferedIOBase):
         """Raise BadTrace if a line is too long, so that a file without line breaks cannot exhaust memory."""
         if self.is_json:
             return
-        last = data.rfind(b"\n")
-        if last < 0:
-            last = data.rfind(b"\r")
-        self._line_bytes = len(data) - last - 1 if last >= 0 else self._line_bytes + len(data)
+        last_break = data.rfind(b"\n")
+        if last_break < 0:
+            last_break = data.rfind(b"\r")
+        self._line_bytes = len(data) - last_break - 1 if last_break >= 0 else self._line_bytes + len(data)
         if self._line_bytes > LINE_BYTES_MAX:
             raise BadTrace(
                 self._findings.path, f"a line is longer than {LINE_BYTES_MAX >> 20} MiB (is this a text file?)"

@@ -99,7 +99,7 @@ def parse_number(text: str, decimal: str = "") -> float:
             value = float(text)
         except ValueError:
             value = nan
-        if value == value:
+        if value == value:  # This is false only for NaN.
             return value
     return _unique_reading(text, _readings(text, decimal), decimal, "number")
 
@@ -122,9 +122,12 @@ def _readings(text: str, decimal: str) -> dict[str, float]:
     numbers = {}
     for sign in decimal or ".,":
         match = _NUMBER_PATTERNS[sign].fullmatch(plain)
-        digits = re.sub("[.,]", "", match[1]) if match else ""
-        if match and (digits == match[1] or not match[3]):  # A mantissa has no thousands separators.
-            numbers[sign] = float(f"{digits}.{match[2] or 0}{match[3]}")
+        if match is None:
+            continue
+        integer_part, fraction, exponent = match.groups()
+        digits = re.sub("[.,]", "", integer_part)
+        if digits == integer_part or not exponent:  # A mantissa has no thousands separators.
+            numbers[sign] = float(f"{digits}.{fraction or 0}{exponent}")
     return numbers
 
 
@@ -216,7 +219,7 @@ def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None)
     hours = int(hour or 0)
     if am_pm:
         if not 1 <= hours <= 12:
-            hours = 24
+            hours = 24  # An hour that is out of range causes the error below.
         elif am_pm in "Pp":
             hours = hours % 12 + 12
         else:

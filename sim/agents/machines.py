@@ -138,11 +138,11 @@ class Machines:
         for listener in self.listeners:
             for other in self.hosts.values():
                 if other is not listener:
-                    self.post(listener, MemberUp(other.name, other.number, 1))
+                    self.post(listener, MemberUp(other.name, other.number, boot_epoch=1))
         for host in self.hosts.values():
             if host not in self.listeners:
                 for listener in self.listeners:
-                    self.post(host, MemberUp(listener.name, listener.number, 1))
+                    self.post(host, MemberUp(listener.name, listener.number, boot_epoch=1))
 
     def start(self, host: Host) -> None:
         """Start a host's agent from its existing disk and containers."""
@@ -238,7 +238,8 @@ class Machines:
             case RemoveContainer(id_):
                 host.ended.pop(id_, None)
             case ShareObjects(objects):
-                if newer := self._objects.merge((Record(*stored) for stored in objects), self.unix_s):
+                newer = self._objects.merge((Record(*stored) for stored in objects), self.unix_s)
+                if newer:
                     self.kernel.after(self.links.latency_s, self._deliver_objects, self.hosts.values(), newer)
             case Publish(key, value, load):
                 host.published[key] = value

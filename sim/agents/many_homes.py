@@ -46,6 +46,8 @@ ATTEMPTS_MAX = 100
 TRACE_START_S = 10.0
 """The delay before the trace starts, in which the agents discover each other."""
 FASTER_MAX = 1_000_000
+EXTRA_HOURS_MAX = 10_000
+"""The most hours of trace time for which a replay continues after the last submission."""
 ONE_USER = Details("user")
 POLICIES = ("easy", "fcfs", "conservative")
 HA_HOSTS_MIN = 3
@@ -123,9 +125,9 @@ class ManyHomes(Machines):
         entries = [SettingEntry(name, 1, 1, value) for name, value in self.setting.settings]
         for host in self.hosts.values():
             host.disk[SETTINGS] |= {entry.name: msgspec.msgpack.encode(entry) for entry in entries}
-        known = ClusterSettings()
-        known.merge(entries, 0.0)
-        self._shapes = JobShapes(self.setting.cluster or [Node("n", 1)] * self.setting.nodes, known)
+        settings = ClusterSettings()
+        settings.merge(entries, 0.0)
+        self._shapes = JobShapes(self.setting.cluster or [Node("n", 1)] * self.setting.nodes, settings)
 
     @property
     def starts_s(self) -> list[float | None]:
@@ -138,20 +140,21 @@ class ManyHomes(Machines):
         self.kernel.at(TRACE_START_S + self.workload.submit_s[0] / self.setting.faster, self._submit, 0)
         nodes = list(self.hosts.values())
         for outage in self.setting.outages:
-            down_s, up_s = (TRACE_START_S + time_s / self.setting.faster for time_s in outage[1:])
+            down_s = TRACE_START_S + outage.down_s / self.setting.faster
+            up_s = TRACE_START_S + outage.up_s / self.setting.faster
             self.kernel.at(down_s, self._fail, nodes[outage.node])
             if up_s < inf:
                 self.kernel.at(up_s, self._repair, nodes[outage.node])
         end_s = TRACE_START_S + self.workload.submit_s[-1] / self.setting.faster
         self.kernel.run_until(end_s)
-        left = 0
-        last_s = max(
+        extra_hours = 0
+        last_outage_s = max(
             [TRACE_START_S + outage.down_s / self.setting.faster for outage in self.setting.outages], default=0.0
         )
-        while (self._has_unstarted_jobs() or self.kernel.now <= last_s) and left < 10_000:
+        while (self._has_unstarted_jobs() or self.kernel.now <= last_outage_s) and extra_hours < EXTRA_HOURS_MAX:
             self._report_progress(len(self.workload))
             self.kernel.run_until(self.kernel.now + 3600 / self.setting.faster + 1)
-            left += 1
+            extra_hours += 1
 
     def _has_unstarted_jobs(self) -> bool:
         return any(start_s is None and job not in self.refused for job, start_s in enumerate(self.starts))
@@ -298,7 +301,7 @@ class ManyHomes(Machines):
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         """Record the time at which a job's last task starts."""
         self._begun_s[id_] = self.kernel.now
-        job = self._numbers[id_.job] = int(spec.name[1:])
+        job = self._numbers[id_.job] = int(spec.name[1:])  # `_submit_one` names job 7 of the trace "j7".
         self._waits_for[job] -= 1
         if self._waits_for[job] <= 0:
             self.starts[job] = self.kernel.now

@@ -180,16 +180,17 @@ class Checkers:
         """
         job = int(change.key)
         self._homes.setdefault(job, node)
-        self.lost.update({job} if job not in self._rolled_back else ())
+        if job not in self._rolled_back:
+            self.lost.add(job)
         self._job_written(node, change, disk)
 
     def _job_written(self, node: str, change: Put, disk: Disk) -> None:
         record = _job.decode(change.value)
-        name = JobIdentity(node, record.owner, record.spec.name, record.submitted_unix_s)
-        former = self._identities.setdefault(record.id, name)
-        for error in job_id_errors([(record.id, former), (record.id, name)]):
+        identity = JobIdentity(node, record.owner, record.spec.name, record.submitted_unix_s)
+        former = self._identities.setdefault(record.id, identity)
+        for error in job_id_errors([(record.id, former), (record.id, identity)]):
             self.report_violation("job IDs are never reused", error)
-            self._identities[record.id] = name
+            self._identities[record.id] = identity
         schedule, scheduled_time = parse_run_key(record.key)
         scheduled = schedule and record.key == run_key(schedule, scheduled_time)  # Manual runs may share a second.
         if scheduled:
@@ -216,8 +217,8 @@ class Checkers:
                 "only the latest attempt is recorded",
                 f"the attempt number of {change.key} changes from {old.attempt} to {new.attempt}",
             )
-        ran = self._results.get(AllocationId(job, index, old.attempt))
-        if ran is not None and ran.unfit and new.tries > old.tries and new.reason == ran.describe():
+        result = self._results.get(AllocationId(job, index, old.attempt))
+        if result is not None and result.unfit and new.tries > old.tries and new.reason == result.describe():
             self.report_violation(
                 "an unfit node does not consume a retry",
                 f"task {change.key} loses a retry because its node was ineligible: {new}",
@@ -252,7 +253,7 @@ class Checkers:
             self.report_violation("preemption follows on_lost and consumes no retry", f"{key}: {new}")
 
     def _result_written(self, id_: AllocationId, record: TaskRecord) -> None:
-        real = self._results.get(id_)
+        actual_result = self._results.get(id_)
         if id_ in self._ran and self._ran[id_] != self._identities[id_.job]:
             self.report_violation(
                 "results go only to their own job",
@@ -262,14 +263,14 @@ class Checkers:
             self.report_violation(
                 "only the latest attempt is recorded", f"the result of the outdated attempt {id_} is accepted"
             )
-        if real is None and id_.job in self._rolled_back:
+        if actual_result is None and id_.job in self._rolled_back:
             return
-        if real is None:
+        if actual_result is None:
             outcomes = []
         else:
-            outcomes = [State.SUCCEEDED if real.success else State.FAILED]
+            outcomes = [State.SUCCEEDED if actual_result.success else State.FAILED]
         for error in result_errors(record.state, outcomes):
-            self.report_violation("only the latest attempt is recorded", f"{id_} {error}: {real}")
+            self.report_violation("only the latest attempt is recorded", f"{id_} {error}: {actual_result}")
 
     # --- Messages
 
@@ -290,9 +291,10 @@ class Checkers:
 
         The range's row may have been deleted in the same commit.
         """
-        return (
-            self._has_short_history() or (item.id.job, item.request.spec.indices()[item.positions[0][0]]) in self._bound
-        )
+        if self._has_short_history():
+            return True
+        first_position, _ = item.positions[0]
+        return (item.id.job, item.request.spec.indices()[first_position]) in self._bound
 
     def _check_admit(self, node: str, item: Admit, disk: Disk) -> None:
         if str(item.job) not in disk[JOBS] and not self._has_short_history():
@@ -301,9 +303,8 @@ class Checkers:
             )
         for index, attempt in item.tasks:
             raw = disk[TASKS].get(f"{item.job}.{index}")
-            if (raw is None and not self._has_short_history()) or (
-                raw is not None and _task.decode(raw).attempt < attempt
-            ):
+            is_durable = self._has_short_history() if raw is None else _task.decode(raw).attempt >= attempt
+            if not is_durable:
                 self.report_violation(
                     "only the latest attempt is recorded",
                     f"{node} requests admission for {item.job}.{index}.{attempt} before it is durable",
@@ -352,9 +353,10 @@ class Checkers:
         self._rolled_back |= surviving
         for id_ in [id_ for id_ in self._results if id_.job in surviving]:
             del self._results[id_]
-        for key in [key for key in self._newest if key[0] in homed_here]:
-            row = host.disk[TASKS].get(f"{key[0]}.{key[1]}")
-            self._newest[key] = _task.decode(row).attempt if row is not None else 0
+        for job, index in self._newest:
+            if job in homed_here:
+                row = host.disk[TASKS].get(f"{job}.{index}")
+                self._newest[job, index] = _task.decode(row).attempt if row is not None else 0
         return [job for job in self.acknowledged if job in surviving]
 
     # --- Containers
@@ -501,11 +503,8 @@ class Checkers:
         """Check that no container of an outdated attempt or a cancelled job is still running."""
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
-                if (
-                    container.result is None
-                    and container.since_s < healed_s
-                    and self._is_outdated(container.allocation)
-                ):
+                predates_healing = container.since_s < healed_s
+                if container.result is None and predates_healing and self._is_outdated(container.allocation):
                     self.report_violation(
                         "only the latest attempt is recorded", f"{id_} still runs on {host.name}, though it is outdated"
                     )
@@ -516,9 +515,9 @@ class Checkers:
     def _check_frozen(self) -> None:
         """Check that each frozen container is tracked by its agent, because only that agent can thaw it."""
         for host in self._world.hosts.values():
-            known = host.agent.frozen() if host.agent is not None else {}
+            tracked_ids = host.agent.frozen() if host.agent is not None else {}
             for id_, container in host.containers.items():
-                if container.frozen and id_ not in known:
+                if container.frozen and id_ not in tracked_ids:
                     self.report_violation(
                         "every frozen container is tracked",
                         f"{id_} is frozen on {host.name}, but the agent does not track it",
@@ -528,7 +527,7 @@ class Checkers:
         """Check that either all ranks of a gang have started or none has, except while the gang is starting."""
         now = self._world.kernel.now
         ranks: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
-        fresh: set[int] = set()
+        starting_jobs: set[int] = set()
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
                 home = self._world.hosts[container.allocation.home]
@@ -536,10 +535,10 @@ class Checkers:
                     continue
                 ranks[(home.name, id_.job)].add(id_.index)
                 if container.since_s > now - GANG_START_MAX_S:
-                    fresh.add(id_.job)
+                    starting_jobs.add(id_.job)
         for (name, job), started in ranks.items():
             disk = self._world.hosts[name].disk
-            if job in fresh or job in self._rolled_back or str(job) not in disk[JOBS]:
+            if job in starting_jobs or job in self._rolled_back or str(job) not in disk[JOBS]:
                 continue  # A rolled-back job can have unclaimed containers.
             members = set(_job.decode(disk[JOBS][str(job)]).spec.indices())
             rows = {rank: disk[TASKS].get(f"{job}.{rank}") for rank in members}

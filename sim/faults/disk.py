@@ -48,11 +48,12 @@ class CommitLog:
         surviving = rng.randint(0, len(self._unsynced))
         lost = self._unsynced[surviving:]
         self._unsynced = []
-        for table, key, before in (change for commit in reversed(lost) for change in reversed(commit)):
-            if before is None:
-                disk[table].pop(key, None)
-            else:
-                disk[table][key] = before
+        for commit in reversed(lost):
+            for table, key, previous_value in reversed(commit):
+                if previous_value is None:
+                    disk[table].pop(key, None)
+                else:
+                    disk[table][key] = previous_value
         self.lost += len(lost)
         return len(lost)
 

@@ -34,7 +34,7 @@ def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) ->
     former = world.hosts[name]
     if former.agent is None or world.plan.gossip:
         return
-    new = Host(
+    new_host = Host(
         world=world,
         name=name,
         number=former.number,
@@ -43,26 +43,27 @@ def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) ->
         skew_s=former.skew_s,
         slow=former.slow,
     )
-    new.boot_epoch = former.boot_epoch + 10  # Real boot epochs are timestamps.
+    new_host.boot_epoch = former.boot_epoch + 10  # Real boot epochs are timestamps.
     in_ranges = (
         task_range.work.allocation(index).id
         for task_range in former.workers.ranges.values()
         for index in task_range.running
     )
-    for id_ in (*(id_ for id_, container in former.containers.items() if container.result is None), *in_ranges):
+    in_containers = (id_ for id_, container in former.containers.items() if container.result is None)
+    for id_ in (*in_containers, *in_ranges):
         world.checks.container_ended(name, id_, None)
     copy = former.ledger.copy()
-    world.hosts[name] = new
+    world.hosts[name] = new_host
     isolated_world = _IsolatedWorld(world, former)
     former.world = cast("WorldView[Host]", isolated_world)
     world.isolated_hosts.append(former)
     if copied:
-        new.ledger.restore(copy, whole=True)
+        new_host.ledger.restore(copy, whole=True)
     else:
-        new.ledger.lose()
-    world.members.joined(new)
+        new_host.ledger.lose()
+    world.members.joined(new_host)
     after = world.kernel.after
-    after(0.5, new.start)
+    after(0.5, new_host.start)
     after(DETECTION_S, isolated_world.fail_peers)
     for delay_s in (0.1, 0.6, 2.0):
         after(delay_s, former.request, SubmitJob("alone", ISOLATED_JOB, former.unix()), lambda _: None)

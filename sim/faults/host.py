@@ -162,8 +162,8 @@ class Host:
 
         It is offset by the host's skew. In worlds with wrong clocks, it is offset only while a clock fault is active.
         """
-        off_s = self.ahead_s if self.world.plan.features.wrong_clocks else self.skew_s
-        return UNIX_ZERO_S + self.world.kernel.now + off_s
+        offset_s = self.ahead_s if self.world.plan.features.wrong_clocks else self.skew_s
+        return UNIX_ZERO_S + self.world.kernel.now + offset_s
 
     def set_clock(self, ahead_s: float) -> None:
         """Set the wall clock to be `ahead_s` seconds ahead of the true time."""
@@ -196,14 +196,14 @@ class Host:
         self.crash_steps = None
         self.world.note(self.name, f"agent starts, boot {self.boot_epoch}")
         self.agent = Scheduler(self.world.config, self.name, self.number, self.boot_epoch, self.world.plan.seed)
-        ranges = self.workers.recover()
+        range_events = self.workers.recover()
         for id_, container in self.containers.items():
             if container.untracked:
                 container.untracked = False
                 self.disk[ALLOCATIONS].setdefault(str(id_), encode_allocation(AllocationRecord(container.allocation)))
         rows = {table: dict(entries) for table, entries in self.disk.items()}
         self._enqueue(self.agent.restore(self.clock(), self.unix(), rows))
-        for event in ranges:
+        for event in range_events:
             self._enqueue(self._handle(self.agent, self.clock(), event))
         if self.world.plan.features.protected:
             self.post(RunClaimsEnabled(enabled=True))
@@ -544,7 +544,10 @@ class Host:
     def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
         """Turn a long-running task of a task range into a regular container that exits after `left_s`."""
         self.world.note(self.name, f"container {allocation.id} leaves its range")
-        container = Container(allocation, self.world.kernel.now, True, self.unix(), untracked=True, outcome=outcome)
+        now = self.world.kernel.now
+        container = Container(
+            allocation, now, running=True, started_unix_s=self.unix(), untracked=True, outcome=outcome
+        )
         self.containers[allocation.id] = container
         self._schedule_exit(container, left_s)
 

@@ -80,8 +80,9 @@ class FaultInjector:
                 host.ledger.damage(self._kernel.random("damage", host.name, self._world.count()))
                 after(fault.lasts_s, host.start)
             case "number clash":
-                self._world.checks.clashed.add(self._world.hosts[fault.nodes[1]].number)
-                self._renumber(host, self._world.hosts[fault.nodes[1]].number)
+                taken_number = self._world.hosts[fault.nodes[1]].number
+                self._world.checks.clashed.add(taken_number)
+                self._renumber(host, taken_number)
                 after(fault.lasts_s, self._renumber, host, next(self._free_numbers))
             case "namesake":
                 duplicate_names.begin(self._world, host.name, fault.lasts_s, copied=bool(fault.steps))
@@ -95,10 +96,12 @@ class FaultInjector:
                 after(fault.lasts_s, host.restore_images)
 
     def _partition(self, side: tuple[str, ...]) -> None:
-        sides: tuple[list[Endpoint], list[Endpoint]] = ([], [])
+        inside: list[Endpoint] = []
+        outside: list[Endpoint] = []
         for name in self._world.hosts:
-            sides[name in side].extend((name, self._world.members.endpoint(name)))
-        self._network.partition(*sides)
+            endpoints = inside if name in side else outside
+            endpoints.extend((name, self._world.members.endpoint(name)))
+        self._network.partition(outside, inside)
 
     def _pairs(self, source: str, target: str) -> list[tuple[Endpoint, Endpoint]]:
         """Return the (source, target) endpoint pairs of two hosts, for both agent and membership traffic."""

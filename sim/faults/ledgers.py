@@ -97,9 +97,8 @@ class HostLedger:
         if evidence.new_timeline_reason():
             host.world.note(host.name, f"begins a timeline: {evidence.new_timeline_reason()}")
             chance = host.world.kernel.random("timeline", name).random()
-            return BeginTimeline(
-                name, first_sequence(host.unix(), host.number, last_sequence(host.disk, host.number), chance)
-            )
+            previous_sequence = last_sequence(host.disk, host.number)
+            return BeginTimeline(name, first_sequence(host.unix(), host.number, previous_sequence, chance))
         return None if TIMELINES in meta else BeginTimeline(name)
 
     def committing(self, change: Change) -> None:
@@ -147,8 +146,9 @@ class HostLedger:
         """
         share = rng.choice((0.02, 0.3, 0.9))
         self._host.world.note(self._host.name, f"ledger is damaged: about {share:.0%} of its rows are lost")
-        tables = self._host.disk.items()
-        surviving = {table: {key: row for key, row in rows.items() if rng.random() >= share} for table, rows in tables}
+        surviving: Disk = {}
+        for table, rows in self._host.disk.items():
+            surviving[table] = {key: row for key, row in rows.items() if rng.random() >= share}
         surviving[META][MAY_LACK_COMMITS] = b"{}"
         self._replace_rows(surviving)
 

@@ -88,8 +88,8 @@ class Members:
                 self._update_view(host, other, self._views_of(host).setdefault(other.name, _PeerView()), timeout_s)
 
     def _update_view(self, host: Host, other: Host, view: _PeerView, timeout_s: float) -> None:
-        seen = self._observed_state(host, other)
-        if seen == ALIVE:
+        observed_state = self._observed_state(host, other)
+        if observed_state == ALIVE:
             if view.verdict != ALIVE or view.boot_epoch != other.boot_epoch:
                 view.verdict = ALIVE
                 view.boot_epoch = other.boot_epoch
@@ -104,9 +104,9 @@ class Members:
         if view.verdict in ("failed", "left") and now - view.suspected_s >= FORGET_S:
             view.verdict = FORGOTTEN
             host.post(MemberForgotten(other.name))
-        if view.verdict not in ("", FORGOTTEN, seen) and now - view.suspected_s >= timeout_s:
-            view.verdict = seen
-            host.post(_VERDICTS[seen](other.name))
+        if view.verdict not in ("", FORGOTTEN, observed_state) and now - view.suspected_s >= timeout_s:
+            view.verdict = observed_state
+            host.post(_VERDICTS[observed_state](other.name))
 
     def _observed_state(self, host: Host, other: Host) -> str:
         network = self._world.network

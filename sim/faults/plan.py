@@ -116,7 +116,8 @@ class Fault:
     """A fault that affects some nodes at a virtual time for a given duration.
 
     For a crash, `steps` is the number of further agent steps after which it occurs. A step is a commit or a single
-    action.
+    action. For "old ledger" and "namesake", a nonzero `steps` copies the whole data directory. For "wrong clock", it
+    sets the clock ahead instead of behind.
     """
 
     at_s: float
@@ -173,15 +174,15 @@ def draw_plan(
     drawn_nodes = rng.choice((1, 2, 3, 3, 4, 5, 5, 7))
     drawn_jobs = rng.choice((3, 10, 25))
     homes_share = rng.random()
-    count = nodes or drawn_nodes
-    names = tuple(f"n{number}" for number in range(1, count + 1))
+    node_count = nodes or drawn_nodes
+    names = tuple(f"n{number}" for number in range(1, node_count + 1))
     drawn = _basic_features(rng)
     tiers_rng = random.Random(f"preemption {seed}")
     preemption = tiers_rng.random() < 0.3
     freezing_rng = random.Random(f"freezing {seed}")
     drawn = replace(drawn, preemption=preemption, freezing=preemption and freezing_rng.random() < 0.5)
     ledgers_rng = random.Random(f"ledgers {seed}")
-    if count > 1 and ledgers_rng.random() < 0.4:
+    if node_count > 1 and ledgers_rng.random() < 0.4:
         kinds = ("lost_ledgers", "old_ledgers", "shared_numbers")
         drawn = replace(drawn, **{kind: ledgers_rng.random() < 0.5 for kind in kinds})
     impairment_rng = random.Random(f"unfit {seed}")
@@ -189,18 +190,18 @@ def draw_plan(
         kinds = ("damaged_ledgers", "wrong_clocks", "absent_images")
         drawn = replace(drawn, **{kind: impairment_rng.random() < 0.5 for kind in kinds})
     duplicates_rng = random.Random(f"namesakes {seed}")
-    drawn = replace(drawn, namesakes=count > 1 and duplicates_rng.random() < 0.2)
+    drawn = replace(drawn, namesakes=node_count > 1 and duplicates_rng.random() < 0.2)
     drawn = replace(drawn, schedules=random.Random(f"schedules {seed}").random() < 0.4)
     etcd_rng = random.Random(f"protected {seed}")
     # Faults that affect a home's disk require its records to be on that disk and not in etcd.
     has_ledger_faults = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
     allows_etcd = not (has_ledger_faults or drawn.namesakes or drawn.disk_losses)
-    drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
+    drawn = replace(drawn, protected=node_count > 1 and allows_etcd and etcd_rng.random() < 0.5)
     volumes_rng = random.Random(f"volumes {seed}")
     ranges_rng = random.Random(f"ranges {seed}")
     drawn = replace(drawn, volumes=volumes_rng.random() < 0.3, ranges=ranges_rng.random() < 0.25)
     features = features or _with_rules(random.Random(f"rules {seed}"), drawn)
-    home_names = names[: homes or 1 + int(homes_share * count)]
+    home_names = names[: homes or 1 + int(homes_share * node_count)]
     fault_phase_s = rng.choice((20.0, 40.0, 60.0))
     job_count = jobs or drawn_jobs
     plan = Plan(
@@ -279,12 +280,12 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
             at_s = max(0.1, rng.choice(plan.faults).at_s - rng.random())
         else:
             at_s = requests[index].at_s
-        short = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
-        later_s = at_s - requests[index].at_s
-        requests[index] = replace(requests[index], spec=short, at_s=at_s)
+        array_spec = msgspec.structs.replace(spec, argv=SHORT, array=array, on_lost=OnLost.REQUEUE)
+        shift_s = at_s - requests[index].at_s
+        requests[index] = replace(requests[index], spec=array_spec, at_s=at_s)
         for position, request in enumerate(requests):
             if request.of == index:
-                requests[position] = replace(request, at_s=request.at_s + later_s)
+                requests[position] = replace(request, at_s=request.at_s + shift_s)
         faults.append(Fault(at_s + rng.random(), "worker death", (rng.choice(plan.nodes),)))
     labels = tuple((*node_labels, (RANGES, RANGES_FOR_ALL)) for node_labels in plan.labels)
     return replace(plan, requests=tuple(requests), faults=_sorted_by_time(*faults), labels=labels)
@@ -481,10 +482,10 @@ def _client_requests(
             requests.append(ClientRequest(at_s + rng.choice((0.5, 2.0, 10.0)), "", of=job_index, act="requeue"))
         if spec.kind is JobKind.SERVICE or (features.cancels and rng.random() < 0.3):
             if spec.kind is JobKind.SERVICE:
-                later_s = fault_phase_s + 1
+                cancel_at_s = fault_phase_s + 1
             else:
-                later_s = at_s + rng.choice((0.05, 1.0, 10.0))
-            requests.append(ClientRequest(later_s, "", of=job_index))
+                cancel_at_s = at_s + rng.choice((0.05, 1.0, 10.0))
+            requests.append(ClientRequest(cancel_at_s, "", of=job_index))
     return tuple(requests)
 
 
@@ -494,14 +495,14 @@ def _in_tiers(
     """Move some jobs into partitions with higher preemption tiers, if the plan enables preemption."""
     if not features.preemption:
         return requests
-    moved = []
+    tiered_requests = []
     for request in requests:
         partition = rng.choice(("", "", *PARTITIONS))
         if request.spec is not None and partition:
             queueing = msgspec.structs.replace(request.spec.queueing, partition=partition)
             request = replace(request, spec=msgspec.structs.replace(request.spec, queueing=queueing))
-        moved.append(request)
-    return tuple(moved)
+        tiered_requests.append(request)
+    return tuple(tiered_requests)
 
 
 def _with_volume(

@@ -47,9 +47,9 @@ def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
     if broken.passed:
         raise ValueError(f"Cannot shrink seed {broken.plan.seed}: it violated no guarantee.")
     search = _Search(broken, runs_max)
-    before = -1
-    while search.size() != before:
-        before = search.size()
+    previous_size = -1
+    while search.size() != previous_size:
+        previous_size = search.size()
         search.round()
     result = run_world(broken.plan.seed, plan=search.plan, traced=True)
     return Shrunk(result, search.guarantee, _steps(broken.plan), search.runs)
@@ -83,8 +83,8 @@ class _Search:
     def size(self) -> int:
         """Return a measure of the plan's size, which is used to detect progress."""
         plan = self.plan
-        spans = sum(len(request.spec.array) for request in plan.requests if request.spec and request.spec.array)
-        return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + spans
+        array_tasks = sum(len(request.spec.array) for request in plan.requests if request.spec and request.spec.array)
+        return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + array_tasks
 
     def round(self) -> None:
         """Try every way of simplifying the failing plan once."""
@@ -126,10 +126,10 @@ def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
     }
     new_indexes: dict[int, int] = {}
     requests: list[ClientRequest] = []
-    for old in sorted({*remaining, *cancellations}):
-        request = plan.requests[old]
+    for old_index in sorted({*remaining, *cancellations}):
+        request = plan.requests[old_index]
         if request.of is None or request.of in new_indexes:
-            new_indexes[old] = len(requests)
+            new_indexes[old_index] = len(requests)
             target = None if request.of is None else new_indexes[request.of]
             after = tuple(
                 (kind, new_indexes[dependency]) for kind, dependency in request.after if dependency in new_indexes
@@ -166,8 +166,9 @@ def _smaller_arrays(plan: Plan) -> Iterator[Plan]:
 def _fewer_nodes(plan: Plan) -> Iterator[Plan]:
     """Yield the plan without its last node, if no fault or request refers to that node."""
     last = plan.nodes[-1]
-    named = {name for fault in plan.faults for name in fault.nodes} | {request.home for request in plan.requests}
-    if len(plan.nodes) > 1 and last not in named:
+    referenced_nodes = {name for fault in plan.faults for name in fault.nodes}
+    referenced_nodes |= {request.home for request in plan.requests}
+    if len(plan.nodes) > 1 and last not in referenced_nodes:
         homes = tuple(name for name in plan.homes if name != last)
         slow = tuple(name for name in plan.slow if name != last)
         if homes:

@@ -92,7 +92,7 @@ class Workers:
         No further tasks start, and running tasks become regular containers.
         """
         for id_, range_ in self.ranges.items():
-            self.shorten(id_, 0)
+            self.shorten(id_, keep=0)
             for index, (timer, _, _) in list(range_.running.items()):
                 timer.cancel()
                 self._promote_task(range_, index)
@@ -123,7 +123,7 @@ class Workers:
         range_.running[allocation.id.index] = timer, self._kernel.now + run_s, result
 
     def _finish_task(self, range_: _Range, index: int) -> None:
-        result = range_.running.pop(index)[2]
+        _, _, result = range_.running.pop(index)
         self._host.world.checks.container_ended(self._host.name, range_.work.allocation(index).id, result)
         range_.journal.append((index, result))
         self._start_next(range_)
@@ -135,14 +135,15 @@ class Workers:
         self._close_slot(range_)
 
     def _lose_task(self, range_: _Range, index: int) -> None:
-        range_.running.pop(index)[0].cancel()
+        timer, _, _ = range_.running.pop(index)
+        timer.cancel()
         self._host.world.checks.container_ended(self._host.name, range_.work.allocation(index).id, None)
         range_.journal.append((index, UNKNOWN))
 
     def _close_slot(self, range_: _Range) -> None:
         range_.slots -= 1
         if not range_.slots:
-            self.shorten(range_.work.id, 0)
+            self.shorten(range_.work.id, keep=0)
 
     def _poll(self, range_: _Range, boot_epoch: int) -> None:
         if self._host.agent is None or self._host.boot_epoch != boot_epoch:
@@ -157,17 +158,13 @@ class Workers:
         entries = range_.journal[range_.reported :]
         range_.reported = len(range_.journal)
         ended = tuple((index, outcome) for index, outcome in entries if isinstance(outcome, Result))
-        others = (
-            tuple(index for index, outcome in entries if outcome == kind) for kind in (LASTING, UNTOUCHED, UNKNOWN)
-        )
-        lasting, untouched, unknown = others
         progress = RangeProgress(
             id=range_.work.id,
             slots=range_.slots,
             ended=ended,
-            long_running=lasting,
-            untouched=untouched,
-            unknown=unknown,
+            long_running=tuple(index for index, outcome in entries if outcome == LASTING),
+            untouched=tuple(index for index, outcome in entries if outcome == UNTOUCHED),
+            unknown=tuple(index for index, outcome in entries if outcome == UNKNOWN),
             cause=range_.cause,
         )
         return RangeProgressed(range_.work.home, progress)

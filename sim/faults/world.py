@@ -177,16 +177,18 @@ class World:
 
     def _can_singleton_start(self, spec: JobSpec) -> bool:
         """Return whether all jobs with the same name can finish, which a singleton job waits for."""
-        same = [job for job, other in self._specs.items() if other.name == spec.name]
-        bare = [Queueing(licences=self._specs[job].queueing.licences) for job in same]
-        plain = [replace_fields(self._specs[job], queueing=queueing) for job, queueing in zip(same, bare, strict=True)]
-        homes = [self.hosts[self.checks.acknowledged[job]] for job in same]
-        return not any(home.lost for home in homes) and all(map(self.is_runnable, plain))
+        specs = {job: job_spec for job, job_spec in self._specs.items() if job_spec.name == spec.name}
+        independent_specs = [
+            replace_fields(job_spec, queueing=Queueing(licences=job_spec.queueing.licences))
+            for job_spec in specs.values()
+        ]
+        homes = [self.hosts[self.checks.acknowledged[job]] for job in specs]
+        return not any(home.lost for home in homes) and all(map(self.is_runnable, independent_specs))
 
     def _can_end(self, job: int) -> bool:
         home = self.checks.acknowledged[job]
-        known = job not in self.checks.lost and not self.hosts[home].lost
-        return known and self.is_runnable(self._specs[job])
+        has_record = job not in self.checks.lost and not self.hosts[home].lost
+        return has_record and self.is_runnable(self._specs[job])
 
     def spec(self, job: int) -> JobSpec | None:
         """Return a job's spec, or None if its submission was never acknowledged."""
@@ -219,8 +221,8 @@ class World:
 
     def run_until(self, end_s: float) -> None:
         """Advance to `end_s`. Raises RuntimeError if an event storm prevents this."""
-        stop = self.kernel.events_run + EVENTS_MAX
-        self.kernel.run_until(end_s, until=lambda: self.kernel.events_run >= stop)
+        event_limit = self.kernel.events_run + EVENTS_MAX
+        self.kernel.run_until(end_s, until=lambda: self.kernel.events_run >= event_limit)
         if self.kernel.now < end_s:
             raise RuntimeError(
                 f"The simulation does not advance: after {EVENTS_MAX} events, it has only reached "
@@ -438,9 +440,9 @@ def run_world(
     try:
         world.run()
     except Exception as error:  # noqa: BLE001  report any bug with its seed
-        where = traceback.format_exc(limit=-6)
+        stack_trace = traceback.format_exc(limit=-6)
         world.checks.report_violation(
-            "the state machine raises no unexpected error", f"{type(error).__name__}: {error}\n{where}"
+            "the state machine raises no unexpected error", f"{type(error).__name__}: {error}\n{stack_trace}"
         )
     return WorldResult(world.plan, tuple(world.checks.violations), world.figures(), tuple(world.trace or ()))
 

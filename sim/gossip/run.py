@@ -194,15 +194,15 @@ class _Run:
         for watch in watches:
             watch.waiting -= self.failures.keys()
         times_s = [time_s for watch in watches for time_s in watch.times_s]
-        last = [max(watch.times_s) for watch in watches if watch.times_s and not watch.waiting]
+        slowest_times_s = [max(watch.times_s) for watch in watches if watch.times_s and not watch.waiting]
         return PropagationTimes(
             events=len(watches),
             missed=sum(len(watch.waiting) for watch in watches),
             each_p50_s=_percentile(times_s, 0.5),
             each_p99_s=_percentile(times_s, 0.99),
-            last_p50_s=_percentile(last, 0.5),
-            last_p99_s=_percentile(last, 0.99),
-            last_max_s=max(last, default=0.0),
+            last_p50_s=_percentile(slowest_times_s, 0.5),
+            last_p99_s=_percentile(slowest_times_s, 0.99),
+            last_max_s=max(slowest_times_s, default=0.0),
         )
 
     def sent(self) -> tuple[int, int]:
@@ -242,8 +242,8 @@ def run_gossip(
         raise ValueError(f"starved: {starved!r} is not valid. Use a value from 0 to {nodes - 1}.")
     kernel = Kernel(seed)
     network = Network(kernel, Link(delay_min_s=min(0.0002, delay_max_s), delay_max_s=delay_max_s, loss=loss))
-    chosen = config or (GossipConfig() if rules == "fofoca" else GossipConfig.memberlist_like())
-    world = GossipWorld(kernel, network, chosen)
+    gossip_config = config or (GossipConfig() if rules == "fofoca" else GossipConfig.memberlist_like())
+    world = GossipWorld(kernel, network, gossip_config)
     report = GossipReport(
         nodes=nodes,
         seed=seed,
@@ -256,7 +256,7 @@ def run_gossip(
     )
     run = _Run(report, world, starve_on_s, starve_off_s)
     # With a million table rows, every full garbage collection is a long pause, and this code creates no cyclic garbage.
-    collecting = gc.isenabled()
+    was_gc_enabled = gc.isenabled()
     gc.disable()
     try:
         world.start_converged(nodes)
@@ -266,7 +266,7 @@ def run_gossip(
         _run_scenario(run, duration_s, updates, agents_killed, hosts_crashed)
         _summarize(run)
     finally:
-        if collecting:
+        if was_gc_enabled:
             gc.enable()
     return report
 
@@ -329,7 +329,8 @@ def _summarize(run: _Run) -> None:
     report.update = run.spread("update")
     report.agent_down = run.spread("down")
     report.host_failed = run.spread("failed")
-    report.run_bytes_s = run.sent()[0] / report.nodes / run.kernel.now
+    bytes_sent, _ = run.sent()
+    report.run_bytes_s = bytes_sent / report.nodes / run.kernel.now
     report.false_victims_healthy = len(run.false_healthy)
     report.false_victims_starved = len(run.false_starved)
     report.suspicions = sum(node.machine.counters.suspicions for node in nodes)

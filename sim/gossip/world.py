@@ -209,7 +209,7 @@ class GossipWorld:
         """Boot `count` nodes as an already converged cluster."""
         nodes = [self.add(f"n{number}") for number in range(count)]
         for node in nodes:
-            node.boot(())
+            node.boot(seeds=())
         converge([node.machine for node in nodes])
         return nodes
 

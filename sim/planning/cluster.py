@@ -70,14 +70,17 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         match = _CPU.fullmatch(str(self.cpu))
         if match is None:
             raise ValueError(f"cpu: {self.cpu!r} is not valid. Use a number of cores, such as 64, 1.5 or 250m.")
-        return int(Fraction(match[1]) * (1 if match[2] else 1000))
+        number, milli_suffix = match.groups()
+        return int(Fraction(number) * (1 if milli_suffix else 1000))
 
     @property
     def memory_bytes(self) -> int:
         match = _SIZE.fullmatch(str(self.memory))
         if match is None:
             raise ValueError(f"memory: {self.memory!r} is not valid. Use a number of bytes or a size such as 256G.")
-        return int(Fraction(match[1]) * 1024 ** " KMGTP".index(match[2].upper() or " "))
+        number, unit = match.groups()
+        power = " KMGTP".index(unit.upper() or " ")
+        return int(Fraction(number) * 1024**power)
 
     def specs(self, count: int | None = None) -> list[NodeSpec]:
         """Return the specs of `count` nodes of this type. The default is the type's own count."""
@@ -130,7 +133,8 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
     Warnings about implausible values are recorded in `said`, if it is given. Raises BadTrace with the name of the
     invalid field.
     """
-    return read_cluster_and_rules(path, said)[0]
+    cluster, _ = read_cluster_and_rules(path, said)
+    return cluster
 
 
 def read_cluster_and_rules(path: str | Path, said: Findings | None = None) -> tuple[Cluster, SlurmRules]:
@@ -241,7 +245,8 @@ def parse_node_type(text: str) -> NodeType:
         if key not in NodeType.__struct_fields__:
             raise UnknownKey(f"Unknown key {key!r}. Use cpu, memory, gpus, model, speed or price.")
         fields[key] = value
-    if missing := [key for key in ("cpu", "memory") if key not in fields]:
+    missing = [key for key in ("cpu", "memory") if key not in fields]
+    if missing:
         raise ValueError(f"Specify {' and '.join(missing)}, as in {name}:cpu=16,memory=64G.")
     try:
         node = msgspec.convert(fields, NodeType, strict=False)
@@ -274,8 +279,8 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
             f"A cluster file must have 1 to {TYPES_MAX} node types.",
         )
     types = [
-        NodeType(names[0], f"{kind[0]}m", kind[1], count=len(names), labels=dict(kind[2]), names=tuple(names))
-        for kind, names in groups.items()
+        NodeType(names[0], f"{cpu_milli}m", memory_bytes, count=len(names), labels=dict(labels), names=tuple(names))
+        for (cpu_milli, memory_bytes, labels), names in groups.items()
     ]
     return format_types(types), left_out
 

@@ -21,6 +21,7 @@ from typing import NamedTuple
 BATCH = 2
 """The number of fleets per batch. It is fixed so that the result does not depend on the machine."""
 DOUBLINGS_MAX = 14
+STALLED_DOUBLINGS_MAX = 3
 CANDIDATES_MAX = 20_000
 PROGRESS = 0.99
 """A result counts as better only if it is below this fraction of the previous result."""
@@ -102,9 +103,10 @@ class FleetSearch:
             self._try(steps)
             fleet = max(steps, key=lambda step, now=fleet: self._gain(now, step))  # type: ignore[misc]
         candidates = list(islice(self._maximal(self._nothing, budget + ROUNDING), CANDIDATES_MAX))
-        while (
-            untried := [candidate for candidate in candidates if candidate not in self.scores]
-        ) and self._may_continue():
+        while True:
+            untried = [candidate for candidate in candidates if candidate not in self.scores]
+            if not untried or not self._may_continue():
+                break
             best = self._affordable(budget)
             self._try(sorted(untried, key=lambda candidate: self._distance(candidate, best))[:BATCH])
         self.exhaustive = not untried and len(candidates) < CANDIDATES_MAX
@@ -127,9 +129,13 @@ class FleetSearch:
             if score.met:
                 return fleet
             helped = score.unrunnable or score.improves_on(best) or score.mean_wait_s < best.mean_wait_s * PROGRESS
-            best, stalled = (score, 0) if helped else (best, stalled + 1)
+            if helped:
+                best = score
+                stalled = 0
+            else:
+                stalled += 1
             has_levelled_off = stalled and best != self.scores[self._nothing]
-            if stalled == 3 or (self._tolerance and has_levelled_off):
+            if stalled == STALLED_DOUBLINGS_MAX or (self._tolerance and has_levelled_off):
                 break
             fleet = tuple(count * 2 for count in fleet)
         return None
@@ -188,9 +194,8 @@ class FleetSearch:
         self._tolerance = 0.0  # The bounds must be exact.
         for kind, count in enumerate(best):
             if count and self._may_continue():
-                lowest = with_count(
-                    lowest, kind, self._fewest(with_count(ample, kind, count), kind, lambda score: score.met)
-                )
+                lower_bound = self._fewest(with_count(ample, kind, count), kind, lambda score: score.met)
+                lowest = with_count(lowest, kind, lower_bound)
         while self._may_continue():
             best = self._best()
             cheaper = list(islice(self._maximal(lowest, self.cost(best) * (1 - ROUNDING)), CANDIDATES_MAX))
@@ -205,7 +210,8 @@ class FleetSearch:
     def _purchases(self, fleet: Fleet, budget: float) -> Iterator[Fleet]:
         """Yield the fleets that spend the next part of the budget on one type."""
         for kind, cost in enumerate(self._costs):
-            if count := min(self._affordable_count(fleet, kind, budget + ROUNDING), ceil(budget / BUDGET_STEPS / cost)):
+            count = min(self._affordable_count(fleet, kind, budget + ROUNDING), ceil(budget / BUDGET_STEPS / cost))
+            if count:
                 yield with_count(fleet, kind, fleet[kind] + count)
 
     def _affordable_count(self, fleet: Fleet, kind: int, limit: float) -> int:
@@ -213,15 +219,17 @@ class FleetSearch:
         surcharge = 0.0 if fleet[kind] else self._surcharges[kind]
         return max(0, floor((limit - self.cost(fleet) - surcharge) / self._costs[kind]))
 
-    def _gain(self, now: Fleet, then: Fleet) -> list[float]:
-        spent = self.cost(then) - self.cost(now)
-        return [(old - new) / spent for old, new in zip(self.scores[now][:3], self.scores[then][:3], strict=True)]
+    def _gain(self, before: Fleet, after: Fleet) -> list[float]:
+        """Return the decrease of `unrunnable`, `excess` and `mean_wait_s` per unit of additional cost."""
+        spent = self.cost(after) - self.cost(before)
+        return [(old - new) / spent for old, new in zip(self.scores[before][:3], self.scores[after][:3], strict=True)]
 
     # --- Bookkeeping
 
     def _try(self, fleets: Iterable[Fleet]) -> None:
-        if new := [fleet for fleet in dict.fromkeys(fleets) if fleet not in self.scores]:
-            self.scores.update(zip(new, self._evaluate(new), strict=True))
+        untried = [fleet for fleet in dict.fromkeys(fleets) if fleet not in self.scores]
+        if untried:
+            self.scores.update(zip(untried, self._evaluate(untried), strict=True))
 
     def _may_continue(self) -> bool:
         return len(self.scores) < self._replays_max

@@ -59,9 +59,9 @@ class Live(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def pending_tasks(job: JobCopy) -> int:
-    ended = sum(last - first + 1 for _, first, last in job.ended) + size(job.record.cancelled_tasks)
-    held = sum(bool(task.node) for _, task in job.tasks)
-    return len(job.record.spec.indices()) - ended - held - job.tasks_left_out
+    finished_count = sum(last - first + 1 for _, first, last in job.ended) + size(job.record.cancelled_tasks)
+    assigned_count = sum(bool(task.node) for _, task in job.tasks)
+    return len(job.record.spec.indices()) - finished_count - assigned_count - job.tasks_left_out
 
 
 _decode_page = msgspec.json.Decoder(NodeSnapshot).decode

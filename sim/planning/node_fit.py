@@ -12,11 +12,13 @@ def _shortages(source: BatchTrace, job: int, sizes: Sequence[tuple[int, int, int
     """Describe the job's requests per node that the closest of the (cores, MiB, GPUs) sizes cannot satisfy."""
     details = source.workload.details_of(job)
     nodes = max(1, details.nodes)
-    cores, mib, gpus = (
-        -(-amount // nodes) for amount in (source.workload.needs[job], details.memory_mib, details.gpus)
-    )
-    lacking = [[index for index, need in enumerate((cores, mib, gpus)) if need > size[index]] for size in sizes]
-    texts = f"{cores} cores", f"{mib / 1024:.4g}G of memory", f"{gpus} GPU{'s'[: gpus != 1]}"
+    totals = (source.workload.needs[job], details.memory_mib, details.gpus)
+    cores, mib, gpus = (-(-total // nodes) for total in totals)  # The division rounds up.
+    lacking = []
+    for size in sizes:
+        lacking.append([index for index, need in enumerate((cores, mib, gpus)) if need > size[index]])
+    gpu_noun = "GPU" if gpus == 1 else "GPUs"
+    texts = f"{cores} cores", f"{mib / 1024:.4g}G of memory", f"{gpus} {gpu_noun}"
     return [texts[index] for index in min(lacking, key=len)]
 
 
@@ -40,10 +42,10 @@ def needs_larger_nodes(source: BatchTrace, types: Sequence[NodeType]) -> bool:
 def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
     work = source.workload
-    gpus = any(node_type.gpus for node_type in types)
+    has_gpu_nodes = any(node_type.gpus for node_type in types)
     for job in oversized_jobs(source, types):
         details = work.details_of(job)
-        if details.nodes == 1 or (details.gpus and not gpus):  # Other jobs can be split.
+        if details.nodes == 1 or (details.gpus and not has_gpu_nodes):  # Other jobs can be split.
             name = f"job {work.ids[job]}" if work.ids[job] else f"a job of {details.user}"  # Unserved jobs have no ID.
             return f"For example, {name} needs {' and '.join(_shortages(source, job, _sizes(types)))}."
     return ""

@@ -191,8 +191,11 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
 def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
     """Return settings in which a partition that lists nodes of a type also includes the added nodes of that type."""
     for kind in cluster.types:
-        if kind.names and (added := [spec.name for spec in kind.specs()[len(kind.names) :]]):
-            settings = [(name, _with_nodes(partition, kind, added)) for name, partition in settings]
+        if not kind.names:
+            continue
+        added_names = [spec.name for spec in kind.specs()[len(kind.names) :]]
+        if added_names:
+            settings = [(name, _with_nodes(setting, kind, added_names)) for name, setting in settings]
     return settings
 
 

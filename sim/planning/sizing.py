@@ -77,10 +77,10 @@ def size(
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
     search = _Search(judge, types, targets, confidence, tell)
-    singles = [search.find_smallest(index, start) for index in range(len(types)) if index not in unfit]
-    if len(types) > 1 and (unfit or not any(singles)):
-        singles.append(search.cheapest_mix(start))
-    large_enough = [fleet for fleet in singles if fleet is not None]
+    candidates = [search.find_smallest(index, start) for index in range(len(types)) if index not in unfit]
+    if len(types) > 1 and (unfit or not any(candidates)):
+        candidates.append(search.cheapest_mix(start))
+    large_enough = [fleet for fleet in candidates if fleet is not None]
     needs = " and ".join(target.text for target in targets if not target.limits_size)
     needs = f"runs the workload and meets {needs}" if needs else "runs the workload"
     if not large_enough and search.saturated:
@@ -92,9 +92,9 @@ def size(
         raise TargetsNotMet(f"No cluster of up to a million nodes {needs}. Relax the targets or use larger nodes.")
     if len(types) > 1 and not unfit and any(node_type.price for node_type in types):
         large_enough += search.mixes(min(large_enough, key=search.cost))
-    sufficient = list(filter(search.meets_targets, large_enough)) or [
-        larger for fleet in large_enough for larger in _larger(fleet) if search.meets_targets(larger)
-    ]
+    sufficient = list(filter(search.meets_targets, large_enough))
+    if not sufficient:
+        sufficient = [larger for fleet in large_enough for larger in _larger(fleet) if search.meets_targets(larger)]
     if not sufficient:
         limits = " and ".join(target.text for target in targets if target.limits_size)
         smallest = search.trial(min(large_enough, key=search.cost))
@@ -155,23 +155,21 @@ class _Search:
         return self.price(fleet), sum(fleet)
 
     def trial(self, fleet: Fleet) -> Trial:
-        known = self._trials.get(fleet)
-        if known is None:
+        trial = self._trials.get(fleet)
+        if trial is None:
             runs = self._judge(fleet) if any(fleet) else None
             share = _share_met(runs or (), self._targets)
-            if (
-                _share_met(runs or (), [target for target in self._targets if not target.limits_size])
-                >= self._confidence
-            ):
+            capacity_targets = [target for target in self._targets if not target.limits_size]
+            if _share_met(runs or (), capacity_targets) >= self._confidence:
                 self._large_enough.add(fleet)
             if runs and "mean_wait_s" in runs[0]:
                 waits_s = self._mean_waits_s[fleet] = [run["mean_wait_s"] for run in runs]
                 half = tuple(count // 2 for count in fleet)
                 if not any(count % 2 for count in fleet) and self._mean_waits_s.get(half) == waits_s:
                     self.saturated.add(fleet)
-            known = self._trials[fleet] = Trial(fleet, share, runs[0] if runs else {})
-            self._on_trial(known)
-        return known
+            trial = self._trials[fleet] = Trial(fleet, share, runs[0] if runs else {})
+            self._on_trial(trial)
+        return trial
 
     def meets_targets(self, fleet: Fleet) -> bool:
         return self.trial(fleet).share >= self._confidence
@@ -201,7 +199,10 @@ class _Search:
         count_min = 0 if any(fleet(0)) else 1  # An empty fleet needs no trial.
         while high - low > 1 and high > count_min:
             middle = max(count_min, (low + high) // 2)
-            low, high = (low, middle) if self.is_large_enough(fleet(middle)) else (middle, high)
+            if self.is_large_enough(fleet(middle)):
+                high = middle
+            else:
+                low = middle
         return fleet(high)
 
     def cheapest_mix(self, start: int) -> Fleet | None:
@@ -209,9 +210,9 @@ class _Search:
 
         def score(fleet: Fleet) -> Score:
             # Metrics differ between kinds of trace, so an insufficient fleet is always worth enlarging.
-            hopeless = not self._large_enough and any(all(flags) for flags in self.saturated)
+            hopeless = not self._large_enough and any(all(counts) for counts in self.saturated)
             met = not hopeless and self.is_large_enough(fleet)
-            return Score(int(not met), 0.0, 0.0, met)
+            return Score(unrunnable=0 if met else 1, excess=0.0, mean_wait_s=0.0, met=met)
 
         costs = [node_type.price or 1.0 for node_type in self._types]
         search = FleetSearch(costs, lambda fleets: [score(fleet) for fleet in fleets], MIX_TRIALS_MAX)
@@ -220,13 +221,13 @@ class _Search:
     def mixes(self, best: Fleet) -> list[Fleet]:
         """Replace parts of the best single-type fleet with each other type, and return the resulting fleets."""
         fleets = []
-        main = max(range(len(best)), key=best.__getitem__)
-        for other in range(len(best)):
-            if other != main:
+        main_type = max(range(len(best)), key=best.__getitem__)
+        for other_type in range(len(best)):
+            if other_type != main_type:
                 for share in SHARES_TRIED:
-                    partial_fleet = list((0,) * len(best))
-                    partial_fleet[main] = round(max(best) * share)
-                    mixed = self.find_smallest(other, 1, tuple(partial_fleet), self.price(best))
+                    partial_fleet = [0] * len(best)
+                    partial_fleet[main_type] = round(max(best) * share)
+                    mixed = self.find_smallest(other_type, 1, tuple(partial_fleet), self.price(best))
                     if mixed is not None:
                         fleets.append(mixed)
                         best = min(best, mixed, key=self.cost)

@@ -27,6 +27,7 @@ Parameters = dict[str, Any]
 Work = Callable[[Parameters], Mapping[str, Any]]
 
 _work: Work | None = None
+"""The function of the current sweep. Forked workers inherit it, so it need not be picklable."""
 
 
 def grid(axes: Mapping[str, Sequence[Any]]) -> list[Parameters]:
@@ -82,7 +83,10 @@ def _is_truncated_result(text: str) -> bool:
 def truncate_partial_line(path: str | Path) -> None:
     """Remove a last line that a crash left incomplete. Call this after `read_results` has validated the file."""
     file = Path(path)
-    if file.exists() and (content := file.read_bytes()) and not content.endswith(b"\n"):
+    if not file.exists():
+        return
+    content = file.read_bytes()
+    if content and not content.endswith(b"\n"):
         os.truncate(file, content.rfind(b"\n") + 1)
 
 

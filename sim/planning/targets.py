@@ -49,8 +49,8 @@ def parse_target(text: str, figures: Collection[str]) -> Target:
     name = name.replace("utilization", "utilisation")
     figure = name if name in figures else f"{name}_s"
     if figure not in figures:
-        known = ", ".join(sorted(metric.removesuffix("_s") for metric in figures))
-        raise BadValue("target", repr(text), f"There is no metric {name!r}. Use one of {known}.")
+        metric_names = ", ".join(sorted(metric.removesuffix("_s") for metric in figures))
+        raise BadValue("target", repr(text), f"There is no metric {name!r}. Use one of {metric_names}.")
     if unit and unit != "%" and not figure.endswith("_s"):
         raise BadValue("target", repr(text), f"The metric {name} is not a duration, so it cannot have a time unit.")
     return Target(figure, relation, float(number) * _UNITS.get(unit or "", 1.0), text.replace(" ", ""))

@@ -45,8 +45,8 @@ class BatchInputs:
     def mean_load(self) -> float:
         """The mean number of busy processors in a cluster of unlimited size."""
         times = self.workload.submit_s
-        area = sum(map(float.__mul__, map(float, self.workload.run_s), map(float, self.workload.needs)))
-        return area / ((times[-1] - times[0]) or 1.0)
+        processor_seconds = sum(map(float.__mul__, map(float, self.workload.run_s), map(float, self.workload.needs)))
+        return processor_seconds / ((times[-1] - times[0]) or 1.0)
 
     def get(self, number: int) -> Workload:
         if number not in self._inputs:

@@ -152,14 +152,15 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
-    now = _Forecast(live, Changes(), horizon_s)
+    baseline = _Forecast(live, Changes(), horizon_s)
     changed = _Forecast(live, changes, horizon_s)
-    complete = [copy.run(watch) for copy in (now, changed)]
-    until_s = max(now.kernel.now, changed.kernel.now)
-    if all(complete):
-        for copy in (now, changed):
-            copy.kernel.run_until(until_s)
-    return Comparison(now.future(complete[0]), changed.future(complete[1]))
+    baseline_complete = baseline.run(watch)
+    changed_complete = changed.run(watch)
+    until_s = max(baseline.kernel.now, changed.kernel.now)
+    if baseline_complete and changed_complete:
+        baseline.kernel.run_until(until_s)
+        changed.kernel.run_until(until_s)
+    return Comparison(baseline.future(baseline_complete), changed.future(changed_complete))
 
 
 def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
@@ -169,17 +170,17 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
     unlimited = sum(spec.time_limit_s is None for spec in batch)
     if batch:
         if unlimited:
-            without = f"; {unlimited} of {len(batch)} jobs have no limit and run for the nodes' default estimate"
+            unlimited_note = f"; {unlimited} of {len(batch)} jobs have no limit and run for the nodes' default estimate"
         else:
-            without = ""
-        yield f"batch tasks run until their time limits{without}"
+            unlimited_note = ""
+        yield f"batch tasks run until their time limits{unlimited_note}"
     owners = {job.record.owner for _, job in live.jobs()} | {user for node in live.nodes for _, user, _ in node.charges}
     if changes.jobs:
         if changes.owner in owners:
-            known = ""
+            new_user_note = ""
         else:
-            known = ", a new user who ranks ahead of users with past usage"
-        yield f"the new jobs belong to {changes.owner!r}{known}"
+            new_user_note = ", a new user who ranks ahead of users with past usage"
+        yield f"the new jobs belong to {changes.owner!r}{new_user_note}"
     for _, kind in changes.add:
         if kind.speed != 1 or kind.model:
             yield f"the speed and the GPU model of node type {kind.name} are ignored"
@@ -187,13 +188,13 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
 
 def check_changes(live: Live, changes: Changes) -> None:
     """Raise BadValue if a change cannot be applied to this cluster."""
-    known = [node.node for node in live.nodes]
-    if not known:
+    node_names = [node.node for node in live.nodes]
+    if not node_names:
         raise BadValue("snapshot", "a cluster without nodes", "The snapshot must contain at least one reachable node.")
     for option, names in (("drain", changes.drain), ("remove", changes.remove)):
         for name in names:
-            if name not in known:
-                raise BadValue(option, name, f"Use one of {', '.join(sorted(known)[:20])}.")
+            if name not in node_names:
+                raise BadValue(option, name, f"Use one of {', '.join(sorted(node_names)[:20])}.")
     both = set(changes.drain) & set(changes.remove)
     if both:
         raise BadValue("drain", min(both), "A node cannot be both drained and removed.")
@@ -201,9 +202,11 @@ def check_changes(live: Live, changes: Changes) -> None:
         if ratio is not None and not 0.001 <= ratio <= 100:
             raise BadValue(name, ratio, "Use a value from 0.001 to 100.")
     added = sum(addition.number for addition in changes.add)
-    if added + len(known) > NODE_NUMBER_MAX:
+    if added + len(node_names) > NODE_NUMBER_MAX:
         raise BadValue(
-            "add", added, f"A cluster can have at most {NODE_NUMBER_MAX} nodes, and this one already has {len(known)}."
+            "add",
+            added,
+            f"A cluster can have at most {NODE_NUMBER_MAX} nodes, and this one already has {len(node_names)}.",
         )
     if len(changes.jobs) > NEW_JOBS_MAX:
         raise BadValue("job", f"a list of {len(changes.jobs)} jobs", f"Add at most {NEW_JOBS_MAX} jobs.")
@@ -401,11 +404,11 @@ class _Forecast(Machines):
 
     def _is_settled(self) -> bool:
         """Return whether no task is pending, or no running task will ever release resources."""
-        waits = any(host.agent is not None and any(_waits(host)) for host in self.hosts.values())
-        if not waits:
+        has_pending_tasks = any(host.agent is not None and any(_waits(host)) for host in self.hosts.values())
+        if not has_pending_tasks:
             return True
-        ends = any(spec_ends for host in self.hosts.values() for spec_ends in self._will_end(host))
-        return not ends and self.kernel.now >= 2 * QUIET_S
+        any_task_will_end = any(spec_ends for host in self.hosts.values() for spec_ends in self._will_end(host))
+        return not any_task_will_end and self.kernel.now >= 2 * QUIET_S
 
     def _will_end(self, host: Host) -> Iterable[bool]:
         for id_ in host.running:
@@ -415,21 +418,21 @@ class _Forecast(Machines):
                 yield self._placed_spec(id_).kind is not JobKind.SERVICE
 
     def _placed_spec(self, id_: AllocationId) -> JobSpec:
-        known = self._jobs.get(id_.job)
-        if known is not None:
-            return known[1].record.spec
+        if id_.job in self._jobs:
+            _, job = self._jobs[id_.job]
+            return job.record.spec
         return dict(self._new)[id_.job]
 
     # --- Containers
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         self._placed.setdefault((id_.job, id_.index), []).append((self.kernel.now, host.name))
-        self._loads[host.name].add(self.kernel.now, spec.request, 1)
+        self._loads[host.name].add(self.kernel.now, spec.request, sign=1)
         return expected_run_s(spec, host.config)
 
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
         spec = self._placed_spec(id_)
-        self._loads[host.name].add(self.kernel.now, spec.request, -1)
+        self._loads[host.name].add(self.kernel.now, spec.request, sign=-1)
         if result.exit_code == 0:
             self._ended.add((id_.job, id_.index))
 
@@ -437,13 +440,13 @@ class _Forecast(Machines):
         """Start a host's agent, and add its running containers to the host's load."""
         super().start(host)
         for id_ in host.running:
-            self._loads[host.name].add(self.kernel.now, self._placed_spec(id_).request, 1)
+            self._loads[host.name].add(self.kernel.now, self._placed_spec(id_).request, sign=1)
 
     # --- Results
 
     def future(self, complete: bool) -> Future:
-        known = sorted((job.record for _, job in self._jobs.values()), key=lambda record: record.submitted_unix_s)
-        waits = [self._wait(record.id, record.owner, record.spec) for record in known]
+        records = sorted((job.record for _, job in self._jobs.values()), key=lambda record: record.submitted_unix_s)
+        waits = [self._wait(record.id, record.owner, record.spec) for record in records]
         waits = [wait for wait in waits if wait.waiting]
         new = [self._wait(job, self._changes.owner, spec) for job, spec in self._new]
         now_s = self.kernel.now
@@ -486,22 +489,22 @@ class _Forecast(Machines):
 
     def _moved(self) -> list[Moved]:
         moves = []
-        for (job, index), was in sorted(self._ran.items()):
+        for (job, index), old_node in sorted(self._ran.items()):
             starts = self._placed.get((job, index), [])
-            host = self.hosts[was]
+            host = self.hosts[old_node]
             stays = any(id_.job == job and id_.index == index for id_ in host.running)
             if not starts and (stays or (job, index) in self._ended):
                 continue
             record = self._jobs[job][1].record
-            in_s, now = starts[0] if starts else (None, "")
+            in_s, new_node = starts[0] if starts else (None, "")
             lost = not starts and record.spec.on_lost == "fail"
             moves.append(
                 Moved(
                     task=f"{job}.{index}",
                     name=record.spec.name,
                     owner=record.owner,
-                    was=was,
-                    now=now,
+                    was=old_node,
+                    now=new_node,
                     in_s=in_s,
                     lost=lost,
                 )

@@ -103,11 +103,12 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
     count = 2 * max(PERIODS_MIN // 2, round(covered_s(work) / PERIOD_S / 2))
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - work.submit_s[0]
-    history: dict[str, list[float]] = {name: [] for name in starts_s}
+    errors_by_model: dict[str, list[float]] = {name: [] for name in starts_s}
     levels: list[float] = []
     predictions = []
     unchanged = []
-    for index, period in enumerate(split(work, [first_s + span_s * index / count for index in range(count)])):
+    edges_s = [first_s + span_s * index / count for index in range(count)]
+    for index, period in enumerate(split(work, edges_s)):
         jobs = [job for job in period if is_known[job]]
         if len(jobs) < PERIOD_JOBS_MIN:
             continue
@@ -117,12 +118,12 @@ def backtest(work: Workload, starts_s: Mapping[str, Sequence[float | None]], met
             waits_s = [(starts[job] or 0.0) - work.submit_s[job] for job in jobs]
             simulated_s[name] = metric.statistic(waits_s)
         if 2 * index >= count and len(levels) >= ERRORS_MIN:
-            best = min(history, key=lambda name: Errors(offset_s, history[name]).factor)
-            predictions.append(_predict(Errors(offset_s, history[best]), simulated_s[best], recorded_s))
+            best = min(errors_by_model, key=lambda name: Errors(offset_s, errors_by_model[name]).factor)
+            predictions.append(_predict(Errors(offset_s, errors_by_model[best]), simulated_s[best], recorded_s))
             unchanged.append(_predict(Errors(offset_s, levels), 0.0, recorded_s))
         levels.append(log(recorded_s / offset_s + 1))
         for name, wait_s in simulated_s.items():
-            history[name].append(log((recorded_s + offset_s) / (wait_s + offset_s)))
+            errors_by_model[name].append(log((recorded_s + offset_s) / (wait_s + offset_s)))
     return Backtest(predictions, unchanged)
 
 

@@ -108,13 +108,13 @@ def calibrate(
     """Fit the corrections, given the starts of a plain replay. Return None if too few waits are recorded."""
     work = scenario.source.workload
     half = first_half_of(work)
-    known = [job for job, wait_s in enumerate(work.recorded_waits_s[:half]) if wait_s is not None]
+    recorded_jobs = [job for job, wait_s in enumerate(work.recorded_waits_s[:half]) if wait_s is not None]
     total_s = sum(filter(None, work.recorded_waits_s))
-    if min(len(known), len(work) - half) < JOBS_MIN // 2 or total_s < NEGLIGIBLE_S * len(work):
+    if min(len(recorded_jobs), len(work) - half) < JOBS_MIN // 2 or total_s < NEGLIGIBLE_S * len(work):
         return None
     delays_s = recorded_delays(scenario)
     by_user: dict[int, list[float]] = {}
-    for job in known:
+    for job in recorded_jobs:
         by_user.setdefault(work.users[job], []).append(delays_s[job])
     frequent = {user: delays for user, delays in by_user.items() if len(delays) >= USER_JOBS_MIN}
     first_half = scenario.with_workload(work.select(range(half)))
@@ -125,7 +125,7 @@ def calibrate(
         return capacity, model._replace(capacity=capacity).starts(scenario)
 
     progress("calibrating on the first half of the trace")
-    unfitted = [WaitModel(CAPACITY), WaitModel(CALIBRATED, 1.0, frequent, [delays_s[job] for job in known])]
+    unfitted = [WaitModel(CAPACITY), WaitModel(CALIBRATED, 1.0, frequent, [delays_s[job] for job in recorded_jobs])]
     models = [WaitModel()]
     starts_s = {PLAIN: plain_starts}
     for model, (capacity, starts) in zip(unfitted, parallel_map(fit_and_replay, unfitted), strict=True):
@@ -155,8 +155,12 @@ def _fit_capacity(model: WaitModel, scenario: Scenario) -> float:
         errors[factor] = result.error
         if result.error <= CLOSE_ENOUGH:
             break
-        low, high = (factor, high) if result.ratio > 1 else (low, factor)
-        bisections += 0 < low < high < inf
+        if result.ratio > 1:
+            low = factor
+        else:
+            high = factor
+        if 0 < low < high < inf:
+            bisections += 1
         if bisections:
             factor = sqrt(low * high)
         else:
@@ -200,10 +204,11 @@ def independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
     groups: list[tuple[list[int], set[Host]]] = []
     for partition, jobs in by_partition.items():
         hosts = set(shapes.hosts_in(partition))
-        for overlapping in [group for group in groups if group[1] & hosts]:
-            groups.remove(overlapping)
-            jobs.extend(overlapping[0])
-            hosts |= overlapping[1]
+        overlapping = [(group_jobs, group_hosts) for group_jobs, group_hosts in groups if group_hosts & hosts]
+        for group_jobs, group_hosts in overlapping:
+            groups.remove((group_jobs, group_hosts))
+            jobs.extend(group_jobs)
+            hosts |= group_hosts
         groups.append((jobs, hosts))
     return groups
 

@@ -51,8 +51,8 @@ def without_limits(scenario: Scenario) -> Scenario:
         defaults = value if not names or isinstance(value, Licence | Reservation) else type(value)()
         return replace(value, **{name: getattr(defaults, name) for name in names})
 
-    kept = [(name, unlimited(value)) for name, value in scenario.settings if not isinstance(value, Licence)]
-    return scenario._replace(settings=kept)
+    settings = [(name, unlimited(value)) for name, value in scenario.settings if not isinstance(value, Licence)]
+    return scenario._replace(settings=settings)
 
 
 def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
@@ -63,21 +63,21 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
         yield "Remove the limits on users, accounts and licences", unlimited
     partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
     if len({partition.constraints for partition in partitions}) > 1:
-        shared = [
+        unconstrained_settings = [
             (name, replace(setting, constraints=()) if isinstance(setting, Partition) else setting)
             for name, setting in scenario.settings
         ]
-        yield "Let every partition use every node", scenario._replace(settings=shared)
+        yield "Let every partition use every node", scenario._replace(settings=unconstrained_settings)
     work = scenario.source.workload
     if work.estimate_s != work.run_s:
         yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
     types = scenario.cluster.types
-    safe = f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
+    caveat = f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
     cpu = tuple(replace(node_type, cpu=f"{int(node_type.cpu_milli * OVERCOMMIT)}m") for node_type in types)
-    yield f"Overcommit CPU by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(cpu))
+    yield f"Overcommit CPU by {OVERCOMMIT:g} ({caveat})", scenario.with_size(Cluster(cpu))
     if scenario.source.knows_memory:
         memory = tuple(replace(node_type, memory=int(node_type.memory_bytes * OVERCOMMIT)) for node_type in types)
-        yield f"Overcommit memory by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(memory))
+        yield f"Overcommit memory by {OVERCOMMIT:g} ({caveat})", scenario.with_size(Cluster(memory))
 
 
 class Causes(NamedTuple):
@@ -131,7 +131,8 @@ class Attribution:
                 counts[Shortage(work.details_of(job).partition, cause)] += 1
         if 2 * counts.total() <= len(samples):
             return None
-        return counts.most_common(1)[0][0]
+        [(main_shortage, _)] = counts.most_common(1)
+        return main_shortage
 
     def replayed(self, allowed_s: Sequence[float] = ()) -> Causes:
         """Attribute the simulated waits.
@@ -147,9 +148,9 @@ class Attribution:
         counts = Counter(_Sweep(self._scenario, self._unlimited, self._placed).classify(allowed))
         counts[UNEXPLAINED] = len(samples) - len(allowed)
         mean_wait_s = mean(list(limited.values()))
-        limits = max(0.0, 1 - mean(list(unlimited.values())) / mean_wait_s) if mean_wait_s else 0.0
-        shares = {name: (1 - limits) * counts[name] / max(1, counts.total()) for name in CAUSES}
-        return Causes(shares | {LIMITS: limits}, mean_wait_s)
+        limits_share = max(0.0, 1 - mean(list(unlimited.values())) / mean_wait_s) if mean_wait_s else 0.0
+        shares = {name: (1 - limits_share) * counts[name] / max(1, counts.total()) for name in CAUSES}
+        return Causes(shares | {LIMITS: limits_share}, mean_wait_s)
 
     def recorded(self, allowed_s: Sequence[float]) -> Causes | None:
         """Attribute the recorded waits. Return None if there are none, or if they are negligible."""
@@ -181,9 +182,10 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     cores: dict[int, int] = {}
     for jobs, hosts in independent_groups(scenario):
         totals = [sum(getattr(host, name) for host in hosts) for name in ("processors", "memory_mib", "gpus")]
-        shared = [total or sys.maxsize for total in totals]  # An unknown capacity is never short.
-        free |= dict.fromkeys(jobs, shared)
+        group_free = [total or sys.maxsize for total in totals]  # An unknown capacity is never short.
+        free |= dict.fromkeys(jobs, group_free)
         cores |= dict.fromkeys(jobs, totals[0])
+    # Each event is (time, change, job). The change is 1 for a start, -1 for an exit and 0 for a sample.
     events = [(time_s, 0, job) for time_s, job in samples]
     for job, wait_s in enumerate(work.recorded_waits_s):
         if wait_s is not None and work.run_s[job]:
@@ -203,6 +205,7 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
             short = [name for name, need, left in zip(RESOURCES, amounts, free[job], strict=True) if need > left]
             observed.append((job, short, {owner: running.get(owner, (0, 0)) for owner in owners}))
             continue
+        # Update the list in place, because all jobs of the group share it.
         free[job][:] = [left - change * need for left, need in zip(free[job], amounts, strict=True)]
         for owner in owners:
             count, used = running.get(owner, (0, 0))
@@ -213,13 +216,13 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
             peaks[owner] = max(peak_count, count), max(peak_used, used)
     shortages: Counter[str] = Counter()
     for job, short, levels in observed:
-        capped = [
-            owner
-            for owner, (count, used) in levels.items()
-            if count and peaks[owner][1] < WHOLE_CLUSTER * cores[job]
-            if count == peaks[owner][0] or used + work.needs[job] > peaks[owner][1]
-        ]
-        if short and not capped:
+        is_capped = False
+        for owner, (count, used) in levels.items():
+            peak_count, peak_used = peaks.get(owner, (0, 0))
+            is_at_peak = count == peak_count or used + work.needs[job] > peak_used
+            if count and is_at_peak and peak_used < WHOLE_CLUSTER * cores[job]:
+                is_capped = True
+        if short and not is_capped:
             resource = GPUS if GPUS in short else short[0]
             shortages[resource] += 1
     return {name: count / len(samples) for name, count in shortages.items()}
@@ -261,7 +264,8 @@ class _Sweep:
         for time_s, waiting in samples:
             while self._events and self._events[-1][0] <= time_s:
                 _, sign, job = self._events.pop()
-                amounts = _amounts(self._request(job)[0])
+                request, _ = self._request(job)
+                amounts = _amounts(request)
                 for name in self._placed.get(job, (self._pool.name,)):
                     for index, amount in enumerate(amounts):
                         self._free[name][index] += sign * amount

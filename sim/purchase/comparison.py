@@ -55,7 +55,8 @@ def compare_history(
                 progress(f"replaying the history in the {model.name} model")
                 models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(resized))
     warnings = calibration.warnings() if calibration else []
-    lost = models[PLAIN][1].not_started - models[PLAIN][0].not_started
+    before, after = models[PLAIN]
+    lost = after.not_started - before.not_started
     if lost > 0:
         warnings.append(f"After the change, {lost} more of the {len(work)} jobs cannot run. The waits omit them.")
     return HistoryComparison(validation, models, warnings)

@@ -102,9 +102,11 @@ class Demand:
         partitions = used if is_one_pool else ["", *used]
         for partition in partitions:
             nodes = members.get(partition, set(hosts))
-            inside = {
-                name for name, _ in self._rates if set() < members.get(name, set(hosts)) <= nodes or not partition
-            }
+            included_partitions = set()
+            for name, _ in self._rates:
+                its_nodes = members.get(name, set(hosts))
+                if not partition or (its_nodes and its_nodes <= nodes):
+                    included_partitions.add(name)
             sizes = [(hosts[name], speeds[name]) for name in nodes]
             capacities = (
                 sum(host.processors * speed for host, speed in sizes),
@@ -114,7 +116,7 @@ class Demand:
             demands = [
                 (whole, last, growth_factor(growth, account, 1.0))
                 for (name, account), (whole, last) in self._rates.items()
-                if name in inside
+                if name in included_partitions
             ]
             for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
                 mean = sum(whole[index] * factor for whole, _, factor in demands)

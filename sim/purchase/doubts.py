@@ -24,8 +24,8 @@ IMPOSSIBLE_MAX = 0.05
 ESTIMATED_MAX = 0.1
 """The share by which jobs that never started may raise the demand although no recorded wait misses the target."""
 EXCESS_MAX = 0.02
-RUNS_MIN = 50
 """Suspended jobs and rounded times cause a small excess."""
+RUNS_MIN = 50
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
 FEW_UNSERVED = 0.01
@@ -85,7 +85,8 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
         yield Doubt(
             f"{impossible:,} of the {len(work):,} jobs that ran cannot run on the described cluster.", ["cluster"]
         )
-    if len(work) >= RUNS_MIN and (excess := _share_beyond_capacity(scenario)) > EXCESS_MAX:
+    excess = _share_beyond_capacity(scenario) if len(work) >= RUNS_MIN else 0.0
+    if excess > EXCESS_MAX:
         reason = (
             f"{excess:.0%} of the recorded core time exceeded the {scenario.processors:,} cores that were described."
         )
@@ -159,11 +160,12 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
         return
     replay = cache(demand.replay)
     for metric in metrics:
-        waits_s, of_ran_s = (_of_jobs(workload, workload.recorded_waits_s, metric) for workload in (work, ran))
-        count = len(waits_s) - len(of_ran_s)
+        waits_s = _of_jobs(work, work.recorded_waits_s, metric)
+        served_s = _of_jobs(ran, ran.recorded_waits_s, metric)
+        count = len(waits_s) - len(served_s)
         bound_s = max(NEGLIGIBLE_S, metric.target.bound)
         if count and metric.statistic(waits_s) < bound_s and _core_s(work) > (1 + ESTIMATED_MAX) * _core_s(ran):
-            simulated_s = _paired_waits(work, replay().starts_s, metric)[1]
+            _, simulated_s = _paired_waits(work, replay().starts_s, metric)
             if metric.statistic(simulated_s) > ROUGH_FACTOR * bound_s:
                 reason = (
                     f"The recorded waits meet the target, but much of the demand is from {count:,} jobs that never "
@@ -171,8 +173,8 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
                 )
                 yield Doubt(reason, ["real_demand"])
                 return
-        has_effect = count > FEW_UNSERVED * len(waits_s) or metric.statistic(waits_s) > 2 * metric.statistic(of_ran_s)
-        if not has_effect or sum(waits_s) - sum(of_ran_s) <= UNEXPLAINED_MAX * sum(waits_s):
+        has_effect = count > FEW_UNSERVED * len(waits_s) or metric.statistic(waits_s) > 2 * metric.statistic(served_s)
+        if not has_effect or sum(waits_s) - sum(served_s) <= UNEXPLAINED_MAX * sum(waits_s):
             continue
         recorded_s, simulated_s = _paired_waits(work, replay().starts_s, metric)
         is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
@@ -192,10 +194,11 @@ def _of_jobs(work: Workload, values: Sequence[float | None], metric: WaitTarget)
 
 def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
     """Yield a doubt for each partition with a target in which no job can run, even with all offered node types."""
+    if ample.policy != AGENTS:
+        return
     work = ample.source.workload
-    for metric in {
-        target.partition: target for target in metrics if target.partition and ample.policy == AGENTS
-    }.values():
+    metric_by_partition = {target.partition: target for target in metrics if target.partition}
+    for metric in metric_by_partition.values():
         jobs = work.select([job for job in range(len(work)) if metric.applies(work, job)])
         if ample.with_workload(jobs).queue().refusals(jobs).total() == len(jobs):
             yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])

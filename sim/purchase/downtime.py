@@ -42,8 +42,8 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
     submits_s = sorted(work.submit_s[job] for _, job in runs)
     ends = sorted((start_s + work.run_s[job], work.needs[job]) for start_s, job in runs)
     ends_s = [end_s for end_s, _ in ends]
-    taken = [0, *accumulate(work.needs[job] for _, job in runs)]
-    freed = [0, *accumulate(need for _, need in ends)]
+    cores_taken = [0, *accumulate(work.needs[job] for _, job in runs)]
+    cores_freed = [0, *accumulate(need for _, need in ends)]
     deadlines_s = list(accumulate((start_s + work.estimate_s[job] for start_s, job in runs), max))
     has_several_users = len(set(work.users)) > 1
     periods = []
@@ -52,13 +52,15 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
         if next_s - last_s < GAP_MIN_S or last_s >= submits_s[-1]:
             continue
         ended = bisect_right(ends_s, next_s)
-        busy = taken[started] - freed[ended]
+        busy = cores_taken[started] - cores_freed[ended]
         waiting = bisect_left(submits_s, next_s - RESTART_S) - started
-        if busy > BUSY_MAX * cores or waiting < WAITING_MIN or bisect_left(ends_s, next_s - QUIET_S) < ended:
+        follows_an_exit = bisect_left(ends_s, next_s - QUIET_S) < ended
+        if busy > BUSY_MAX * cores or waiting < WAITING_MIN or follows_an_exit:
             continue
         # Held jobs also wait beside idle nodes, but they do not start together.
         restarted = bisect_right(begins_s, next_s + RESTART_S)
-        is_rush = restarted - started >= max(WAITING_MIN, waiting / 2) or taken[restarted] - taken[started] > cores / 2
+        restarted_cores = cores_taken[restarted] - cores_taken[started]
+        is_rush = restarted - started >= max(WAITING_MIN, waiting / 2) or restarted_cores > cores / 2
         if has_several_users and len({work.users[job] for _, job in runs[started : started + waiting]}) == 1:
             continue  # An array was held.
         if not is_rush and (busy or waiting < LONG_QUEUE):

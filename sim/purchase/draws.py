@@ -60,7 +60,8 @@ def _sampled_jobs(work: Workload, periods: Periods) -> list[int]:
 
     One job of every size is included, because a purchase must be able to run all of them.
     """
-    jobs = set({size_of(work, job): job for job in range(len(work))}.values())
+    last_job_by_size = {size_of(work, job): job for job in range(len(work))}
+    jobs = set(last_job_by_size.values())
     parts = split(work, periods.edges_s)
     for part in set(periods.representatives):
         begin_s = periods.edges_s[part] - WARM_UP_S
@@ -127,8 +128,9 @@ class Draw:
         for row in self._rows:
             jobs_by_metric = zip(self._metrics, row, strict=True)
             rows_s.append([metric.statistic(_known(waits_s, jobs)) for metric, jobs in jobs_by_metric])
-        falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in self._rows[0])
-        means_s = [mean(_known(waits_s, jobs)) for jobs in self._rows[0]]
+        whole_history = self._rows[0]
+        falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in whole_history)
+        means_s = [mean(_known(waits_s, jobs)) for jobs in whole_history]
         return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind, means_s=means_s)
 
     def _falls_behind(self, waits_s: Sequence[float | None], jobs: Sequence[int]) -> bool:

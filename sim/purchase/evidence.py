@@ -116,8 +116,8 @@ def _from_record(
     work = today.source.workload
     rules = infer_rules(today, starts_s)
     draw = Draw(work, rules, metrics, periods)
-    differs = any(rules) or periods.representatives
-    replayed = draw.measure(draw.replay(today, WaitModel()) if differs else draw.waits_of(starts_s))
+    needs_replay = any(rules) or periods.representatives
+    replayed = draw.measure(draw.replay(today, WaitModel()) if needs_replay else draw.waits_of(starts_s))
     complete = replayed
     if periods.representatives:
         plain = Draw(work, HiddenRules(), metrics, periods._replace(representatives=()))

@@ -83,7 +83,8 @@ class Forecaster:
         scenario, unplaced = place_services(self._expansion.apply(future.scenario, fleet), future.requests)
         if self._failures is None or not scenario.services:
             return scenario, len(unplaced)
-        down_share = self._failures[1] / sum(self._failures)
+        _, repair_s = self._failures
+        down_share = repair_s / sum(self._failures)
         return scenario, len(unplaced) + displaced_by_failures(scenario, down_share, self._request.confidence)
 
     def tried(self, trial: Trial) -> list[Fleet]:
@@ -96,20 +97,21 @@ class Forecaster:
     def all(self, pairs: Iterable[tuple[Trial, Fleet]]) -> list[Outlook]:
         """Return the outlook for each trial and fleet. New replays run in parallel."""
         pairs = list(pairs)
-        new = {
+        new_replays = {
             (trial.name, fleet, index): (trial, fleet, index)
             for trial, fleet in pairs
             for index in range(len(trial.draws))
             if (trial.name, fleet, index) not in self._replays
         }
-        if new:
-            trial, fleet, _ = next(iter(new.values()))
+        if new_replays:
+            trial, fleet, _ = next(iter(new_replays.values()))
             names = (offer.node.name for offer in self._request.offers)
             nodes = " + ".join(f"{count} {name}" for name, count in zip(names, fleet, strict=True) if count)
             self._progress(f"replay {len(self._replays) + 1}, {trial.name}: adding {nodes or 'nothing'}")
-            jobs = len(new) * len(trial.draws[0].work)
-            results = parallel_map(lambda task: self._replay(*task), [*new.values()], int(jobs < PARALLEL_JOBS_MIN))
-            self._replays.update(zip(new, results, strict=True))
+            jobs = len(new_replays) * len(trial.draws[0].work)
+            processes = 1 if jobs < PARALLEL_JOBS_MIN else 0  # With 0, all CPUs are used.
+            results = parallel_map(lambda task: self._replay(*task), [*new_replays.values()], processes)
+            self._replays.update(zip(new_replays, results, strict=True))
         return [self._outlook(trial, fleet) for trial, fleet in pairs]
 
     def exclusion(self, trial: Trial, fleet: Fleet) -> Score | None:
@@ -120,16 +122,18 @@ class Forecaster:
         return self._exclusions[key]
 
     def _overload(self, trial: Trial, fleet: Fleet) -> Score | None:
-        wanted = {metric.partition for metric in self._metrics}
+        target_partitions = {metric.partition for metric in self._metrics}
         overloads = []
-        for load in self.demand.loads(self.bought(trial.future, fleet)[0], trial.future.growth):
+        scenario, _ = self.bought(trial.future, fleet)
+        for load in self.demand.loads(scenario, trial.future.growth):
             if self._failures:
-                load = load._replace(share=load.share * (1 + self._failures[1] / self._failures[0]))
-            if load.share >= 1 and wanted & {"", load.partition} and not self._was_served(trial, load):
+                between_failures_s, repair_s = self._failures
+                load = load._replace(share=load.share * (1 + repair_s / between_failures_s))
+            if load.share >= 1 and target_partitions & {"", load.partition} and not self._was_served(trial, load):
                 overloads.append(EXCLUDED * load.share)
         if not overloads:
             return None
-        return Score(0, max(overloads), max(overloads), False)
+        return Score(unrunnable=0, excess=max(overloads), mean_wait_s=max(overloads), met=False)
 
     def _was_served(self, trial: Trial, load: Load) -> bool:
         """Return whether the record shows that the cluster kept up with such a load, as it can during a peak."""
@@ -166,7 +170,6 @@ class Forecaster:
         missing = scenario.source.workload.select([job for job, wait_s in enumerate(waits_s) if wait_s is None])
         if not len(missing) or not can_replay(scenario):
             return len(missing)
-        here, anywhere = (
-            cluster.with_workload(missing).queue().refusals(missing).total() for cluster in (scenario, self._ample)
-        )
-        return max(0, here - anywhere)
+        refused_here = scenario.with_workload(missing).queue().refusals(missing).total()
+        refused_everywhere = self._ample.with_workload(missing).queue().refusals(missing).total()
+        return max(0, refused_here - refused_everywhere)

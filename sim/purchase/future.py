@@ -93,13 +93,16 @@ def displaced_by_failures(scenario: Scenario, down_share: float, confidence: flo
     totals = {name: sum(hosted[name], size) for name, size in free.items()}
     names = sorted(totals, key=lambda name: (totals[name].cpu_milli, totals[name].memory_bytes), reverse=True)
     mean = len(names) * down_share
-    count = max(1, round(mean + NormalDist().inv_cdf(max(0.5, confidence)) * sqrt(mean * (1 - down_share))))
-    for name in {(free[node], *_largest_first(hosted[node])): node for node in names[count - 1 :]}.values():
-        down = {name, *names[: count - 1]}
+    down_count = max(1, round(mean + NormalDist().inv_cdf(max(0.5, confidence)) * sqrt(mean * (1 - down_share))))
+    # Nodes with the same free capacity and the same replicas need only one trial.
+    distinct_nodes = {(free[node], *_largest_first(hosted[node])): node for node in names[down_count - 1 :]}
+    for name in distinct_nodes.values():
+        down = {name, *names[: down_count - 1]}
         requests = _largest_first(request for node in down for request in hosted[node])
-        if unplaced := _best_fit({node: size for node, size in free.items() if node not in down}, requests)[2]:
+        _, _, unplaced = _best_fit({node: size for node, size in free.items() if node not in down}, requests)
+        if unplaced:
             return len(unplaced)
-    return 0 if count <= len(names) else len(scenario.services)
+    return 0 if down_count <= len(names) else len(scenario.services)
 
 
 def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
@@ -120,9 +123,12 @@ def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
 
 def _without_nodes(scenario: Scenario, nodes: set[str]) -> Scenario:
     assert scenario.cluster is not None
-    kept = ((kind, [spec.name for spec in kind.specs() if spec.name not in nodes]) for kind in scenario.cluster.types)
-    types = tuple(replace(kind, count=len(names), names=tuple(names)) for kind, names in kept if names)
-    return scenario._replace(cluster=Cluster(types), settings=scenario.effective_settings)
+    types = []
+    for kind in scenario.cluster.types:
+        names = tuple(spec.name for spec in kind.specs() if spec.name not in nodes)
+        if names:
+            types.append(replace(kind, count=len(names), names=names))
+    return scenario._replace(cluster=Cluster(tuple(types)), settings=scenario.effective_settings)
 
 
 def place_services(scenario: Scenario, requests: Sequence[Resources]) -> tuple[Scenario, list[Resources]]:
@@ -142,7 +148,7 @@ def _best_fit(
         by_size.setdefault(free[name], []).append(name)
     placed = []
     unplaced = []
-    left = {}
+    remaining_sizes = {}
     for request in requests:
         request = replace(request, extra=tuple(pair for pair in request.extra if pair[0] == GPU))
         candidates = (size for size in by_size if fits(request, size))
@@ -153,10 +159,10 @@ def _best_fit(
         name = by_size[size].pop()
         if not by_size[size]:
             del by_size[size]
-        left[name] = size - request
-        by_size.setdefault(left[name], []).append(name)
+        remaining_sizes[name] = size - request
+        by_size.setdefault(remaining_sizes[name], []).append(name)
         placed.append(Replica(name, request))
-    return placed, left, unplaced
+    return placed, remaining_sizes, unplaced
 
 
 def _kinds(scenario: Scenario) -> dict[str, NodeType]:

@@ -12,6 +12,7 @@ from sim.replay.workload import DAY_S, Workload
 
 EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
+"""The fractional parts of this number's multiples are spread evenly between 0 and 1."""
 PATTERN_DAYS_MIN = 4
 SIGNIFICANT_SIGMAS = 4.0
 SHIFT_S = 3_600.0
@@ -75,12 +76,13 @@ def grow(
         jobs += [(work.submit_s[job], job)] * unmoved
         for copy in range(max(1, unmoved), copies):
             rng = Random((seed << 64) + copy * len(work) + job)
-            moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
-            if moved_s > span_s:  # The last day is incomplete. Draw again, so that no day receives a double share.
-                moved_s = offset_s % DAY_S + rng.randrange(days - 1) * DAY_S
+            copy_offset_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
+            if copy_offset_s > span_s:
+                # The last day is incomplete. Draw again, so that no day receives a double share.
+                copy_offset_s = offset_s % DAY_S + rng.randrange(days - 1) * DAY_S
             if rng.random() < same_day_share:
-                moved_s = min(span_s, abs(offset_s + rng.uniform(-SHIFT_S, SHIFT_S)))
-            jobs.append((first_s + (moved_s if days > 1 else rng.uniform(0, span_s)), job))
+                copy_offset_s = min(span_s, abs(offset_s + rng.uniform(-SHIFT_S, SHIFT_S)))
+            jobs.append((first_s + (copy_offset_s if days > 1 else rng.uniform(0, span_s)), job))
     jobs.sort()
     grown = work.select([job for _, job in jobs])
     grown.submit_s = [at_s for at_s, _ in jobs]

@@ -56,7 +56,8 @@ def find_limits(
             held = sum(level + amounts[job] > peak for job, level in levels.items())
             if held <= most_held or peak >= WHOLE_CLUSTER * cores:
                 continue
-            if _levels(work, jobs, amounts, replayed_starts_s, {})[0] > peak:
+            replayed_peak, _ = _levels(work, jobs, amounts, replayed_starts_s, before_s={})
+            if replayed_peak > peak:
                 limits[owner] = Limit(unit, peak)
                 most_held = held
     return limits
@@ -98,6 +99,7 @@ def _levels(
     before_s: Mapping[int, float],
 ) -> tuple[int, dict[int, int]]:
     """Return the peak of some jobs, and their level at the given time before the start of each job in `before_s`."""
+    # Each event is (time, change, job). The change is 1 for a start, -1 for an exit and 0 for a measurement.
     events: list[tuple[float, int, int]] = []
     for job in jobs:
         start_s = starts_s[job]

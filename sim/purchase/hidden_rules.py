@@ -120,7 +120,7 @@ def _find_holds(work: Workload, delays_s: Sequence[float]) -> dict[JobKey, float
     """
     runs = sorted((start_s, job) for job, start_s in enumerate(_recorded_starts(work)) if start_s is not None)
     ends_s = sorted(start_s + work.run_s[job] for start_s, job in runs)
-    prompt = [(start_s, job) for start_s, job in runs if start_s - work.submit_s[job] <= NEGLIGIBLE_S]
+    prompt_runs = [(start_s, job) for start_s, job in runs if start_s - work.submit_s[job] <= NEGLIGIBLE_S]
     starts_s = [start_s for start_s, _ in runs]
     # After the last submission in an excerpt of a log, the resources only appear to be idle.
     complete_until_s = work.submit_s[-1] if len(work) >= JOBS_MIN else inf
@@ -128,15 +128,15 @@ def _find_holds(work: Workload, delays_s: Sequence[float]) -> dict[JobKey, float
     for start_s, job in runs:
         released_s = work.submit_s[job]
         if delays_s[job] and start_s <= complete_until_s:
-            first_job = runs[bisect_left(starts_s, start_s - 1)][1]
-            last_job = runs[bisect_right(starts_s, start_s + 1) - 1][1]
+            _, first_job = runs[bisect_left(starts_s, start_s - 1)]
+            _, last_job = runs[bisect_right(starts_s, start_s + 1) - 1]
             is_alone = work.users[first_job] == work.users[job] == work.users[last_job]
             if is_alone and bisect_left(ends_s, start_s - QUIET_S) == bisect_right(ends_s, start_s):
                 released_s = start_s
             else:
-                last = bisect_left(prompt, (start_s - NEGLIGIBLE_S, 0))
-                first = max(last - OVERTAKERS_MAX, bisect_left(prompt, (start_s - delays_s[job] + QUIET_S, 0)))
-                overtaken_s = (at_s for at_s, other in reversed(prompt[first:last]) if _covers(work, other, job))
+                last = bisect_left(prompt_runs, (start_s - NEGLIGIBLE_S, 0))
+                first = max(last - OVERTAKERS_MAX, bisect_left(prompt_runs, (start_s - delays_s[job] + QUIET_S, 0)))
+                overtaken_s = (at_s for at_s, other in reversed(prompt_runs[first:last]) if _covers(work, other, job))
                 released_s = next(overtaken_s, released_s)
         holds_s.setdefault(_key(work, job), []).append(released_s - work.submit_s[job])
     # Equal elements of an array share a key.

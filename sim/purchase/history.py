@@ -33,20 +33,20 @@ def latest_weeks(source: BatchTrace) -> BatchTrace:
     waits_s = work.recorded_waits_s or [None] * len(work)
     starts = ((work.submit_s[job] + (waits_s[job] or 0.0), job) for job in old)
     carried = sorted((start_s, job) for start_s, job in starts if start_s + work.run_s[job] > begin_s)
-    kept = work.select([*(job for _, job in carried), *recent])
+    recent_work = work.select([*(job for _, job in carried), *recent])
     for index, (start_s, job) in enumerate(carried):
         done_s = max(0.0, begin_s - start_s)
-        kept.submit_s[index] = begin_s
-        kept.run_s[index] -= done_s
-        kept.estimate_s[index] -= done_s
+        recent_work.submit_s[index] = begin_s
+        recent_work.run_s[index] -= done_s
+        recent_work.estimate_s[index] -= done_s
         if waits_s[job] is not None:
-            kept.recorded_waits_s[index] = max(0.0, start_s - begin_s)
-        if kept.details:
-            kept.details[index] = kept.details[index]._replace(carried=True)
+            recent_work.recorded_waits_s[index] = max(0.0, start_s - begin_s)
+        if recent_work.details:
+            recent_work.details[index] = recent_work.details[index]._replace(carried=True)
     unserved = source.unserved and [job for job in source.unserved if job.submit_s >= begin_s]
     # Skipped rows have no times, so they are assumed to be spread evenly.
-    left_out = {reason: count * len(kept) // len(work) for reason, count in source.left_out.items()}
-    return source._replace(workload=kept, unserved=unserved, left_out=left_out)
+    left_out = {reason: count * len(recent_work) // len(work) for reason, count in source.left_out.items()}
+    return source._replace(workload=recent_work, unserved=unserved, left_out=left_out)
 
 
 class WeeklyDemand(NamedTuple):
@@ -97,4 +97,5 @@ def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float],
     weekly = [fmean(daily[day : day + WEEK_DAYS]) for day in range(0, len(daily) - WEEK_DAYS + 1, WEEK_DAYS)]
     changes = [abs(later - earlier) for earlier, later in zip(daily, daily[WEEK_DAYS:-1], strict=False)]
     is_regular = bool(changes) and fmean(changes) < REGULAR_SPREAD * fmean(daily)
-    return WeeklyDemand(weekly, round(grown / sum(daily) - 1, 6) or 0.0, is_regular, resource)
+    total_growth = round(grown / sum(daily) - 1, 6) or 0.0  # Rounding can produce -0.0.
+    return WeeklyDemand(weekly, total_growth, is_regular, resource)

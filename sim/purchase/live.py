@@ -76,7 +76,8 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
         if spec.kind is JobKind.SERVICE:
             running = [(f"{record.id}.{index}", task.node) for index, task in job.tasks if task.state is State.RUNNING]
             nodes = [destinations.get(name, node) for name, node in running]
-            nodes += [""] * (0 if record.cancelled or record.held else pending_tasks(job))
+            if not (record.cancelled or record.held):
+                nodes += [""] * pending_tasks(job)
             service = f"{record.owner}/{spec.service.name if spec.service else record.id}"
             replicas += [Replica(node, spec.request, service) for node in nodes]
     return replicas
@@ -86,7 +87,8 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
     """Yield the batch tasks that were cancelled after a long wait, and those that are waiting for resources."""
     for task in finished:
         waited_s = task.ended_unix_s - task.submitted_unix_s
-        if task.kind == "batch" and not (task.started_unix_s or (task.gang and task.index)) and waited_s >= GAVE_UP_S:
+        is_further_rank = task.gang and task.index
+        if task.kind == "batch" and not task.started_unix_s and not is_further_rank and waited_s >= GAVE_UP_S:
             request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
             details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
             gave_up = _unserved(
@@ -104,7 +106,10 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
         queueing = job.record.spec.queueing
         is_held = record.held or record.owner_holds or record.operator_holds or queueing.hold or queueing.after
         is_later = queueing.begin_unix_s > live.taken_unix_s
-        if spec.kind is JobKind.BATCH and not (is_held or is_later) and (count := pending_tasks(job)) > 0:
+        if spec.kind is not JobKind.BATCH or is_held or is_later:
+            continue
+        count = pending_tasks(job)
+        if count > 0:
             details = Details(record.owner, queueing.account, queueing.partition, qos=queueing.qos)
             details = details._replace(nodes=spec.gang.nodes if spec.gang else 1)
             submit_s = record.submitted_unix_s - begin_unix_s
@@ -146,13 +151,17 @@ def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confid
         return None
     times_s = [live.taken_unix_s - day * DAY_S for day in range(days, -1, -1)]
     growth = 0.0
-    for column in (2, 3):
-        totals = [sum(run[column] for run in runs if run[0] <= time_s < run[1]) for time_s in times_s]
+    cpu_runs = [(begin_s, end_s, cpu_milli) for begin_s, end_s, cpu_milli, _ in runs]
+    memory_runs = [(begin_s, end_s, memory_bytes) for begin_s, end_s, _, memory_bytes in runs]
+    for resource_runs in (cpu_runs, memory_runs):
+        totals = []
+        for time_s in times_s:
+            totals.append(sum(amount for begin_s, end_s, amount in resource_runs if begin_s <= time_s < end_s))
         # Services grow in steps that persist, so the daily changes vary independently, and the totals do not.
         changes = [later - earlier for earlier, later in pairwise(totals)]
-        ahead = months * MONTH_DAYS
-        spread = stdev(changes) * sqrt(ahead + ahead**2 / days)
-        added = fmean(changes) * ahead + NormalDist().inv_cdf(max(0.5, confidence)) * spread
+        days_ahead = months * MONTH_DAYS
+        spread = stdev(changes) * sqrt(days_ahead + days_ahead**2 / days)
+        added = fmean(changes) * days_ahead + NormalDist().inv_cdf(max(0.5, confidence)) * spread
         growth = max(growth, added / totals[-1] if totals[-1] else 0.0)
     return growth
 

@@ -38,9 +38,10 @@ def parse_offer(text: str) -> Offer:
     """Parse `NAME:cpu=64,memory=256G,price=9000,running=800,speed=1.2,partitions=batch+long`. Raises BadValue."""
     name, _, rest = text.partition(":")
     pairs = [pair.partition("=") for pair in rest.split(",")]
-    own = {key: value for key, _, value in pairs if key in ("running", "partitions")}
+    offer_fields = {key: value for key, _, value in pairs if key in ("running", "partitions")}
+    node_fields = [key + equals + value for key, equals, value in pairs if key not in offer_fields]
     try:
-        node = parse_node_type(f"{name}:{','.join(''.join(pair) for pair in pairs if pair[0] not in own)}")
+        node = parse_node_type(f"{name}:{','.join(node_fields)}")
     except ValueError as error:
         if isinstance(error, UnknownKey):
             extra = " A plan also accepts running and partitions."
@@ -49,10 +50,10 @@ def parse_offer(text: str) -> Offer:
         raise BadValue("node-type", repr(text), f"{error}{extra}") from None
     if any(key == "count" for key, _, _ in pairs):
         raise BadValue("node-type", repr(text), "Remove count, because the plan determines the number of nodes.")
-    running = own.get("running", "0")
+    running = offer_fields.get("running", "0")
     if not running.replace(".", "", 1).isdecimal():
         raise BadValue("node-type", repr(text), "running must be the cost of one node per year, such as 800.")
-    offer = Offer(node, float(running), tuple(filter(None, own.get("partitions", "").split("+"))))
+    offer = Offer(node, float(running), tuple(filter(None, offer_fields.get("partitions", "").split("+"))))
     if not (isfinite(offer.cost(1)) and offer.cost(1) > 0) or node.cpu_milli < 1000:
         raise BadValue("node-type", repr(text), f"A node needs a price and at least one core, as in {EXAMPLE}.")
     return offer
@@ -104,8 +105,8 @@ class Expansion:
 
     def _partitions_of(self, offer: Offer) -> tuple[str, ...]:
         if unknown := [name for name in offer.partitions if name not in self._members]:
-            known = f"Use one of {', '.join(self._members)}." if self._members else NO_PARTITIONS
-            raise BadValue("node-type", f"the partition {unknown[0]!r} of {offer.node.name}", known)
+            hint = f"Use one of {', '.join(self._members)}." if self._members else NO_PARTITIONS
+            raise BadValue("node-type", f"the partition {unknown[0]!r} of {offer.node.name}", hint)
         if offer.partitions:
             return offer.partitions
         in_use = {name for nodes in self._members.values() for name in nodes}

@@ -60,7 +60,7 @@ def neighbours(
 
 def slightly_smaller(fleet: Fleet, offers: Sequence[Offer], cores: int) -> list[Fleet]:
     """Return the cheaper option and, for one node type, a few purchases between it and the fleet."""
-    smaller = neighbours(fleet, offers, cores)[0]
+    smaller, _ = neighbours(fleet, offers, cores)
     if len(fleet) == 1:
         return [(count,) for count in range(smaller[0], fleet[0], _grid_step(offers[0], cores))]
     return [smaller] if any(fleet) else []
@@ -81,9 +81,9 @@ def proportional_fleet(
 
     Partitions that no offer can relieve are ignored.
     """
-    without = _highest(loads_with((0,) * len(costs)))
+    unrelieved = _highest(loads_with((0,) * len(costs)))
     relieved = _highest(loads_with((1,) * len(costs)))
-    goals = {key: share for key, share in _highest(today).items() if share and relieved.get(key) != without.get(key)}
+    goals = {key: share for key, share in _highest(today).items() if share and relieved.get(key) != unrelieved.get(key)}
     if not goals:
         return None
 
@@ -91,7 +91,7 @@ def proportional_fleet(
         loads = _highest(loads_with(fleet))
         # A partition whose nodes are all retired has no load.
         excess = max(loads.get(key, 1 / TOLERANCE) / share for key, share in goals.items())
-        return Score(0, excess, excess, excess <= 1 + TOLERANCE)
+        return Score(unrunnable=0, excess=excess, mean_wait_s=excess, met=excess <= 1 + TOLERANCE)
 
     search = FleetSearch(costs, lambda fleets: list(map(score, fleets)), EVALUATIONS_MAX)
     return search.cheapest(first_guess)

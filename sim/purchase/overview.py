@@ -32,8 +32,8 @@ class Table(NamedTuple):
     def lines(self) -> list[str]:
         """Return the table as aligned text."""
         rows = [["", *self.columns], *self.rows]
-        first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-        return ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
+        name_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+        return ["  ".join([name.ljust(name_width), *map(str.rjust, cells, widths)]) for name, *cells in rows]
 
 
 def overview(plan: PurchasePlan) -> list[Table]:
@@ -175,9 +175,8 @@ def _options(plan: PurchasePlan) -> Table | None:
         columns["chance"] = [describe_chance(plan.chances, option.chance or 0.0) for option in options]
         lines.append("The waits assume that demand grows as planned. The chance also allows for busier periods.")
         if plan.recommendation.add:
-            lines.append(
-                f"Without a purchase, the chance is {describe_chance(plan.chances, plan.chances.curve[0][1])}."
-            )
+            _, chance_without_purchase = plan.chances.curve[0]
+            lines.append(f"Without a purchase, the chance is {describe_chance(plan.chances, chance_without_purchase)}.")
     elif plan.request.targets:
         columns["simulated periods missed"] = [f"{option.risk:.0%}" for option in options]
     if plan.basis.jobs:

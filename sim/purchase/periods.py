@@ -57,7 +57,7 @@ def periods_of(work: Workload) -> Periods:
     first_s = work.submit_s[0] if len(work) else 0.0
     days = floor(span_s / DAY_S + ROUNDING)
     if days < 2:
-        return Periods(first_s, span_s, 0, 1)
+        return Periods(first_s, span_s, days=0, parts=1)
     parts = 1
     weeks = span_s / DAY_S / WEEK_DAYS
     if days >= 2 * WEEK_DAYS - 1:
@@ -82,7 +82,10 @@ def with_sample(periods: Periods, work: Workload, metrics: Sequence[WaitTarget],
         for metric in metrics:
             waits_s = ({job: work.recorded_waits_s[job] or 0.0 for job in jobs} for jobs in parts)
             signals.append([metric.measure(work, part_s) for part_s in waits_s])
-    ranked = sorted(range(len(parts)), key=lambda part: -sum(sorted(row).index(row[part]) for row in signals))
+    rank_sums = []
+    for part in range(len(parts)):
+        rank_sums.append(sum(sorted(signal).index(signal[part]) for signal in signals))
+    ranked = sorted(range(len(parts)), key=lambda part: -rank_sums[part])
     representatives: dict[int, int] = {}
     for group in range(1, count + 1):
         begin = len(representatives)

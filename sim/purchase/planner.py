@@ -203,7 +203,8 @@ class _Planner(Study):
                 if estimate.capacity_ratio(smaller) < ratio_min:
                     break
                 outlook = self.forecaster.get(self.trial, smaller)
-                if not outlook.forecast.score.met or outlook.is_confident < goal.is_confident:
+                loses_confidence = goal.is_confident and not outlook.is_confident
+                if not outlook.forecast.score.met or loses_confidence:
                     break
                 fleet = smaller
         return fleet
@@ -242,6 +243,7 @@ class _Planner(Study):
             del fleets[CHEAPER]
         if self._spreadsheet is not None:
             fleets[SPREADSHEET] = self._spreadsheet
+        # Fill the cache with parallel replays.
         self.forecaster.all((self.trial, fleet) for fleet in (self.nothing, *fleets.values()))
         return {name: self._option(fleet) for name, fleet in fleets.items()}
 
@@ -273,7 +275,7 @@ class _Planner(Study):
         periods = outlook.forecast.periods
         periods_met = sum(period.score.met for period in periods), len(periods)
         if not self.request.confidence or not (self.periods.days or len(outlook.samples) > 1):
-            return Confidence(reached, self.periods.days, periods_met, (0, 0), [])
+            return Confidence(reached, self.periods.days, periods_met, drawn=(0, 0), intervals_s=[])
         columns = [sorted(column) for column in zip(*(sample.waits_s for sample in outlook.samples), strict=True)]
         tail = 50 * (1 - COVERAGE)
         intervals_s = [(percentile(column, tail), percentile(column, 100 - tail)) for column in columns]
@@ -290,7 +292,7 @@ class _Planner(Study):
         """Return the view of each model. Those that the plan does not use are replayed with one draw."""
         chosen = fleet or self.nothing
         own = self.purchase(history, chosen)
-        models = {history.model.name: ModelRange(own.forecast, None if fleet is None else own, True)}
+        models = {history.model.name: ModelRange(own.forecast, None if fleet is None else own, searched=True)}
         searched = self.request.budget is None and self.effort <= ALL_MODELS_JOBS_MAX
         for model in self.evidence.models:
             if model.name not in models:
@@ -346,7 +348,8 @@ class _Planner(Study):
     def _causes(self, history: Trial) -> Causes:
         if self.evidence.causes is not None:
             return self.evidence.causes
-        scenario = self.forecaster.bought(self.future, self.nothing)[0].with_workload(history.draws[0].work)
+        scenario, _ = self.forecaster.bought(self.future, self.nothing)
+        scenario = scenario.with_workload(history.draws[0].work)
         if not can_replay(scenario):
             return Causes(dict.fromkeys(CAUSES, 0.0), 0.0)
         self._meter.step("attributing the future waiting time")
@@ -361,7 +364,8 @@ class _Planner(Study):
         else:
             fleets = [self.search.first_guess, *self.forecaster.tried(history)]
         largest = tuple(max(counts) for counts in zip(*fleets, strict=True))
-        scenario = self.forecaster.bought(self.future, largest)[0].with_workload(history.draws[0].work)
+        scenario, _ = self.forecaster.bought(self.future, largest)
+        scenario = scenario.with_workload(history.draws[0].work)
         if not can_replay(scenario):
             return None
         self._meter.step("attributing the remaining waiting time")
@@ -376,7 +380,7 @@ class _Planner(Study):
 
     def _is_met_without_limits(self, history: Trial) -> bool:
         """Return whether the largest fleet that was tried would meet the targets if there were no limits."""
-        bought = self.forecaster.bought(self.future, max(self.forecaster.tried(history), key=sum))[0]
+        bought, _ = self.forecaster.bought(self.future, max(self.forecaster.tried(history), key=sum))
         unlimited = without_limits(bought)
         if unlimited.settings == list(bought.settings):
             return False
@@ -411,7 +415,8 @@ class _Planner(Study):
         work = self.today.source.workload
         hosts = self.today.hosts
         services = self.today.services
-        bought = self.forecaster.bought(self.future, fleet)[0].with_workload(work)
+        bought, _ = self.forecaster.bought(self.future, fleet)
+        bought = bought.with_workload(work)
         if bought.policy == AGENTS and can_replay(bought):
             left_out = bought.resolver().refusals(work).total()
         else:

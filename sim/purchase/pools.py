@@ -103,11 +103,14 @@ def measure_needs(
     pools: Sequence[Pool], forecaster: Forecaster, trial: Trial, fleet: Fleet, *, is_thorough: bool
 ) -> list[PoolNeed]:
     """Return the need of each pool of the cluster that includes `fleet`, the cheapest sufficient purchase."""
-    enlarged = {kind: [pool for pool in pools if pool.per_node[kind]] for kind, count in enumerate(fleet) if count}
+    pools_by_kind = {}
+    for kind, count in enumerate(fleet):
+        if count:
+            pools_by_kind[kind] = [pool for pool in pools if pool.per_node[kind]]
     slacks: dict[Nodes, float] = {}
-    for kind, own in enlarged.items():
-        if len({pool.nodes for pool in own}) == 1 and _slack_max(own[0], kind) == 1:
-            slacks[own[0].nodes] = 1.0
+    for kind, enlarged_pools in pools_by_kind.items():
+        if len({pool.nodes for pool in enlarged_pools}) == 1 and _slack_max(enlarged_pools[0], kind) == 1:
+            slacks[enlarged_pools[0].nodes] = 1.0
     steps = SLACKS if is_thorough else SLACKS[::2]
     while remaining := [pool.nodes for pool in pools if pool.nodes not in slacks]:
         # The jobs of a smaller pool also load the pools that contain it, so its slack must be known first.
@@ -118,9 +121,9 @@ def measure_needs(
             for (nodes, middle), outlook in zip(middles.items(), outlooks, strict=True):
                 bounds[nodes] = bounds[nodes][middle:] if outlook.score.met else bounds[nodes][:middle]
         slacks |= {nodes: values[0] for nodes, values in bounds.items()}
-    for kind, own in enlarged.items():
-        if own:
-            tightest = min(own, key=lambda pool: slacks[pool.nodes])
+    for kind, enlarged_pools in pools_by_kind.items():
+        if enlarged_pools:
+            tightest = min(enlarged_pools, key=lambda pool: slacks[pool.nodes])
             slacks[tightest.nodes] = min(slacks[tightest.nodes], _slack_max(tightest, kind))
     needs = []
     for pool in pools:
@@ -131,8 +134,8 @@ def measure_needs(
 
 def _slack_max(pool: Pool, kind: int) -> float:
     """Return the highest slack of a pool that is too small without one node of a type. It equals half that node."""
-    without = pool.capacity - pool.per_node[kind]
-    step = pool.capacity / without if without > 0 else inf
+    reduced_capacity = pool.capacity - pool.per_node[kind]
+    step = pool.capacity / reduced_capacity if reduced_capacity > 0 else inf
     return sqrt(step) if step > SMALL_STEP else 1.0
 
 

@@ -59,7 +59,8 @@ class WaitTarget(NamedTuple):
         name = self.target.figure.partition("_")[0]
         if name == "mean":
             return mean(waits_s)
-        return percentile(sorted(waits_s), 100 if name == "max" else int(name[1:]))
+        percent = 100 if name == "max" else int(name.removeprefix("p"))
+        return percentile(sorted(waits_s), percent)
 
     @property
     def key(self) -> str:

@@ -108,7 +108,7 @@ class Confidence(NamedTuple):
     """The 90% interval of each metric over the periods of all draws."""
 
 
-NOT_SAMPLED = Confidence(True, 0, (0, 0), (0, 0), ())
+NOT_SAMPLED = Confidence(reached=True, period_days=0, history=(0, 0), drawn=(0, 0), intervals_s=())
 """The confidence of a plan that was judged only on the history as a whole."""
 
 
@@ -284,9 +284,8 @@ class PurchasePlan(Record):
             return NONE
         shares = {name: self.causes[name] for name in (CPU, MEMORY, GPUS, LIMITS, UNEXPLAINED)}
         # Reservations and fragmentation are side effects of the resource that is shortest.
-        shares[max((CPU, MEMORY, GPUS), key=shares.__getitem__)] += (
-            self.causes[RESERVATIONS] + self.causes[FRAGMENTATION]
-        )
+        scarcest = max((CPU, MEMORY, GPUS), key=shares.__getitem__)
+        shares[scarcest] += self.causes[RESERVATIONS] + self.causes[FRAGMENTATION]
         cause = max(shares, key=shares.__getitem__)
         if cause != CPU:
             return cause
@@ -306,7 +305,8 @@ class PurchasePlan(Record):
         table: dict[tuple[str, str, str], list[float | None]] = {}
         for column, loads in enumerate(self.loads):
             for load in loads:
-                table.setdefault(load[:3], [None] * len(self.loads))[column] = load.share
+                shares = table.setdefault((load.kind, load.partition, load.resource), [None] * len(self.loads))
+                shares[column] = load.share
         return table
 
     @property
@@ -335,6 +335,7 @@ class PurchasePlan(Record):
         """Return the plan as a JSON-compatible dictionary."""
         fitted = self.calibration
         keys = [target.key for target in self.metrics]
+        load_keys = ("kind", "partition", "resource", "today", "without_purchase", "with_purchase")
         return {
             "verdict": self.verdict,
             "doubts": [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in self.doubts],
@@ -377,16 +378,7 @@ class PurchasePlan(Record):
             "today": self._forecast(self.today),
             "without_purchase": self._forecast(self.unchanged),
             "first_miss_month": self.first_miss_month,
-            "load": [
-                dict(
-                    zip(
-                        ("kind", "partition", "resource", "today", "without_purchase", "with_purchase"),
-                        (*key, *shares),
-                        strict=True,
-                    )
-                )
-                for key, shares in self.load_table.items()
-            ],
+            "load": [dict(zip(load_keys, (*key, *shares), strict=True)) for key, shares in self.load_table.items()],
             "periods": [purchase and {"add": purchase.add, "cost": purchase.cost} for purchase in self.by_period],
             "backtest": {key: backtest.document() for key, backtest in zip(keys, self.backtests, strict=False)},
             "causes": self.causes,

@@ -144,6 +144,7 @@ class PurchaseSearch:
         forecaster = self._forecaster
 
         def evaluate(fleets: Sequence[Fleet]) -> list[Score]:
+            # Fill the cache with parallel replays.
             forecaster.all((trial, fleet) for fleet in fleets if forecaster.exclusion(trial, fleet) is None)
             return [forecaster.exclusion(trial, fleet) or criterion(forecaster.get(trial, fleet)) for fleet in fleets]
 
@@ -157,6 +158,5 @@ class PurchaseSearch:
 
     def _fleet_search(self, evaluate: Callable[[Sequence[Fleet]], list[Score]]) -> FleetSearch:
         costs = [offer.cost(self._request.years) for offer in self._request.offers]
-        return FleetSearch(
-            costs, evaluate, self._replays_max, [cost * self._request.spare for cost in costs], self._tolerance
-        )
+        spare_costs = [cost * self._request.spare for cost in costs]
+        return FleetSearch(costs, evaluate, self._replays_max, surcharges=spare_costs, tolerance=self._tolerance)

@@ -136,10 +136,10 @@ class Study:
         request = self.request
         bought = [(offer, count + request.spare) for offer, count in zip(request.offers, fleet, strict=True) if count]
         return Purchase(
-            {offer.node.name: count for offer, count in bought},
-            sum(offer.node.price * count for offer, count in bought),
-            request.cost(fleet),
-            self.forecaster.get(trial, fleet).forecast,
+            add={offer.node.name: count for offer, count in bought},
+            price=sum(offer.node.price * count for offer, count in bought),
+            cost=request.cost(fleet),
+            forecast=self.forecaster.get(trial, fleet).forecast,
         )
 
     @property
@@ -158,7 +158,8 @@ class Study:
         fleet = self.choice.needed or self.choice.fleet
         if fleet is None:
             return None
-        bought = self.forecaster.bought(self.future, fleet)[0].with_workload(self.trial.draws[0].work)
+        bought, _ = self.forecaster.bought(self.future, fleet)
+        bought = bought.with_workload(self.trial.draws[0].work)
         sample = self.expansion.apply(self.future.scenario, [1] * len(fleet))
         pools = find_pools(bought, self.expansion, sample)
         if not pools:

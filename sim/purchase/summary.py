@@ -142,7 +142,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines += _chance(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
-        if plan.has_goal and best.add and (unspent := round(request.budget - best.cost, 2)):
+        unspent = round(request.budget - best.cost, 2)
+        if plan.has_goal and best.add and unspent:
             lines.append(f"The remaining {money(unspent)} buys no node that clearly helps to meet the targets.")
         lines += _other_budget(plan)
     elif not plan.is_feasible:
@@ -182,7 +183,8 @@ def _chance(plan: PurchasePlan) -> list[str]:
         lines.append(
             f"This chance is approximate, because it was measured with --confidence {MEASURED_CONFIDENCE:.0%}."
         )
-    if chances.curve[-1][1] < LIKELY:
+    _, highest_chance = chances.curve[-1]
+    if highest_chance < LIKELY:
         lines.append("For a higher chance, offer a node type for each partition and for the largest jobs.")
     if plan.request.months * MONTH_WEEKS > chances.table.horizon_weeks + 1:
         lines.append(
@@ -305,6 +307,8 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
     lines = _unit_cautions(plan)
     basis = plan.basis
+    loads_today = plan.loads[0]
+    final_loads = plan.loads[-1]
     if basis.bad_lines:
         lines.append(
             f"Caution: this result omits {plural(basis.bad_lines, 'unreadable line')} of the history, so the demand "
@@ -317,27 +321,26 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {plural(basis.jobs_unknown, 'job')} that never started.")
-    if basis.jobs_unserved and not any(load.kind == BATCH for load in plan.loads[0]):
+    if basis.jobs_unserved and not any(load.kind == BATCH for load in loads_today):
         lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
     if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
         lines.append(
             "Caution: this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
             "memory, it can be too optimistic. Export the jobs' memory, which is in AllocTRES in Slurm."
         )
-    if risen := [load.share for load in plan.loads[0] if load.has_risen and load.share >= HIGH_LOAD]:
+    risen = [load.share for load in loads_today if load.has_risen and load.share >= HIGH_LOAD]
+    if risen:
         lines.append(
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
             "the quieter time before. If the rise is permanent, include it in --growth."
         )
-    load = max((load.share for load in plan.loads[-1] if load.kind == BATCH), default=1.0)
-    if basis.jobs_unserved and plan.recommendation.add and load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
+    peak_load = max((load.share for load in final_loads if load.kind == BATCH), default=1.0)
+    if basis.jobs_unserved and plan.recommendation.add and peak_load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
         lines.append(
-            f"Caution: the load with the purchase is only {load:.0%}. It may be sized for one large submission among "
-            "the jobs that never started. Compare a plan without that submission."
+            f"Caution: the load with the purchase is only {peak_load:.0%}. It may be sized for one large submission "
+            "among the jobs that never started. Compare a plan without that submission."
         )
-    overloaded = [
-        final_load.partition for final_load in plan.loads[-1] if final_load.kind == BATCH and final_load.share >= 1
-    ]
+    overloaded = [load.partition for load in final_loads if load.kind == BATCH and load.share >= 1]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
         queue = f"the queue of partition {where}" if where else "the queue"
@@ -439,22 +442,22 @@ def _month(plan: PurchasePlan, month: int) -> str:
 
 def _without_purchase(plan: PurchasePlan) -> list[str]:
     lines = []
-    first = plan.first_miss_month
-    last = max(plan.by_month)
-    if first is not None:
-        if first:
-            when = f"first misses the targets {_month(plan, first)}"
+    first_miss_month = plan.first_miss_month
+    last_month = max(plan.by_month)
+    if first_miss_month is not None:
+        if first_miss_month:
+            when = f"first misses the targets {_month(plan, first_miss_month)}"
         else:
             when = "already misses the targets"
         lines.append(f"Over all periods together, today's cluster {when}.")
     elif plan.has_goal:
-        until = f" until at least {_month(plan, last)}" if last else ""
+        until = f" until at least {_month(plan, last_month)}" if last_month else ""
         lines.append(f"Over all periods together, today's cluster meets the targets{until}.")
     missed = sum(not period.score.met for period in plan.today.periods)
-    if missed and first != 0 and plan.has_goal:
+    if missed and first_miss_month != 0 and plan.has_goal:
         lines.append(f"Today's cluster already misses the targets in {missed} of {len(plan.today.periods)} periods.")
     lines.append(f"With today's load, {_waits(plan, plan.today)}.")
-    if not last:
+    if not last_month:
         return lines
     return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."]
 

@@ -42,9 +42,9 @@ def _ample_count(today: Scenario, cpu_milli: int) -> int:
 def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: Offer) -> str:
     """Return a warning if no job or replica could run on an offer's nodes, or else an empty string."""
     source = today.source
-    alone = Cluster((offer.node.with_count(_ample_count(today, offer.node.cpu_milli)),))
+    offer_cluster = Cluster((offer.node.with_count(_ample_count(today, offer.node.cpu_milli)),))
     requests = future.requests
-    _, unplaced = place_services(Scenario(source, alone), requests)
+    _, unplaced = place_services(Scenario(source, offer_cluster), requests)
     if len(unplaced) < len(requests):
         return ""
     if not len(source.workload):
@@ -52,7 +52,7 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
             return ""
         return f"Node type {offer.node.name} can hold no service replica and was not tried."
     work = source.workload
-    shapes = Scenario(source, alone).queue().shapes
+    shapes = Scenario(source, offer_cluster).queue().shapes
     partitions = {"", *offer.partitions}
     jobs = [
         job for job, _ in enumerate(work.ids) if not offer.partitions or work.details_of(job).partition in partitions
@@ -84,7 +84,9 @@ def _check_offers(future: Future, expansion: Expansion, warnings: list[str]) -> 
     """Raise BadValue if no offer is of use, or if no number of nodes can hold the services."""
     requests = future.requests
     scenario = expansion.apply(future.scenario, [len(requests)] * len(expansion.offers))
-    for request in place_services(scenario, requests)[1]:
+    _, unplaced = place_services(scenario, requests)
+    if unplaced:
+        request = unplaced[0]
         size = f"{format_amount('cpu', request.cpu_milli)} and {format_amount('memory', request.memory_bytes)}"
         raise BadValue("node-type", "the list of types", f"No type can hold a service replica that needs {size}.")
     if not expansion.offers:

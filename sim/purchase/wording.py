@@ -18,7 +18,8 @@ def money(amount: float) -> str:
 
 
 def plural(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s'[: number != 1]}"
+    suffix = "" if number == 1 else "s"
+    return f"{number:,} {noun}{suffix}"
 
 
 def describe_nodes(purchase: Purchase) -> str:

@@ -73,7 +73,7 @@ class AgentsQueue(JobResolver):
         self.failures = 0
         self._hosts = hosts
         settings = self.policy.settings
-        self._has_reservations = any(isinstance(partition, Reservation) for _, partition in rules.settings)
+        self._has_reservations = any(isinstance(setting, Reservation) for _, setting in rules.settings)
         self._view = _view_of(hosts, self.config)
         self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
@@ -133,7 +133,8 @@ class AgentsQueue(JobResolver):
     def name(self) -> str:
         """The label for the resulting schedule: the policy name and the number of failures and preemptions."""
         if self._rules.outages:
-            notes = [f"{self.failures} failure{'s'[: self.failures != 1]}"]
+            noun = "failure" if self.failures == 1 else "failures"
+            notes = [f"{self.failures} {noun}"]
         else:
             notes = []
         if times := self.preempted.total():
@@ -179,7 +180,8 @@ class AgentsQueue(JobResolver):
             for id_ in list(self._waitlist.entries):  # Other jobs may depend on the reserved nodes now.
                 self._enqueue(now_s, _job_of(id_))
         while self._lost and self._lost[0][0] <= now_s:
-            self._enqueue(now_s, self._lost.popleft()[1])
+            _, lost_job = self._lost.popleft()
+            self._enqueue(now_s, lost_job)
         if self._reservation_change_s <= now_s:
             self._reservation_change_s = self._next_reservation_change_s(now_s)
             for job in self._waiting:
@@ -258,7 +260,7 @@ class AgentsQueue(JobResolver):
 
     def _pass_once(self, fx: Effects, started: list[int]) -> bool:
         """Run one scheduling pass and apply its decisions. Return whether another pass could start more jobs."""
-        more = self._pass.run(fx)
+        needs_another_pass = self._pass.run(fx)
         for number, id_, nodes in self._orders.take():
             job = _job_of(id_)
             if self._has_reservations and any(
@@ -266,7 +268,7 @@ class AgentsQueue(JobResolver):
             ):
                 self._orders.expire(number)  # The job would now overlap a reservation.
                 self._enqueue(fx.now, job, order_seen=number)
-                more = True
+                needs_another_pass = True
                 continue
             del self._waiting[job]
             self._waitlist.remove(id_)
@@ -279,8 +281,8 @@ class AgentsQueue(JobResolver):
                 del self._waiting[job], self._jobs[job]
             else:
                 self._enqueue(fx.now, job)
-            more = True
-        return more
+            needs_another_pass = True
+        return needs_another_pass
 
     def _start(self, now_s: float, job: int, number: int, nodes: tuple[str, ...]) -> None:
         resolved, _ = self._jobs[job]
@@ -297,7 +299,7 @@ class AgentsQueue(JobResolver):
             is_preemptible=is_preemptible,
         )
         self._licences.add(job, resolved.held, now_s + (spec.time_limit_s or 0.0))
-        self._draw(resolved.held, 1)
+        self._draw(resolved.held, sign=1)
         self._preemption.started(now_s)
         if self._rules.on_start is not None:
             self._rules.on_start(job, nodes)
@@ -307,7 +309,7 @@ class AgentsQueue(JobResolver):
         run = self._running.pop(job)
         self._orders.expire(run.order)
         self._licences.remove(job, resolved.held)
-        self._draw(resolved.held, -1)
+        self._draw(resolved.held, sign=-1)
         self._spend(resolved, now_s - run.since_s)
         self._charges.add(now_s, (resolved.account, resolved.owner), resolved.billing * (now_s - run.since_s))
 
@@ -322,13 +324,11 @@ class AgentsQueue(JobResolver):
     def _report_usage(self, now_s: float) -> None:
         """Report usage to the fair-share tracker, and rerank the jobs of owners whose share has changed."""
         shares = self._waitlist.shares
-        if (
-            self._waiting
-            and now_s >= self._usage_reported_s + USAGE_REPORT_INTERVAL_S
-            and (changed := self._charges.changed(now_s))
-        ):
-            self._usage_reported_s = now_s
-            shares.on_changed_charges(HOME, changed)
+        if self._waiting and now_s >= self._usage_reported_s + USAGE_REPORT_INTERVAL_S:
+            changed_charges = self._charges.changed(now_s)
+            if changed_charges:
+                self._usage_reported_s = now_s
+                shares.on_changed_charges(HOME, changed_charges)
         while shares.stale:
             self._waitlist.rerank_batch()
 
@@ -347,7 +347,7 @@ class AgentsQueue(JobResolver):
                 spent = tuple(
                     (dimension, round(count * part)) for dimension, count in amount.extra if dimension.endswith(MINUTES)
                 )
-                self._draw(((name, Resources(extra=spent)),), 1)
+                self._draw(((name, Resources(extra=spent)),), sign=1)
 
     def _set_wake(self) -> None:
         """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""
@@ -372,9 +372,10 @@ class AgentsQueue(JobResolver):
     def _apply_outage_change(self, now_s: float) -> None:
         """Apply the next start or end of an outage. Outages of the same node can overlap."""
         _, delta, index = self._changes.pop()
-        before, self._down[index] = self._down[index], self._down[index] + delta
+        was_up = self._down[index] == 0
+        self._down[index] += delta
         name = self._hosts[index].name
-        if delta > 0 and not before:
+        if delta > 0 and was_up:
             self.failures += 1
             self._view.set_membership(name, Membership.FAILED)
             for job in [job for job, run in self._running.items() if name in run.nodes]:
@@ -405,7 +406,8 @@ def _id_of(job: int) -> int:
 
 
 def _job_of(id_: int) -> int:
-    return split_job_id(id_)[0] - 1
+    sequence, _ = split_job_id(id_)
+    return sequence - 1
 
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:

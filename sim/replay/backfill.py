@@ -347,7 +347,11 @@ class Conservative:
     def _set_wake(self) -> None:
         """Set `wake_s` to the next reserved start, dropping heap entries of reservations that have moved."""
         starts = self._starts
-        while starts and ((plan := self._planned.get(starts[0][2])) is None or plan.start_s != starts[0][0]):
+        while starts:
+            start_s, _, job = starts[0]
+            plan = self._planned.get(job)
+            if plan is not None and plan.start_s == start_s:
+                break
             heappop(starts)
         self.wake_s = starts[0][0] if starts else inf
 

@@ -34,10 +34,10 @@ class Charges:
         Before noon, today's usage is weighted slightly less.
         """
         self._advance_day(now_s)
-        morning_s = (self._day + 0.5) * DAY_S - self._begin_unix_s - now_s
-        owners: Iterable[Owner] = self._today if morning_s > 0 or self._reported_before_noon else self._changed
-        self._reported_before_noon = morning_s > 0
-        weight = self._decay_factor(max(0.0, morning_s))
+        until_noon_s = (self._day + 0.5) * DAY_S - self._begin_unix_s - now_s
+        owners: Iterable[Owner] = self._today if until_noon_s > 0 or self._reported_before_noon else self._changed
+        self._reported_before_noon = until_noon_s > 0
+        weight = self._decay_factor(max(0.0, until_noon_s))
         charges = [
             (*owner, self._earlier.get(owner, 0.0) + self._today.get(owner, 0.0) * weight)
             for owner in dict.fromkeys((*owners, *self._changed))

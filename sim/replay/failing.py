@@ -60,7 +60,8 @@ def replay_failing(
         )
     run = _Run(workload, processors, outages, policy, clairvoyant)
     complete = run.play(watch or (lambda _done, _now: True))
-    name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
+    noun = "failure" if run.failures == 1 else "failures"
+    name = f"{policy}, {run.failures} {noun}"
     starts = StartTimes(run.starts, run.first_starts)
     return Schedule(
         workload=workload,
@@ -130,7 +131,8 @@ class _Run:
     # --- Jobs
 
     def _submit(self) -> None:
-        job, self._submitted = self._submitted, self._submitted + 1
+        job = self._submitted
+        self._submitted += 1
         self._waiting[job] = None
         if self._work.needs[job] <= self._nodes.up:
             self._start_jobs(self._planner.submitted(self.now_s, job, self._work.needs[job], self._planned_s[job]))
@@ -150,9 +152,12 @@ class _Run:
     def _next_end_s(self) -> float:
         if self._due:
             return self.now_s
-        while self._ends and not self._is_current_run(*self._ends[0][1:]):
+        while self._ends:
+            end_s, number, job = self._ends[0]
+            if self._is_current_run(number, job):
+                return end_s
             heappop(self._ends)
-        return self._ends[0][0] if self._ends else inf
+        return inf
 
     def _is_current_run(self, number: int, job: int) -> bool:
         return job in self._running and self._running[job].number == number
@@ -160,7 +165,7 @@ class _Run:
     def _vacate_next(self) -> None:
         """Free the processors of the next job that ends now. Planners assign them before they receive the end event."""
         assert self._next_end_s() == self.now_s or self._due, "a planner assigned processors that are in use"
-        job = heappop(self._ends)[2]
+        _, _, job = heappop(self._ends)
         self._due.append(job)
         self._vacate(job)
 
@@ -168,7 +173,7 @@ class _Run:
         if self._due:
             job = self._due.popleft()
         else:
-            job = heappop(self._ends)[2]
+            _, _, job = heappop(self._ends)
             self._vacate(job)
         del self._running[job]
         self._start_jobs(self._planner.ended(self.now_s, job))
@@ -238,8 +243,10 @@ class _Nodes:
 
         Outages can overlap.
         """
-        before, self._down[node] = self._down[node], self._down[node] + sign
-        if bool(before) == bool(self._down[node]):
+        was_down = self._down[node] != 0
+        self._down[node] += sign
+        is_down = self._down[node] != 0
+        if is_down == was_down:
             return False
         self.up -= sign
         if sign > 0:

@@ -273,7 +273,8 @@ class FastQueue(JobResolver):
             self._queued_shapes[kind.shape] = None
 
     def _dequeue(self, entry: _Entry) -> None:
-        shape = entry[2].shape
+        _, _, kind = entry
+        shape = kind.shape
         lane = self._lanes[shape.scope]
         del lane[bisect_left(lane, entry)], shape.entries[bisect_left(shape.entries, entry)]
         self._length -= 1
@@ -330,21 +331,21 @@ class FastQueue(JobResolver):
         protected = replanned = 0
         while fronts:
             entry = heappop(fronts)
-            kind = entry[2]
+            _, _, kind = entry
             shape = kind.shape
             if not shape.scope & ~protected:
                 continue
             ahead = _reservations_ahead(heads, entry) if shape.scope & protected else ()
-            known = self._heads.get(shape)
+            old_head = self._heads.get(shape)
             if self._block(kind):
                 self._dequeue(entry)
-            elif known and not shape.scope & replanned and known[1].is_current(ahead, kind.estimate_s):
-                heads[shape] = entry, known[1]
+            elif old_head and not shape.scope & replanned and old_head[1].is_current(ahead, kind.estimate_s):
+                heads[shape] = entry, old_head[1]
             elif nodes := self._place(now_s, kind, ahead):
                 started.append(self._start(now_s, entry, nodes))
                 replanned |= shape.scope
             else:
-                reservation = known[1] if known else self._new_reservation(shape)
+                reservation = old_head[1] if old_head else self._new_reservation(shape)
                 grown += reservation.plan(now_s, kind.estimate_s, ahead)
                 heads[shape] = self._heads[shape] = entry, reservation
                 replanned |= shape.scope
@@ -377,7 +378,7 @@ class FastQueue(JobResolver):
         heapify(heap)
         while heap:
             entry = heappop(heap)
-            kind = entry[2]
+            _, _, kind = entry
             shape = kind.shape
             if shape not in joined:
                 for index in grown:
@@ -413,8 +414,10 @@ class FastQueue(JobResolver):
         for reservation in ahead:
             all_held = all_held | reservation.held if all_held else reservation.held
         usable = held = [index for index in all_held if (free[index] - amount) & mask == mask]
-        if held and (overlapping := [other for other in ahead if now_s + kind.estimate_s > other.shadow_s]):
-            usable = [index for index in held if self._fits_beside(now_s, shape, index, overlapping)]
+        if held:
+            overlapping = [hold for hold in ahead if now_s + kind.estimate_s > hold.shadow_s]
+            if overlapping:
+                usable = [index for index in held if self._fits_beside(now_s, shape, index, overlapping)]
         usable.sort(key=free.__getitem__)
         gpu_bit = self._nodes.gpu_bit
         if usable and free[usable[-1]] >= gpu_bit:
@@ -424,10 +427,10 @@ class FastQueue(JobResolver):
                 return sorted(candidates, key=lambda index: free[index] >= gpu_bit)[: shape.nodes]
         if len(usable) >= shape.nodes:
             return usable[: shape.nodes]
-        others = self._nodes.best_fit(amount, mask, shape.nodes - len(usable), all_held)
-        if len(usable) + len(others) == shape.nodes:
-            return usable + others
-        return [] if len(held) + len(others) >= shape.nodes else None
+        unheld_nodes = self._nodes.best_fit(amount, mask, shape.nodes - len(usable), all_held)
+        if len(usable) + len(unheld_nodes) == shape.nodes:
+            return usable + unheld_nodes
+        return [] if len(held) + len(unheld_nodes) >= shape.nodes else None
 
     def _fits_beside(self, now_s: float, shape: _Shape, index: int, holds: list[PackedReservation]) -> bool:
         """Return whether a job fits on a node at each shadow time, beside the reservations that have begun by then."""

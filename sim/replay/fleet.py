@@ -65,7 +65,8 @@ class ScoredFleet:
         self._policy = policy
         self._ties = ties
         self._changed: list[int] = []
-        self._scores: dict[Demand, tuple[list[float], list[int]]] = {}
+        self._scores: dict[Demand, tuple[list[float], int]] = {}
+        """The scores of all nodes for each demand, and the number of entries of `_changed` that they reflect."""
 
     def nodes(self) -> list[Node]:
         return self._nodes
@@ -121,12 +122,12 @@ class ScoredFleet:
         cached = self._scores.get(demand)
         if cached is None:
             scores = [self._score(node, demand) for node in self._nodes]
-            self._scores[demand] = (scores, [len(self._changed)])
+            self._scores[demand] = (scores, len(self._changed))
             return scores
-        scores, seen = cached
-        for number in set(self._changed[seen[0] :]):
+        scores, applied_changes = cached
+        for number in set(self._changed[applied_changes:]):
             scores[number] = self._score(self._nodes[number], demand)
-        seen[0] = len(self._changed)
+        self._scores[demand] = (scores, len(self._changed))
         return scores
 
     def _score(self, node: Node, demand: Demand) -> float:
@@ -162,7 +163,8 @@ class IndexedFleet:
         return slot.node, []
 
     def release(self, demand: Demand, place: Placement) -> None:
-        self._index.change(place[0], demand.cpu_milli, demand.memory_mib)
+        number, _ = place
+        self._index.change(number, demand.cpu_milli, demand.memory_mib)
 
     def close(self, number: int) -> None:
         cpu, memory = self._index.free(number)

@@ -52,13 +52,13 @@ class Fragmentation:
         """Return F in thousandths of a device, from 0 (every task can use all capacity) to the total free capacity."""
         level = bisect_right(self._levels, cpu_milli)
         single_gpu = self._single_gpu[level]
-        largest = single_gpu[max(devices, default=0)]
-        several = self._multi_gpu[level][devices.count(WHOLE_MILLI)]
-        unusable_share = 1.0 - largest - several
+        single_gpu_share = single_gpu[max(devices, default=0)]
+        multi_gpu_share = self._multi_gpu[level][devices.count(WHOLE_MILLI)]
+        unusable_share = 1.0 - single_gpu_share - multi_gpu_share
         total = 0.0
         for free in devices:
             if free == WHOLE_MILLI:
                 total += free * unusable_share
             elif free:
-                total += free * (unusable_share + largest - single_gpu[free] + several)
+                total += free * (unusable_share + single_gpu_share - single_gpu[free] + multi_gpu_share)
         return total

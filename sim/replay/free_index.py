@@ -58,6 +58,7 @@ class _Group:
 
 
 NOTHING = (1 << 128, -1)
+"""A (sort key, node) pair that sorts after every real entry of a bucket."""
 
 
 class FreeIndex:
@@ -119,6 +120,7 @@ class FreeIndex:
         filled = group.filled >> first
         best = NOTHING
         while filled:
+            # Find the lowest set bit, which is the next non-empty bucket, and clear it.
             offset = (filled & -filled).bit_length() - 1
             filled &= filled - 1
             if offset:
@@ -138,7 +140,8 @@ class FreeIndex:
                     break
         if best is NOTHING:
             return None
-        return NodeFit(best[1], best[0] - needed, group.cpu * whole_memory)
+        best_key, best_node = best
+        return NodeFit(best_node, best_key - needed, group.cpu * whole_memory)
 
     def _emptiest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
         needed = cpu * group.memory + memory * group.cpu
@@ -154,7 +157,8 @@ class FreeIndex:
                     best = (key, node)
         if not best:
             return None
-        return NodeFit(best[1], best[0] - needed, group.cpu * group.memory)
+        best_key, best_node = best
+        return NodeFit(best_node, best_key - needed, group.cpu * group.memory)
 
 
 def _compare_remaining(first: NodeFit, second: NodeFit) -> int:

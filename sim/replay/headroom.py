@@ -48,7 +48,8 @@ class HeadroomFleet:
         request = Resources(demand.cpu_milli, demand.memory_mib)
         placement = self._fleet.place(demand) or self._place_beyond_headroom(demand, request)
         if placement is not None:
-            estimator = self._estimators[placement[0]]
+            node, _ = placement
+            estimator = self._estimators[node]
             estimator.add(task, request)
             estimator.on_started(now_s, task)
         return placement

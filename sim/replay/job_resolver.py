@@ -91,10 +91,10 @@ class JobResolver:
     def resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
         """Return a job's cached scheduling properties, or the reason why the job is rejected."""
         key = need, estimate_s, details
-        known = self._resolved.get(key)
-        if known is None:
-            known = self._resolved[key] = self._resolve(now_s, need, estimate_s, details)
-        return known
+        resolved = self._resolved.get(key)
+        if resolved is None:
+            resolved = self._resolved[key] = self._resolve(now_s, need, estimate_s, details)
+        return resolved
 
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
         spec = self.shapes.job(need, estimate_s, details)
@@ -135,7 +135,7 @@ class JobResolver:
 def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
     policy = JobPolicy(config, ClusterSettings(len(rules.settings)), WallClock())
     policy.wall.sync(0.0, rules.begin_unix_s)
-    entries = [SettingEntry(name, 1, 1, partition) for name, partition in rules.settings]
+    entries = [SettingEntry(name, 1, 1, setting) for name, setting in rules.settings]
     if len(policy.settings.merge(entries, rules.begin_unix_s)) < len(entries):
         raise BadValue(
             "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."

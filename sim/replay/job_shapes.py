@@ -105,16 +105,16 @@ class JobShapes:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         partition = (details.partition or self._default) if self._partitions else ""
         key = partition, need, details.nodes, details.memory_mib, details.gpus, details.gpu_model, details.cpu_milli
-        known = self._shares.get(key)
-        if known is None:
-            known = self._shares[key] = self._split(need, details, self._partition_capacities(partition))
-        return known
+        shape = self._shares.get(key)
+        if shape is None:
+            shape = self._shares[key] = self._split(need, details, self._partition_capacities(partition))
+        return shape
 
     def _split(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
-        largest = max(1, max((capacity.cpu_milli for capacity in capacities), default=0) // 1000)
+        cores_max = max(1, max((capacity.cpu_milli for capacity in capacities), default=0) // 1000)
         models = [details.gpu_model] if details.gpu_model in self._models else []
         nodes_max = 1 if details.nodes == 1 else capacities.total()
-        for nodes in range(max(1, details.nodes, ceil(need / largest)), nodes_max + 1):
+        for nodes in range(max(1, details.nodes, ceil(need / cores_max)), nodes_max + 1):
             cores = ceil(need / nodes)
             memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
             extra = _gpu_resources(ceil(details.gpus / nodes), models)

@@ -86,8 +86,10 @@ def replay_jobs(
     starts: list[float | None] = [None] * len(workload)
     if not planner:
         planner = agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors)
-    first: dict[int, float] = {}
-    now_s, events, complete = _play(workload, planner, clairvoyant, starts, first, watch or (lambda _done, _now: True))
+    first_starts: dict[int, float] = {}
+    now_s, events, complete = _play(
+        workload, planner, clairvoyant, starts, first_starts, watch or (lambda _done, _now: True)
+    )
     if isinstance(planner, AgentsQueue):
         for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
@@ -97,7 +99,7 @@ def replay_jobs(
         processors=processors,
         policy=policy,
         clairvoyant=clairvoyant,
-        starts_s=StartTimes(starts, first),
+        starts_s=StartTimes(starts, first_starts),
         until_s=now_s,
         complete=complete,
         events=events,
@@ -132,7 +134,7 @@ def _play(
     planner: Planner,
     clairvoyant: bool,
     starts: list[float | None],
-    first: dict[int, float],
+    first_starts: dict[int, float],
     watch: Watch,
 ) -> tuple[float, int, bool]:
     """Run the event loop. It is a single function for speed, because it handles millions of events."""
@@ -166,7 +168,7 @@ def _play(
             for job in started:
                 earlier_s = starts[job]
                 if earlier_s is not None:
-                    first.setdefault(job, earlier_s)
+                    first_starts.setdefault(job, earlier_s)
                 starts[job] = now_s
                 heappush(ends, (now_s + run_s[job], started_count, job))
                 started_count += 1

@@ -64,10 +64,10 @@ class Node:
 
     def take(self, demand: Demand, devices: Sequence[int]) -> None:
         """Allocate a demand that fits, using the given GPUs."""
-        self._change(demand, devices, 1)
+        self._change(demand, devices, sign=1)
 
     def release(self, demand: Demand, devices: Sequence[int]) -> None:
-        self._change(demand, devices, -1)
+        self._change(demand, devices, sign=-1)
 
     def _change(self, demand: Demand, devices: Sequence[int], sign: int) -> None:
         self.cpu_milli -= sign * demand.cpu_milli

@@ -203,6 +203,10 @@ class _Task:
         self.starts = self.kills = 0
 
 
+# The indexes into `_Meter.values` and `_Meter.areas`.
+_CPU_COMMITTED, _CPU_USED, _MEMORY_COMMITTED, _MEMORY_USED, _CPU_SHORTAGE = range(5)
+
+
 class _Meter:
     """Integrates committed and used resources over time, for one node or for the whole cluster.
 
@@ -352,8 +356,8 @@ class _Run:
         if self._closed[node]:
             return None
         if self.limits:
-            short = self.ratios.memory == AUTO and self.memory_used[node] > NEARLY_FULL * self.specs[node].memory_mib
-            return Resources() if short else Resources(*self.limits[node].free())
+            is_full = self.ratios.memory == AUTO and self.memory_used[node] > NEARLY_FULL * self.specs[node].memory_mib
+            return Resources() if is_full else Resources(*self.limits[node].free())
         permitted = self._permitted_specs[node]
         cpu_milli, _, memory_mib, *_ = self.node_meters[node].values
         return Resources(permitted.cpu_milli - round(cpu_milli), permitted.memory_mib - round(memory_mib))
@@ -378,13 +382,14 @@ class _Run:
         task.placement = placement
         task.starts += 1
         task.begun_s = self.now_s
-        self.on_node[placement[0]][task.number] = task
-        self.ever_used.add(placement[0])
-        self._commit(placement[0], task.demand, 1)
+        node, _ = placement
+        self.on_node[node][task.number] = task
+        self.ever_used.add(node)
+        self._commit(node, task.demand, sign=1)
         if self.landed is not None:
-            self._record_placement(task, self.specs[placement[0]].name)
+            self._record_placement(task, self.specs[node].name)
         if self.limits:
-            self.limits[placement[0]].reserve(task.number, task.demand, relatives_of(self.usage, task.number))
+            self.limits[node].reserve(task.number, task.demand, relatives_of(self.usage, task.number))
         task.steps = self.usage.of(task.number, self.now_s)
         task.next = next(task.steps)
         self._at(task.leave_s, partial(self._leave, task, task.starts))
@@ -405,14 +410,14 @@ class _Run:
 
     def _remove_from_node(self, task: _Task) -> None:
         assert task.placement is not None
-        node = task.placement[0]
+        node, _ = task.placement
         self._set_usage(task, node, 0.0, 0.0)
         del self.on_node[node][task.number]
         if self._by_headroom is not None:
             self._by_headroom.remove(node, task.number)
             self.fleet.set_free(node, 0, 0)  # Keep the release within the fleet's capacity.
         self.fleet.release(task.demand, task.placement)
-        self._commit(node, task.demand, -1)
+        self._commit(node, task.demand, sign=-1)
         task.placement = None
         task.stopped_s = self.now_s
         if self.limits:
@@ -473,7 +478,7 @@ class _Run:
         if task.placement is None or task.starts != start or task.next is None:
             return
         step, task.next = task.next, next(task.steps, None)
-        node = task.placement[0]
+        node, _ = task.placement
         self._set_usage(task, node, step.cpu * task.demand.cpu_milli, step.memory * task.demand.memory_mib)
         if task.next is not None:
             self._at(begun_s + task.next.age_s, partial(self._step, task, start, begun_s))
@@ -484,19 +489,19 @@ class _Run:
         self.cpu_used[node] += cpu - task.cpu
         self.memory_used[node] += memory - task.memory
         meter = self.node_meters[node]
-        whole = self.meter
+        cluster_meter = self.meter
         meter.advance_to(self.now_s)
-        whole.advance_to(self.now_s)
-        whole.values[1] += cpu - task.cpu
-        whole.values[3] += memory - task.memory
+        cluster_meter.advance_to(self.now_s)
+        cluster_meter.values[_CPU_USED] += cpu - task.cpu
+        cluster_meter.values[_MEMORY_USED] += memory - task.memory
         task.cpu = cpu
         task.memory = memory
-        meter.values[1] = min(self.cpu_used[node], self.specs[node].cpu_milli)
-        meter.values[3] = self.memory_used[node]
-        short = max(0.0, self.cpu_used[node] - self.specs[node].cpu_milli)
-        meter.values[4] = float(short > 0)
-        whole.values[4] += short - self.short[node]
-        self.short[node] = short
+        meter.values[_CPU_USED] = min(self.cpu_used[node], self.specs[node].cpu_milli)
+        meter.values[_MEMORY_USED] = self.memory_used[node]
+        shortage = max(0.0, self.cpu_used[node] - self.specs[node].cpu_milli)
+        meter.values[_CPU_SHORTAGE] = float(shortage > 0)
+        cluster_meter.values[_CPU_SHORTAGE] += shortage - self.short[node]
+        self.short[node] = shortage
 
     def _relieve_memory_pressure(self, node: int) -> None:
         """Simulate the OOM killer until the node's memory suffices.
@@ -520,13 +525,13 @@ class _Run:
     def _evict(self, node: int) -> None:
         capacity_mib = self.specs[node].memory_mib
         while NEARLY_FULL * capacity_mib < self.memory_used[node] <= capacity_mib and self.on_node[node]:
-            burdens = (
+            candidates = (
                 EvictionCandidate(
                     task.number, task.memory - task.demand.memory_mib, 0, (self.now_s - task.begun_s) * task.cpu
                 )
                 for task in self.on_node[node].values()
             )
-            chosen = choose_victim(burdens)
+            chosen = choose_victim(candidates)
             assert chosen is not None, "the node has tasks, and all of them are evictable"
             victim = self.on_node[node][chosen.key]  # type: ignore[index]
             self.evicted += 1
@@ -536,9 +541,9 @@ class _Run:
     def _commit(self, node: int, demand: Demand, sign: int) -> None:
         for meter in (self.node_meters[node], self.meter):
             meter.advance_to(self.now_s)
-            meter.values[0] += sign * demand.cpu_milli
-            meter.values[2] += sign * demand.memory_mib
-        self.memory_peak = max(self.memory_peak, self.meter.values[2])
+            meter.values[_CPU_COMMITTED] += sign * demand.cpu_milli
+            meter.values[_MEMORY_COMMITTED] += sign * demand.memory_mib
+        self.memory_peak = max(self.memory_peak, self.meter.values[_MEMORY_COMMITTED])
 
     # --- Nodes
 
@@ -584,11 +589,11 @@ class _Run:
             outages=self.outages,
             lost=self.lost,
             restarted=self.restarted,
-            cpu_committed=means[0] / self._cpu,
-            cpu_used=(means[1] - means[4]) / self._cpu,
-            cpu_short=means[4] / means[1] if means[1] else 0.0,
-            memory_committed=means[2] / self._memory,
-            memory_used=means[3] / self._memory,
+            cpu_committed=means[_CPU_COMMITTED] / self._cpu,
+            cpu_used=(means[_CPU_USED] - means[_CPU_SHORTAGE]) / self._cpu,
+            cpu_short=means[_CPU_SHORTAGE] / means[_CPU_USED] if means[_CPU_USED] else 0.0,
+            memory_committed=means[_MEMORY_COMMITTED] / self._memory,
+            memory_used=means[_MEMORY_USED] / self._memory,
             memory_committed_peak=self.memory_peak / self._memory,
             nodes_used=len(self.ever_used),
             complete=complete,
@@ -611,10 +616,10 @@ class _Run:
         ]
         return NodeUse(
             name=spec.name,
-            cpu_committed=shares[0],
-            cpu_used=shares[1],
-            memory_committed=shares[2],
-            memory_used=shares[3],
+            cpu_committed=shares[_CPU_COMMITTED],
+            cpu_used=shares[_CPU_USED],
+            memory_committed=shares[_MEMORY_COMMITTED],
+            memory_used=shares[_MEMORY_USED],
             oom_kills=meter.kills,
-            cpu_over=shares[4],
+            cpu_over=shares[_CPU_SHORTAGE],
         )

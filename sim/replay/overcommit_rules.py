@@ -35,7 +35,7 @@ MEMORY_PERMILLE_MAX = 10_000
 EXPECTED = (
     "Use a ratio up to 100, auto, or a rule such as 5sigma or p99. Join two rules with + to use the higher prediction."
 )
-_WORD = re.compile(r"(\d+(?:\.\d+)?)sigma|p(\d+(?:\.\d+)?)", re.ASCII)
+_WORD = re.compile(r"(?P<sigmas>\d+(?:\.\d+)?)sigma|p(?P<percent>\d+(?:\.\d+)?)", re.ASCII)
 
 Amount = float | str
 """The overcommit limit of a resource: a fixed ratio or the name of a rule."""
@@ -49,7 +49,7 @@ def parse_amount(text: str) -> Amount:
     except ValueError:
         pass
     if text != AUTO:
-        make_rules(text)
+        make_rules(text)  # This call only validates the text.
     return text
 
 
@@ -99,10 +99,10 @@ class Sigmas:
         self._old = set(histories)
         self.base = 0.0
         if histories:
-            common = min(map(len, histories.values()))
-            sums = [sum(history[-back] for history in histories.values()) for back in range(1, common + 1)]
-            mean = sum(sums) / common
-            self.base = mean + self._count * sqrt(sum((total - mean) ** 2 for total in sums) / common)
+            steps = min(map(len, histories.values()))
+            sums = [sum(history[-back] for history in histories.values()) for back in range(1, steps + 1)]
+            mean = sum(sums) / steps
+            self.base = mean + self._count * sqrt(sum((total - mean) ** 2 for total in sums) / steps)
 
     def share(self, task: int, request: float) -> float:
         return 0.0 if task in self._old else request
@@ -125,9 +125,9 @@ def make_rules(text: str) -> list[Rule]:
     rules: list[Rule] = []
     for word in text.split("+"):
         match = _WORD.fullmatch(word.strip())
-        if match is None or (match[2] and float(match[2]) > 100):
+        if match is None or (match["percent"] and float(match["percent"]) > 100):
             raise BadValue("overcommit", repr(text), EXPECTED)
-        rules.append(Sigmas(float(match[1])) if match[1] else Percentile(float(match[2])))
+        rules.append(Sigmas(float(match["sigmas"])) if match["sigmas"] else Percentile(float(match["percent"])))
     return rules
 
 

@@ -41,11 +41,11 @@ class PackedNodes:
         self._units: dict[str, int] = {}
         for name, width in bits.items():
             self._units[name] = 1 << position
-            self._guards[name] = 1 << position + width + 1
+            self._guards[name] = 1 << (position + width + 1)
             position += width + 2
-        self._flags = {name: 1 << position + number for number, name in enumerate(partitions)}
+        self._flags = {name: 1 << (position + number) for number, name in enumerate(partitions)}
         for name, width in bits.items():
-            self._units[name] += 1 << position + len(partitions) + LEVEL_BITS - width
+            self._units[name] += 1 << (position + len(partitions) + LEVEL_BITS - width)
         indexes = {host.name: index for index, host in enumerate(hosts)}
         self.members = {name: [indexes[host.name] for host in members] for name, members in partitions.items()}
         self.free = [
@@ -129,10 +129,10 @@ class PackedNodes:
         """Return `earliest_s` for each node of the request's partition."""
         times = {}
         for index in self.members[partition]:
-            known = self._known_times[index]
-            time_s = known.get(amount)
+            cached_times = self._known_times[index]
+            time_s = cached_times.get(amount)
             if time_s is None:
-                time_s = known[amount] = self.earliest_s(index, amount, mask)
+                time_s = cached_times[amount] = self.earliest_s(index, amount, mask)
             times[index] = time_s
         return times
 

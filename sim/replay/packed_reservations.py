@@ -43,7 +43,7 @@ class PackedReservation:
     def plan(self, now_s: float, run_s: float, ahead: Sequence[PackedReservation]) -> frozenset[int]:
         """Plan the start around the better-ranked reservations `ahead`. Return the nodes whose holds were relaxed."""
         was_held = self.held
-        was_s = self.shadow_s
+        old_shadow_s = self.shadow_s
         self.is_stale = False
         self.run_s = run_s
         self._ahead = ahead
@@ -51,7 +51,7 @@ class PackedReservation:
         self.shadow_s, self.held = _shadow_window(times, self._count)
         while ahead and self._postpone(times, max(now_s, self.shadow_s)):
             self.shadow_s, self.held = _shadow_window(times, self._count)
-        return was_held if self.shadow_s > was_s else was_held - self.held
+        return was_held if self.shadow_s > old_shadow_s else was_held - self.held
 
     def _postpone(self, times: dict[int, float], start_s: float) -> bool:
         """Postpone the nodes on which a start at `start_s` would delay a better job. Return whether there were any."""
@@ -61,8 +61,8 @@ class PackedReservation:
                 continue
             for index in other.held & times.keys():
                 if times[index] <= start_s:
-                    beside_s = self._nodes.earliest_s(index, self.amount + other.amount, self._mask)
-                    time_s = min(beside_s, other.shadow_s + other.run_s)
+                    both_fit_s = self._nodes.earliest_s(index, self.amount + other.amount, self._mask)
+                    time_s = min(both_fit_s, other.shadow_s + other.run_s)
                     if time_s > times[index]:
                         times[index] = time_s
                         has_changed = True

@@ -102,8 +102,9 @@ class Packing(BestFit):
         if idle == len(node.devices):
             return max(0.0, 33 - idle) / 100
         chosen = [node.devices[index] for index in fullest_devices(node, demand)]
-        if fresh := chosen.count(WHOLE_MILLI):
-            return max(34, 50 - fresh) / 100
+        idle_chosen = chosen.count(WHOLE_MILLI)
+        if idle_chosen:
+            return max(34, 50 - idle_chosen) / 100
         return max(50, 100 - sum(chosen) // 100) / 100
 
 
@@ -118,8 +119,10 @@ class Clustering(BestFit):
         """Return the start of the node's quarter plus its fullness in 25 steps."""
         if not demand.gpus:
             return 0.0
-        has_same_kind = demand.kind in node.kinds
-        quarter = 2 + (len(node.kinds) == 1) if has_same_kind else int(not node.kinds)
+        if demand.kind in node.kinds:
+            quarter = 3 if len(node.kinds) == 1 else 2
+        else:
+            quarter = 0 if node.kinds else 1
         used = self.largest.gpu_milli - sum(node.devices)
         return (25 * quarter + 25 * used // self.largest.gpu_milli) / 100
 
@@ -135,11 +138,14 @@ class Gradient(BestFit):
         self.mix = mix
 
     def score(self, node: Node, demand: Demand) -> float:
-        growth = self._after(node, demand)[0] - self.mix.measure(node.cpu_milli, node.devices)
+        unusable_after, _ = self._after(node, demand)
+        growth = unusable_after - self.mix.measure(node.cpu_milli, node.devices)
+        # The factor keeps the best-fit score below 1, so that it only breaks ties.
         return super().score(node, demand) * 0.999 - round(growth)
 
     def devices(self, node: Node, demand: Demand) -> list[int]:
-        return self._after(node, demand)[1]
+        _, devices = self._after(node, demand)
+        return devices
 
     def _after(self, node: Node, demand: Demand) -> tuple[float, list[int]]:
         cpu_milli = node.cpu_milli - demand.cpu_milli

@@ -46,7 +46,7 @@ class Recordings:
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
         """Yield the usage of the machine that is assigned to the task, starting at time `at_s` of its recording."""
-        machine = self._draw(task)[0]
+        machine, _ = self._draw(task)
         step = int(at_s // STEP_S)
         age_s = 0.0
         while True:
@@ -61,7 +61,8 @@ class Recordings:
         return machine.demand, min(LIFE_S_MAX, max(STEP_S, rng.expovariate(1 / LIFE_S)))
 
     def relatives(self, task: int) -> Relatives:
-        return self._draw(task)[0].relatives
+        machine, _ = self._draw(task)
+        return machine.relatives
 
     def _draw(self, task: int) -> tuple[Machine, random.Random]:
         rng = random.Random(f"recorded {self._seed} {task}")

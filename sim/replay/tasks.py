@@ -231,13 +231,13 @@ class _Run:
         self.count += 1
         size = _main_demand(demand, self.has_gpus)
         self.arrived += size
-        slot = self.fleet.place(demand)
-        if slot is not None:
+        placement = self.fleet.place(demand)
+        if placement is not None:
             self.placed += 1
             self.held += size
             if self.held > self.peak:
                 self.peak = self.held
-        return slot
+        return placement
 
     def leave(self, demand: Demand, placement: Placement) -> None:
         self.fleet.release(demand, placement)
@@ -288,11 +288,11 @@ class _Run:
             if node:
                 areas[node] += _main_demand(demand, by_gpu[node]) * (min(leave_s, self._now_s) - arrive_s)
         passed_s = self._now_s - (self._began_s or 0.0)
-        whole = {
+        capacities = {
             node.spec.name: node.spec.gpus * WHOLE_MILLI if by_gpu[node.spec.name] else node.spec.cpu_milli
             for node in nodes
         }
-        return [(name, areas[name] / passed_s / size if size else 0.0) for name, size in whole.items()]
+        return [(name, areas[name] / passed_s / size if size else 0.0) for name, size in capacities.items()]
 
 
 def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> float:
@@ -303,16 +303,16 @@ def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> f
         kinds = [TaskKind(weight, shape.cpu_milli, shape.gpus, shape.gpu_milli) for shape, weight in shapes]
         measure = Fragmentation(kinds).measure
         free = sum(sum(node.devices) for node in nodes)
-        lost = sum(measure(node.cpu_milli, node.devices) for node in nodes)
+        unusable = sum(measure(node.cpu_milli, node.devices) for node in nodes)
     else:
         free = sum(node.cpu_milli for node in nodes)
-        lost = 0.0
+        unusable = 0.0
         for (cpu_milli, memory_mib), count in Counter((node.cpu_milli, node.memory_mib) for node in nodes).items():
             misfits = sum(
                 weight for demand, weight in shapes if demand.cpu_milli > cpu_milli or demand.memory_mib > memory_mib
             )
-            lost += count * cpu_milli * misfits / total
-    return lost / free if free else 0.0
+            unusable += count * cpu_milli * misfits / total
+    return unusable / free if free else 0.0
 
 
 def write_csv(out: IO[str], outcome: PlacementOutcome | Sequence[Landed]) -> None:

@@ -60,7 +60,7 @@ class FullUsage:
     """A usage source in which every task always uses its full request."""
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
-        yield Step(0.0, 1.0, 1.0)
+        yield Step(age_s=0.0, cpu=1.0, memory=1.0)
 
 
 class TraceUsage:
@@ -124,10 +124,10 @@ class Model:
         phase = rng.gauss(0.0, 0.1)
         age_s = 0.0
         while True:
-            day = math.sin(2 * math.pi * ((at_s + age_s) / DAY_S + phase))
+            daily_cycle = math.sin(2 * math.pi * ((at_s + age_s) / DAY_S + phase))
             jitter = rng.lognormvariate(0.0, self.noise / 2)
-            cpu = min(SHARE_MAX, mean * (1 + self.swing * day) * jitter)
-            memory = min(SHARE_MAX, mean * (1 + self.swing * day / 4))
+            cpu = min(SHARE_MAX, mean * (1 + self.swing * daily_cycle) * jitter)
+            memory = min(SHARE_MAX, mean * (1 + self.swing * daily_cycle / 4))
             yield Step(age_s, cpu, memory)
             age_s += STEP_S
 

@@ -166,8 +166,8 @@ def lublin(jobs: int, processors: int, seed: int, load: float = 0.8, users: int 
     needs = [_size(sizes, processors) for _ in range(jobs)]
     run_s = [_run_s(runs, need) for need in needs]
     submit_s = arrivals(gaps, jobs)
-    area = sum(map(int.__mul__, needs, run_s))
-    stretch = area / (load * processors * submit_s[-1]) if jobs > 1 else 1.0
+    processor_seconds = sum(map(int.__mul__, needs, run_s))
+    stretch = processor_seconds / (load * processors * submit_s[-1]) if jobs > 1 else 1.0
     work.ids = list(range(1, jobs + 1))
     work.needs = needs
     work.run_s = list(run_s)
@@ -193,9 +193,9 @@ def _size(rng: random.Random, processors: int) -> int:
 
 
 def _run_s(rng: random.Random, need: int) -> int:
-    short = min(1.0, max(0.0, SHORT_SHARE + SHORT_SHARE_PER_PROCESSOR * need))
+    short_share = min(1.0, max(0.0, SHORT_SHARE + SHORT_SHARE_PER_PROCESSOR * need))
     while True:
-        distribution = SHORT_RUN if rng.random() < short else LONG_RUN
+        distribution = SHORT_RUN if rng.random() < short_share else LONG_RUN
         log_run = rng.gammavariate(*distribution)
         if log_run <= LOG_RUN_MAX:
             return max(1, int(math.exp(log_run)))
@@ -207,18 +207,18 @@ def arrivals(rng: random.Random, jobs: int) -> list[float]:
     bucket_s = DAY_S / BUCKETS_PER_DAY
     times = []
     bucket = DAY_START
-    left = bucket_s
+    bucket_left_s = bucket_s
     now = 0.0
     for _ in range(jobs):
         gap = math.exp(rng.gammavariate(*GAP))
-        while gap > left * weights[bucket]:
-            gap -= left * weights[bucket]
-            now += left
+        while gap > bucket_left_s * weights[bucket]:
+            gap -= bucket_left_s * weights[bucket]
+            now += bucket_left_s
             bucket = (bucket + 1) % BUCKETS_PER_DAY
-            left = bucket_s
+            bucket_left_s = bucket_s
         passed = gap / weights[bucket]
         now += passed
-        left -= passed
+        bucket_left_s -= passed
         times.append(now)
     return times
 

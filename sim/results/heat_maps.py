@@ -53,7 +53,8 @@ def assign_processors(jobs: Iterable[Outcome], processors: int) -> Iterator[tupl
     held: list[tuple[float, int, ProcessorRanges]] = []
     for index, job in enumerate(jobs):
         while held and held[0][0] <= job.start_s:
-            pool.release(heappop(held)[2])
+            _, _, released = heappop(held)
+            pool.release(released)
         pieces = pool.take(job.need)
         heappush(held, (job.end_s, index, pieces))
         yield job, pieces
@@ -68,7 +69,7 @@ class _Pool:
 
     def take(self, need: int) -> ProcessorRanges:
         pieces: ProcessorRanges = []
-        used = 0
+        exhausted_ranges = 0
         for low, high in zip(self._lows, self._highs, strict=True):
             if not need:
                 break
@@ -76,10 +77,10 @@ class _Pool:
             need -= upto - low
             pieces.append((low, upto))
             if upto == high:
-                used += 1
+                exhausted_ranges += 1
             else:
-                self._lows[used] = upto
-        del self._lows[:used], self._highs[:used]
+                self._lows[exhausted_ranges] = upto
+        del self._lows[:exhausted_ranges], self._highs[:exhausted_ranges]
         return pieces
 
     def release(self, pieces: ProcessorRanges) -> None:
@@ -98,13 +99,13 @@ class _Pool:
 def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: int) -> Grid | None:
     if not assignments:
         return None
-    start_s = min(assignment[0] for assignment in assignments)
-    end_s = max(assignment[1] for assignment in assignments)
+    start_s = min(from_s for from_s, _, _ in assignments)
+    end_s = max(to_s for _, to_s, _ in assignments)
     if end_s <= start_s:
         return None
     rows = min(count, ROWS_MAX)
     width_s = (end_s - start_s) / COLUMNS
-    edges = [-(-row * count // rows) for row in range(rows + 1)]
+    edges = [-(-row * count // rows) for row in range(rows + 1)]  # The division rounds up.
     areas = [[0.0] * COLUMNS for _ in range(rows)]
     for from_s, to_s, pieces in assignments:
         overlaps = _columns(from_s - start_s, to_s - start_s, width_s)

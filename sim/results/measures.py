@@ -155,7 +155,8 @@ def format_wait(seconds: float) -> str:
     """Format a duration in a readable unit, such as "45 s" or "2.5 h"."""
     for unit, factor in (("days", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * factor:
-            return f"{seconds / factor:.{int(seconds < 20 * factor and unit != 'min')}f} {unit}"
+            decimals = 1 if seconds < 20 * factor and unit != "min" else 0
+            return f"{seconds / factor:.{decimals}f} {unit}"
     return f"{seconds:.0f} s"
 
 

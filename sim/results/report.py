@@ -312,9 +312,9 @@ def _quantiles(values: list[float]) -> list[tuple[float, float]]:
 def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
     """Return a Gantt chart of the processor allocations around the job with the longest wait."""
     worst = max(range(len(jobs)), key=lambda index: jobs[index].wait_s)
-    near = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
-    start = min(job.submit_s for job in near)
-    end = max(job.end_s for job in near)
+    nearby_jobs = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
+    start = min(job.submit_s for job in nearby_jobs)
+    end = max(job.end_s for job in nearby_jobs)
     overlapping = [job for job in jobs if job.start_s < end and job.end_s > start]
     overlapping.sort(key=lambda job: (job.start_s, job.id))
     shown = overlapping[: 4 * CHART_JOBS]

@@ -107,6 +107,6 @@ def compare_waits(work: Workload, starts_s: Sequence[float | None]) -> Validatio
 
 
 def _summarise(pairs: list[tuple[float, float]]) -> Validation:
-    recorded = sorted(pair[0] for pair in pairs)
-    replayed = sorted(pair[1] for pair in pairs)
+    recorded = sorted(recorded_s for recorded_s, _ in pairs)
+    replayed = sorted(replayed_s for _, replayed_s in pairs)
     return Validation(len(pairs), mean(recorded), mean(replayed), percentile(recorded, 95), percentile(replayed, 95))

@@ -79,11 +79,11 @@ def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
     submission_span_s = work.submit_s[-1] - work.submit_s[0]
     span_s = max((outcome.end_s for outcome in outcomes(schedule)), default=0.0) - work.submit_s[0]
     if span_s - submission_span_s > max(DAY_S, NOTABLE * span_s):
-        over = (
+        period = (
             f"{format_wait(span_s)}, until the last job finishes, but submissions span only "
             f"{format_wait(submission_span_s)}"
         )
-        findings.assume(f"utilisation and queue length are averaged over {over}")
+        findings.assume(f"utilisation and queue length are averaged over {period}")
 
 
 def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:

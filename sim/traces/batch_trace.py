@@ -155,8 +155,9 @@ def mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
     latest: dict[object, int] = {}
     for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
         assert isinstance(row.key, tuple)
-        earlier = latest.get(row.key[0], index)
-        latest[row.key[0]] = index
+        job_id = row.key[0]
+        earlier = latest.get(job_id, index)
+        latest[job_id] = index
         before = rows[earlier]
         if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
             rows[earlier] = before._replace(details=before.details._replace(requeued=True))
@@ -171,8 +172,8 @@ def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
     longest: dict[Hashable, TraceRow] = {}
     rows = list(rows)
     for row in rows:
-        known = longest.get(row.key)
-        if known is None or row.job.run_s > known.job.run_s:
+        earlier_row = longest.get(row.key)
+        if earlier_row is None or row.job.run_s > earlier_row.job.run_s:
             longest[row.key] = row
     if len(rows) > len(longest):
         findings.leave_out(DUPLICATE, len(rows) - len(longest))
@@ -182,10 +183,12 @@ def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
 
 def _from_eligible_times(findings: Findings, rows: Sequence[TraceRow]) -> Sequence[TraceRow]:
     """Submit each job when it became eligible, because more nodes do not shorten a dependency or a hold."""
-    held = sum(row.held_s > 0 for row in rows)
-    if not held:
+    held_count = sum(row.held_s > 0 for row in rows)
+    if not held_count:
         return rows
-    findings.assume(f"{held} jobs became eligible after their submission, so their waits count from the eligible time")
+    findings.assume(
+        f"{held_count} jobs became eligible after their submission, so their waits count from the eligible time"
+    )
     return [row._replace(job=row.job._replace(submit_s=row.job.submit_s + row.held_s)) for row in rows]
 
 

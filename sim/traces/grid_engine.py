@@ -141,10 +141,12 @@ def _node_count(record: _Record, findings: Findings) -> int:
     """Return the number of a job's hosts, or 0 if it is unknown. A record names only the first host."""
     if record.slots == 1:
         return 1
-    if rule := _ALLOCATION_RULE.search(record.category):
-        if rule[1].isdecimal():
-            return ceil(record.slots / int(rule[1]))
-        return int(rule[1] == "pe_slots")
+    match = _ALLOCATION_RULE.search(record.category)
+    if match:
+        rule = match[1]
+        if rule.isdecimal():
+            return ceil(record.slots / int(rule))
+        return 1 if rule == "pe_slots" else 0
     name = record.granted_pe[:QUOTED_CHARS_MAX]
     if _ONE_HOST.match(name):
         findings.assume(f"each job in the parallel environment {name} needs a single node")
@@ -188,10 +190,10 @@ def _memory_mib(requests: dict[str, str], slots: int, findings: Findings) -> int
     if size is None:
         raise ValueError(f"{name}: {requests[name][:QUOTED_CHARS_MAX]!r} is not a size such as 4G")
     findings.assume(f"{name} is read as the memory that each slot reserves")
-    unit = size[2]
+    amount, unit = size.groups()
     # Units in lower case are powers of 1000.
     scale = 1000 ** " kmgt".index(unit) * unit_mib("") if unit.islower() else unit_mib(unit)
-    return ceil(float(size[1]) * float(scale) * slots)
+    return ceil(float(amount) * float(scale) * slots)
 
 
 def _gpus(requests: dict[str, str], findings: Findings) -> int:
@@ -201,5 +203,5 @@ def _gpus(requests: dict[str, str], findings: Findings) -> int:
     findings.assume(f"{name} is read as the number of GPUs of the whole job")
     count = re.match(r"\d{1,9}(\.\d+)?", requests[name])
     if count is None:  # The site defines the resource as a flag or a model.
-        return int(requests[name].upper() != "FALSE")
+        return 0 if requests[name].upper() == "FALSE" else 1
     return ceil(float(count[0]))

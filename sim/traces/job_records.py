@@ -96,4 +96,5 @@ class JobRecords:
 
 def unit_mib(unit: str) -> float:
     """Return the size in MiB of a unit such as K, M or G. An empty unit means bytes."""
-    return float(1024.0 ** (" KMGTP".index(unit.upper() or " ") - 2))
+    power = " KMGTP".index(unit.upper() or " ")
+    return float(1024.0 ** (power - 2))

@@ -52,7 +52,8 @@ def _values(line: str, findings: Findings) -> dict[str, str]:
     if record is None:
         raise ValueError(f"{line.strip()[:QUOTED_CHARS_MAX]!r} is not a record of Slurm's jobcomp log")
     # The job's name and directory are not quoted, so they can contain text that resembles other fields.
-    before, _, after = line.rpartition(" JobState=")[2].partition(" WorkDir=")
+    _, _, after_name = line.rpartition(" JobState=")
+    before, _, after = after_name.partition(" WorkDir=")
     values = dict(_PAIR.findall(after)) | dict(_PAIR.findall(before))
     for key in ("StartTime", "EndTime", "NodeCnt", "ProcCnt", "SubmitTime"):
         if key not in values:

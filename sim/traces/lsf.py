@@ -42,16 +42,16 @@ def add_record(records: JobRecords, line: str) -> None:
         fields = next(csv.reader([line], delimiter=" ", skipinitialspace=True))
     except csv.Error as error:
         raise ValueError(str(error)) from None
-    hosts = REQUESTED_HOSTS + 1 + int(fields[REQUESTED_HOSTS])
-    status = hosts + 1 + int(fields[hosts])
-    if len(fields) > status + INDEX:
-        job = f"{fields[JOB]}[{fields[status + INDEX]}]"
+    hosts_index = REQUESTED_HOSTS + 1 + int(fields[REQUESTED_HOSTS])
+    status_index = hosts_index + 1 + int(fields[hosts_index])
+    if len(fields) > status_index + INDEX:
+        job = f"{fields[JOB]}[{fields[status_index + INDEX]}]"
     else:
         job = fields[JOB]
-    project = fields[status + PROJECT] if len(fields) > status + PROJECT else ""
-    need = max(int(fields[PROCESSORS]), int(fields[hosts]))
-    nodes = len({host.rpartition("*")[2] for host in fields[hosts + 1 : status]})
-    limit_s, effective = _limit_and_requirement(fields[status + OPTIONS :])
+    project = fields[status_index + PROJECT] if len(fields) > status_index + PROJECT else ""
+    need = max(int(fields[PROCESSORS]), int(fields[hosts_index]))
+    nodes = len({host.rpartition("*")[2] for host in fields[hosts_index + 1 : status_index]})
+    limit_s, effective = _limit_and_requirement(fields[status_index + OPTIONS :])
     memory_mib, gpus = _reserved(records.findings, effective or fields[REQUIREMENT], need, max(1, nodes))
     details = Details(
         user=fields[USER], account=project, partition=fields[QUEUE], memory_mib=memory_mib, gpus=gpus, nodes=nodes
@@ -78,14 +78,15 @@ def _reserved(findings: Findings, requirement: str, tasks: int, nodes: int) -> t
     """
     usage = _RUSAGE.search(requirement)
     amounts = {"mem": 0, "ngpus": 0}
-    for name, amount, unit, scope in _RESERVED_AMOUNT.findall(usage[1].partition("||")[0] if usage else ""):
+    first_alternative = usage[1].partition("||")[0] if usage else ""
+    for name, amount, unit, scope in _RESERVED_AMOUNT.findall(first_alternative):
         if name == "mem" and not unit:
             findings.assume("memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount)
         if not scope and tasks > 1:
             findings.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
-        times = {"job": 1, "task": tasks}.get(scope, nodes)
+        multiplier = {"job": 1, "task": tasks}.get(scope, nodes)
         scale = unit_mib(unit or "M") if name == "mem" else 1
-        amounts[name.partition("_")[0]] = ceil(float(amount) * scale * times)
+        amounts[name.partition("_")[0]] = ceil(float(amount) * scale * multiplier)
     return amounts["mem"], amounts["ngpus"]
 
 

@@ -103,13 +103,14 @@ def _bitbrains(findings: Findings) -> Machine | None:
         rows = table.read(parse_row)
     if not rows:
         raise BadTrace(findings.path, "the file has no rows below its header")
-    cores = median(row[0] for row in rows)
-    memory_kib = median(row[2] for row in rows)
+    core_counts, cpu_percents, capacities_kib, usages_kib = zip(*rows, strict=True)
+    cores = median(core_counts)
+    memory_kib = median(capacities_kib)
     if not cores or not memory_kib:
         return None
     demand = Demand(round(cores * CORE_MILLI), ceil(memory_kib / 1024))
     return Machine(
         demand,
-        array("f", (min(1.0, max(0.0, row[1] / 100)) for row in rows)),
-        array("f", (min(1.0, max(0.0, row[3] / memory_kib)) for row in rows)),
+        cpu=array("f", (min(1.0, max(0.0, percent / 100)) for percent in cpu_percents)),
+        memory=array("f", (min(1.0, max(0.0, used_kib / memory_kib)) for used_kib in usages_kib)),
     )

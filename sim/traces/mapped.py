@@ -221,7 +221,9 @@ def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tup
             events = _EventParser(values, mapping.event)
             return [*values.read(table, events.parse_row), *events.unfinished()]
 
-    visits = read_with_format_detection(findings, read) or findings.refuse("no tasks found")
+    visits = read_with_format_detection(findings, read)
+    if not visits:
+        findings.refuse("no tasks found")
     visits.sort(key=attrgetter("arrive_s"))
     findings.hear_last(visits[-1].arrive_s)
     warn_about_demand_units((visit.demand for visit in visits), findings)
@@ -429,36 +431,36 @@ def _reader(name: str, column: TraceColumn, index: int, findings: Findings, sepa
     """Return a function that reads one column, with a fast path for plain numbers."""
     units = UNITS[name]
     factor = (units[column.unit or next(iter(units))] or 1.0) * column.scale
-    timed = units is TIMES
+    is_time = units is TIMES
     replacements = column.values
-    plain = _plain_reader(name, column, findings, separator)
+    parse_plain = _plain_reader(name, column, findings, separator)
 
     def parse_formatted(text: str) -> float:
-        if not text or (timed and text.casefold() in MISSING_TIMES):
+        if not text or (is_time and text.casefold() in MISSING_TIMES):
             return inf
-        if timed and is_duration(text):
+        if is_time and is_duration(text):
             return parse_duration_s(text)
-        if column.unit == "date" or column.form or (timed and not column.unit and is_timestamp(text)):
+        if column.unit == "date" or column.form or (is_time and not column.unit and is_timestamp(text)):
             return findings.moment_s(text, column.form)
         amount, suffix_factor = _split_unit(text, units)
         try:
             return findings.number(amount) * (suffix_factor * column.scale or factor)
         except NotANumber:
-            raise invalid_time_error(text) if timed else NotANumber(text) from None
+            raise invalid_time_error(text) if is_time else NotANumber(text) from None
 
     def read(row: Row) -> float:
         text = row[index].strip()
         value = replacements.get(text, text) if replacements else text
         if isinstance(value, str):  # Not replaced by a number from `values`.
             try:
-                value = plain(value)
+                value = parse_plain(value)
             except Ambiguous as error:
                 raise Ambiguous(f"{name}: {error}") from None
             except ValueError:
                 return _parse_formatted(name, str(value), parse_formatted)
         if not 0 <= value < inf:
             raise ValueError(f"{name}: {text[:QUOTED_CHARS_MAX]!r} is not a finite number of at least 0")
-        return inf if timed and value >= NEVER else value * factor
+        return inf if is_time and value >= NEVER else value * factor
 
     return read
 
@@ -491,8 +493,11 @@ def _split_unit(text: str, units: dict[str, float]) -> tuple[str, float]:
     The factor is 0 if there is no known suffix.
     """
     match = _WITH_UNIT.fullmatch(text)
-    factor = units.get(UNIT_SUFFIXES.get(match[2], match[2]), 0.0) if match else 0.0
-    return (match[1], factor) if match and factor else (text, 0.0)
+    if match is None:
+        return text, 0.0
+    number, suffix = match.groups()
+    factor = units.get(UNIT_SUFFIXES.get(suffix, suffix), 0.0)
+    return (number, factor) if factor else (text, 0.0)
 
 
 def _never_plain(text: str) -> float:
@@ -636,7 +641,7 @@ class _JobParser:
         """Record a job that has no start. Without an end, it may not have waited, so its demand is unknown."""
         if waited_s < GAVE_UP_S:
             return
-        job = Unserved(submit_s, 0, 0, Details("user"))
+        job = Unserved(submit_s, limit_s=0, need=0, details=Details("user"))
         if isfinite(waited_s) and isfinite(requested):
             need = self._values.round_up("processors", requested)
             limit_s = self._values.estimate(row) if self._values.estimate else inf
@@ -655,9 +660,9 @@ class _JobParser:
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
         memory_mib, gpus, nodes = (ceil(amount) if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
         cpu_milli = values.cpu(row) if values.cpu and nodes <= 1 else 0
-        exact = ceil(cpu_milli) if need * 1000 - 1000 < cpu_milli < need * 1000 else 0
+        exact_cpu_milli = ceil(cpu_milli) if need * 1000 - 1000 < cpu_milli < need * 1000 else 0
         user = "user" if values.user is None else row[values.user].strip()
-        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact, qos=qos)
+        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact_cpu_milli, qos=qos)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

@@ -87,7 +87,10 @@ def _read(
             pick = itemgetter(*table.columns.values())
             return table.read(lambda row: parse(pick([*row, ""])))
 
-    return read_with_format_detection(findings, read) or findings.refuse("no valid rows found")
+    rows = read_with_format_detection(findings, read)
+    if not rows:
+        findings.refuse("no valid rows found")
+    return rows
 
 
 def _node(row: Row, findings: Findings) -> NodeSpec:
@@ -116,10 +119,11 @@ class _PodParser:
 
     def visit(self, row: Row) -> Visit:
         demand = self.demand(row[: len(POD_COLUMNS)])
-        arrive_s = self._time_s(row[-2])
-        leave_s = self._time_s(row[-1]) if row[-1].strip() else inf
+        created, deleted = row[-2:]
+        arrive_s = self._time_s(created)
+        leave_s = self._time_s(deleted) if deleted.strip() else inf
         if not (isfinite(arrive_s) and leave_s >= arrive_s):
-            raise ValueError(f"deletion_time: {row[-1]} must not be earlier than creation_time {row[-2]}")
+            raise ValueError(f"deletion_time: {deleted} must not be earlier than creation_time {created}")
         return Visit(arrive_s, leave_s, demand)
 
     def _demand(self, cpu: str, memory: str, gpus: str, share: str, spec: str) -> Demand:

@@ -89,9 +89,15 @@ def _request(job: str, pairs: Mapping[str, str], submit_s: int) -> JobRecord:
     need = _slots(hosts) or int(pairs.get("Resource_List.ncpus", 0)) or _torque_total(pairs, _TORQUE_PROCESSORS, 1)
     nodes = len({host.partition("/")[0] for host in hosts.split("+") if host})
     nodes = nodes or int(pairs.get("Resource_List.nodect", 0))
-    owner = pairs.get("user", ""), pairs.get("account", "").strip('"'), pairs.get("queue", "")
     gpus = int(pairs.get("Resource_List.ngpus") or 0) or _slots(pairs.get("exec_gpus", ""))
-    details = Details(*owner, _memory_mib(pairs, need), gpus or _torque_total(pairs, _TORQUE_GPUS, 0), nodes)
+    details = Details(
+        user=pairs.get("user", ""),
+        account=pairs.get("account", "").strip('"'),
+        partition=pairs.get("queue", ""),
+        memory_mib=_memory_mib(pairs, need),
+        gpus=gpus or _torque_total(pairs, _TORQUE_GPUS, default=0),
+        nodes=nodes,
+    )
     eligible = pairs.get("etime")
     return JobRecord(
         job=job,
@@ -111,8 +117,8 @@ def _slots(hosts: str) -> int:
     count = 0
     for part in filter(None, hosts.split("+")):
         _, _, slots = part.partition("/")
-        index, times, slot_count = slots.partition("*")
-        if times:
+        index, asterisk, slot_count = slots.partition("*")
+        if asterisk:
             count += int(slot_count)
             continue
         for span in index.split(","):
@@ -128,7 +134,9 @@ def _memory_mib(pairs: Mapping[str, str], processors: int) -> int:
             size = _PBS_SIZE.fullmatch(text)
             if size is None:
                 raise ValueError(f"{name}: {text[:QUOTED_CHARS_MAX]!r} is not a size such as 32gb")
-            return ceil(int(size[1]) * unit_mib(size[2]) * (8 if size[3].lower() == "w" else 1) * times)
+            amount, prefix, unit = size.groups()
+            unit_bytes = 8 if unit.lower() == "w" else 1  # The unit is a word or a byte.
+            return ceil(int(amount) * unit_mib(prefix) * unit_bytes * times)
     return 0
 
 

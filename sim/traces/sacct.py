@@ -103,6 +103,7 @@ _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
 _OTHER_TRES = re.compile(r"(?:^|,)((?:gres/(?!gpu)|bb/)[\w.:-]+)=")
 _SIZE = r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)"
+# The empty group gives this pattern the same three groups as `_REQUESTED_MEMORY`.
 _MEMORY = re.compile(rf"(?:^|,)mem={_SIZE}()(?=,|$)")
 _REQUESTED_MEMORY = re.compile(rf"{_SIZE}([nc]?)")
 _MIB = {"K": 2**-10, "": 1.0, "M": 1.0, "G": 2.0**10, "T": 2.0**20, "P": 2.0**30}
@@ -193,11 +194,11 @@ def _shifted(row: TraceRow, job: Job) -> TraceRow:
 
 
 def _report_unused_columns(findings: Findings, names: Sequence[str]) -> None:
-    known = set(chain(*COLUMNS.values()))
+    used_columns = set(chain(*COLUMNS.values()))
     unused = []
     for name in names:
         key = normalize_name(name)
-        if key not in known and not IRRELEVANT.fullmatch(key):
+        if key not in used_columns and not IRRELEVANT.fullmatch(key):
             unused.append(name)
     if unused:
         findings.assume(f"these columns may affect scheduling but are not simulated: {', '.join(unused)}")
@@ -237,7 +238,8 @@ class _Reader:
             self._check_width(row)
         if "." in row[columns["job"]] and not self._decimal_ids:
             self.steps += 1
-            self.decimals += row[columns["job"]].strip().endswith(".0")
+            if row[columns["job"]].strip().endswith(".0"):
+                self.decimals += 1
             return None
         run_s = self._ran_s(row)
         need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["requested_cpus"]].strip())
@@ -257,11 +259,10 @@ class _Reader:
         eligible_s = self._optional_time_s(row, "eligible")
         details = self._details(row, need)
         self.core_s[details.partition] += need * run_s
-        if (
-            columns["requested_cpus"] != columns["need"]
-            and 0 < 2 * self._cpus(row[columns["requested_cpus"]].strip()) < need
-        ):
-            self.rounded_s[details.partition] += need * run_s
+        if columns["requested_cpus"] != columns["need"]:
+            requested_cpus = self._cpus(row[columns["requested_cpus"]].strip())
+            if 0 < 2 * requested_cpus < need:
+                self.rounded_s[details.partition] += need * run_s
         return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s)
 
     def _reason_for_no_run_time(self, row: Cells, run_s: int) -> str:
@@ -313,8 +314,8 @@ class _Reader:
             return
         # Before 22.05, a cancellation set Start.
         ready_s = max(submit_s, eligible_s or 0)
-        left_s = end_s or start_s
-        if left_s is None or left_s - ready_s >= GAVE_UP_S:
+        cancelled_s = end_s or start_s
+        if cancelled_s is None or cancelled_s - ready_s >= GAVE_UP_S:
             limit_s = self._limit_s(self._cell(row, "limit"))
             count = _element_count(self._cell(row, "name"))
             job = Unserved(
@@ -323,7 +324,7 @@ class _Reader:
                 need=need,
                 details=self._details(row, need),
                 count_of_jobs=count,
-                waited_s=left_s and left_s - ready_s,
+                waited_s=cancelled_s and cancelled_s - ready_s,
             )
             self.unserved[self._job_key(row), submit_s] = job
 
@@ -453,7 +454,8 @@ def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
     for job in jobs:
         if previous is not None and previous.id < job.id and previous.submit_s > job.submit_s:
             hour = job.submit_s // HOUR_S
-            if hour == previous.submit_s // HOUR_S != repeated_hour and _can_be_dst_end(job.submit_s):
+            is_same_hour = hour == previous.submit_s // HOUR_S
+            if is_same_hour and hour != repeated_hour and _can_be_dst_end(job.submit_s):
                 findings.assume(f"the clock was set back by an hour before job {job.id} was submitted")
                 shift_s = shift_s + HOUR_S
                 repeated_hour = hour

@@ -129,10 +129,10 @@ class _Reader:
         """Add the partial records of swapped-out jobs for which no line describes the whole job."""
         if len(set(self.workload.ids)) < len(self.workload):
             self._drop_repeated()
-        wholes = {*self.workload.ids, *self.left_out_ids} if self.parts else set()
+        summary_ids = {*self.workload.ids, *self.left_out_ids} if self.parts else set()
         for number, line in self.parts:
             fields = line.split()
-            if fields[0].isdigit() and int(fields[0]) in wholes:
+            if fields[0].isdigit() and int(fields[0]) in summary_ids:
                 self.bad.leave_out("partial records of jobs that also have a summary line")
             elif (job := self._parse_slow(number, line, fields)) is not None:
                 self.workload.append(job)
@@ -160,7 +160,7 @@ class _Reader:
             self.workload.recorded_waits_s = [wait_s if wait_s >= 0 else None for wait_s in waits]
         self.bad.hear_last(self.workload.submit_s[-1])
         return BatchTrace(
-            self.workload, self.processors, self.bad, self.bad.left_out, 0.0, list(self.unserved.values())
+            self.workload, self.processors, self.bad, self.bad.left_out, unserved=list(self.unserved.values())
         )
 
     def _add_memory(self) -> None:
@@ -253,8 +253,8 @@ class _Reader:
         user: int,
         field_count: int,
     ) -> Job | None:
-        machine = self._machine(field_count)
-        if allocated > machine or requested > machine:
+        processors = self._machine(field_count)
+        if allocated > processors or requested > processors:
             self._skip_job("request exceeds the cluster's processors", job)
             return None
         need = requested if requested > 0 else allocated
@@ -281,7 +281,7 @@ class _Reader:
         user: int,
         field_count: int,
     ) -> Job | None:
-        machine = self._machine(field_count)
+        processors = self._machine(field_count)
         need = requested if requested > 0 else allocated
         if need <= 0:
             self._skip_job("no processors", job)
@@ -292,7 +292,7 @@ class _Reader:
         if submit_s < 0:
             self._skip_job("no submit time", job)
             return None
-        if need > machine:
+        if need > processors:
             self._skip_job("request exceeds the cluster's processors", job)
             return None
         if limit_s <= 0:
