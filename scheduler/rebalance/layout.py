@@ -25,7 +25,7 @@ def affinity_rules(constraints: Iterable[Constraint]) -> list[Constraint]:
 
 
 class Task:
-    """A resident and its current host."""
+    """A task's description, and the host that it has after the moves so far."""
 
     def __init__(self, resident: Resident, host: Host) -> None:
         self.resident = resident
@@ -165,7 +165,7 @@ class Layout:
         self._per_domain[resident.service][task.host.domain(resident.spread_label)] += change
 
     def eligible(self, task: Task) -> list[Host]:
-        """Return the hosts that could receive an instance if they were empty."""
+        """Return the hosts that could receive an instance if they were empty, and note their domains for `accepts`."""
         resident = task.resident
         service = resident.service
         if service not in self._eligible:
@@ -225,7 +225,8 @@ def _takes_gpu_reserve(resident: Resident, host: Host) -> bool:
     reserve = host.inventory.gpu_reserve
     if reserve is None or count_gpus(resident.request):
         return False
-    return not fits(resident.request, host.free - reserve * count_gpus(host.free))
+    reserved_for_free_gpus = reserve * count_gpus(host.free)
+    return not fits(resident.request, host.free - reserved_for_free_gpus)
 
 
 def _blocks_waiting_job(resident: Resident, host: Host) -> bool:
@@ -237,7 +238,9 @@ def conflicts(task: Task, host: Host) -> int:
     count = 0
     for rule in task.affinity:
         if not host.meets(rule):
-            count += max(1, host.tags[rule.values[0]])
+            # An anti-affinity rule conflicts with each matching task. An unmet affinity rule has none, and counts once.
+            matching_tasks = host.tags[rule.values[0]]
+            count += max(1, matching_tasks)
     for tag in task.resident.tags:
         count += host.avoided_tags.get(tag, 0)
     return count

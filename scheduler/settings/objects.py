@@ -5,7 +5,7 @@ and also writes them to the ledger, so that a ledger describes its work complete
 of two ways:
 
 - A user's request results in a `Proposal`, which changes nothing until the store has committed it.
-- A controller's amendment applies at once. It is committed to the ledger together with the decisions that it records,
+- A controller's change applies at once. It is committed to the ledger together with the decisions that it records,
   and is then passed to the store.
 """
 
@@ -45,10 +45,10 @@ class ObjectTable(Component, Generic[E]):
         self.changed: dict[str, None] = {}
         self._entry_type = entry_type
         self._decode = msgspec.msgpack.Decoder(entry_type).decode
-        self._timers.handle(**{name: self.on_timer})
+        self._timers.handle(**{name: self.on_timer})  # Each table has a timer with its own name.
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Load the ledger's entries. The store may lack them after a crash, a restore or an upgrade."""
+        """Load the ledger's entries, and pass them to the store, which may lack them after a crash or a restore."""
         self.share(fx, read_table(rows, self.name, self._entry_type).values(), announce=False)
         self._timers.set((self.name, None), fx.now + self._config.settings_interval_s)
 

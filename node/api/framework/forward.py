@@ -60,11 +60,8 @@ BUSY_TIMEOUT_S = 30.0
 """How long a node may take for a response that the caller cannot do without. Clients wait for twice as long."""
 STATE_POLL_S = 0.2
 CONTROLLER_TIMEOUT_S = 45.0
+"""This exceeds the time to replace an unreachable controller (the default of scheduler.lost_grace_s)."""
 CONTROLLER_RETRY_S = 0.5
-"""The retry interval for an unreachable controller.
-
-`CONTROLLER_TIMEOUT_S` exceeds the time to replace one (the default of scheduler.lost_grace_s).
-"""
 JOB_ID_MAX = 2**63 - 1
 
 
@@ -472,5 +469,8 @@ async def serve_from_record(services: Services, home: str, request: ForwardedReq
     match = re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path)
     number = home_number(int(match[1])) if match else None
     home_services = replace(services, node=home, number=number, jobs=jobs, recorded=None)
-    routes = [Route(path, Resource(home_services, Providers(), {"GET": ROUTES[path]["GET"]})) for path in RECORD_ROUTES]
+    routes = []
+    for path in RECORD_ROUTES:
+        read_only = {"GET": ROUTES[path]["GET"]}
+        routes.append(Route(path, Resource(home_services, Providers(), read_only)))
     return await run_forwarded(Router(routes, redirect_slashes=False), request)

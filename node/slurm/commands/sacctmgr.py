@@ -69,7 +69,9 @@ def main(arguments: Sequence[str]) -> int:
             print(f"sacctmgr: --{name} is ignored: {reason}", file=sys.stderr)
     typed_verb, *words = parsed.words
     verbs = {verb for name, verb in VERBS.items() if name.startswith(typed_verb.lower())}
-    verbs = verbs - {"load", "dump"} or verbs  # `l` and `d` mean list and delete.
+    common_verbs = verbs - {"load", "dump"}
+    if common_verbs:  # `l` and `d` mean list and delete.
+        verbs = common_verbs
     if len(verbs) != 1:
         print(
             f"sacctmgr: Unknown command {typed_verb!r}. Use show, add, modify, delete, load or dump.", file=sys.stderr
@@ -93,6 +95,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _kind(word: str) -> str:
+    """Return the kind of entity for its name, an abbreviation or a plural. Raises OptionError."""
     name = word.lower()
     kinds = [kind for kind in DEFAULTS if kind.startswith(name.rstrip("s")) or name == f"{kind}s"]
     if name in ("resource", "resources"):
@@ -140,8 +143,13 @@ def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
     """Return whether a row matches a filter. A filter on a field that the row lacks always matches."""
     if name not in row:
         name = name.removesuffix("s")
-    row_value = row.get("path" if name == "account" and "withsubaccounts" in flags else name)
-    return row_value is None or not set(row_value.lower().split(",")).isdisjoint(value.lower().split(","))
+    if name == "account" and "withsubaccounts" in flags:
+        name = "path"
+    row_value = row.get(name)
+    if row_value is None:
+        return True
+    wanted = value.lower().split(",")
+    return any(part in wanted for part in row_value.lower().split(","))
 
 
 def _rows(kind: str, with_associations: bool, flags: set[str]) -> list[Row]:
