@@ -6,12 +6,15 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from node.base.errors import NodeError
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import StepRequest
 
+WRITER_ATTRIBUTE = "user.fofoca.rerun"
+KEPT_FILES_MAX = 10
 NO_FILES = ("", "all", "none")
 _PER_TASK = re.compile(r"%[0-9]*[tnN]")
 """Such a name is relative to the tasks' directory, and any other to srun's (see srun_tasks.c)."""
@@ -57,28 +60,44 @@ def truncate_output_files(
             files.add(os.path.join(parent, expand_file_pattern(pattern, task_values)))
     for path in files:
         try:
-            truncates = _keep_earlier_output(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))
-            with open(path, "wb" if truncates else "ab"):
-                pass
+            _start_output_file(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))
         except OSError as error:
             raise NodeError(f"Could not open stdout file {path}: {error.strerror}") from None
     parsed.values["open-mode"] = "append"
 
 
-def _keep_earlier_output(path: str, suffix: str) -> bool:
-    """Rename the output of an earlier run, and return whether `path` may be truncated (see kept_output.h)."""
-    if not suffix or not os.path.isfile(path):
-        return True
-    reason: str | None = "it is a symbolic link"
-    if not os.path.islink(path):
+def _start_output_file(path: str, suffix: str) -> None:
+    """Create or truncate a file. A rerun renames the output of other runs instead (see kept_output.h)."""
+    with open(path, "ab" if suffix else "wb") as file:
+        if not suffix or not os.path.isfile(path):
+            return
+        status = os.fstat(file.fileno())
+        writer = b""
+        with suppress(OSError):  # The file has no mark, or its file system supports none.
+            writer = os.getxattr(file.fileno(), WRITER_ATTRIBUTE)
+        if writer == suffix.encode():
+            file.truncate(0)
+            return
+    if (status.st_size or writer) and (reason := _keep(path, status.st_ino, suffix)):
+        print(f"srun: cannot rename the earlier output {path} ({reason}), so this run appends to it", file=sys.stderr)
+    with open(path, "ab") as file, suppress(OSError):  # Without the mark, the next step renames the file.
+        if not file.tell():
+            os.setxattr(file.fileno(), WRITER_ATTRIBUTE, suffix.encode(), os.XATTR_CREATE)
+
+
+def _keep(path: str, inode: int, suffix: str) -> str | None:
+    """Give the file `inode` the first free name. Return the reason for a failure, or None."""
+    if os.path.islink(path):
+        return "it is a symbolic link"
+    for number in range(1, KEPT_FILES_MAX + 1):
+        kept_path = f"{path}{suffix}.{number}" if number > 1 else path + suffix
         try:
-            os.link(path, path + suffix)
+            os.link(path, kept_path)
             os.unlink(path)
         except FileExistsError:
-            return not os.path.samefile(path, path + suffix)
+            if os.lstat(kept_path).st_ino != inode:
+                continue
         except OSError as error:
-            reason = error.strerror
-        else:
-            return True
-    print(f"srun: cannot rename the earlier output {path} ({reason}), so this run appends to it", file=sys.stderr)
-    return False
+            return error.strerror
+        return None
+    return "too many earlier files exist"

@@ -300,6 +300,7 @@ def test_rerun_keeps_the_earlier_output_of_a_step_on_several_nodes(tmp_path: Pat
         parsed = SRUN.parse(["-N2", "-o", "out", "-e", "link", "true"])
         truncate_output_files(parsed, step_request(parsed, ALLOCATION), 0, ["n1", "n2"], variables, str(tmp_path))
     files = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    files.pop("out.before-8.2", None)  # A file system without extended attributes also keeps the earlier step.
     assert files == {"out": "", "out.before-8": "earlier run", "link": "linked", "target": "linked"}
 
 

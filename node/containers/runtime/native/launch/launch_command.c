@@ -127,14 +127,13 @@ static void read_file(const char *path) {
 
 /* Open an output file, or exit. O_NONBLOCK avoids waiting for a reader if the path is a FIFO. */
 static int open_output(const char *path) {
-    int truncates = !self.append && keep_earlier_output(AT_FDCWD, path);
-    int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (truncates ? O_TRUNC : 0);
-    int fd = open(path, flags, 0666);
+    int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (self.append ? 0 : O_TRUNC);
+    int fd = open_output_file(AT_FDCWD, path, flags, 0);
     for (int turns = DIRECTORY_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
     /* Some tools create the directory only after submission. */
     {
         usleep(50000);
-        fd = open(path, flags, 0666);
+        fd = open_output_file(AT_FDCWD, path, flags, 0);
     }
     int own = errno == ENOENT && !strncmp(path, "/tmp/", 5);
     if (fd < 0) {

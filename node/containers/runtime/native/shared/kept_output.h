@@ -4,11 +4,13 @@
 #ifndef FOFOCA_KEPT_OUTPUT_H
 #define FOFOCA_KEPT_OUTPUT_H
 
-/* In a rerun, add FOFOCA_KEPT_OUTPUT_SUFFIX to the name of an existing regular file. `path` is relative to `directory`.
- * The suffix is unique to the rerun, so a file is renamed only once, even if tasks share it or restart.
+/* Open an output file like openat(). `flags` must include O_APPEND. Call this only as the job's user.
  *
- * Return whether the caller may truncate `path`. Otherwise it still has the earlier output, and the caller must append.
- * Call this only as the job's user. */
-int keep_earlier_output(int directory, const char *path);
+ * In a rerun, O_TRUNC instead adds FOFOCA_KEPT_OUTPUT_SUFFIX to the name of a file with another run's output, and a
+ * number if that name exists. If the file cannot be renamed, the rerun appends to it.
+ *
+ * A rerun marks its own files with an extended attribute, which any other job removes when it opens them. The rerun's
+ * tasks append to such a file, and only its steps truncate it. Without extended attributes, nothing is truncated. */
+int open_output_file(int directory, const char *path, int flags, int is_step);
 
 #endif

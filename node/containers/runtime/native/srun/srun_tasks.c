@@ -103,10 +103,7 @@ static int open_expanded(const char *path, const char *pattern, int flags) {
     if (is_remote && self.directory && *path != '/' && (directory = open(self.directory, O_PATH | O_CLOEXEC)) < 0) {
         directory = AT_FDCWD; /* the task reports its missing directory */
     }
-    if ((flags & O_TRUNC) && !keep_earlier_output(directory, path)) {
-        flags &= ~O_TRUNC;
-    }
-    int fd = openat(directory, path, flags, 0666);
+    int fd = flags & O_WRONLY ? open_output_file(directory, path, flags, 1) : openat(directory, path, flags);
     if (fd < 0) {
         fail(path);
     }
