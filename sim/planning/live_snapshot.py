@@ -13,8 +13,9 @@ import msgspec
 
 from scheduler.model.job import JobKind, State
 from scheduler.model.migrations import upgrade
-from scheduler.model.ranges import size
+from scheduler.model.ranges import ranges_contain, size
 from scheduler.model.reduction import Reducer, Unreadable
+from scheduler.model.task import AllocationId, TaskRecord
 from scheduler.snapshot import JobCopy, NodeSnapshot
 from scheduler.text_encoding import BadText, check_json_depth
 from sim.errors import BadTrace, BadValue
@@ -40,9 +41,18 @@ class Live(msgspec.Struct, frozen=True, kw_only=True):
 
     def jobs(self) -> Iterator[tuple[str, JobCopy]]:
         """Yield (home node, job) for every unfinished job."""
+        allocations: dict[int, dict[int, TaskRecord]] = {}
+        for node in self.nodes:
+            for held in node.held:
+                try:
+                    id_ = AllocationId.parse(held.id)
+                except ValueError:
+                    raise BadValue("allocation ID", held.id, "Take the snapshot again.") from None
+                task = TaskRecord(State.RUNNING, attempt=id_.attempt, node=node.node, admitted=True)
+                allocations.setdefault(id_.job, {})[id_.index] = task
         for node in self.nodes:
             for job in node.jobs:
-                yield node.node, job
+                yield node.node, _with_range_tasks(job, allocations.get(job.record.id, {}))
 
     @property
     def counts(self) -> Mapping[str, int]:
@@ -56,6 +66,21 @@ class Live(msgspec.Struct, frozen=True, kw_only=True):
             "pending_tasks": sum(pending_tasks(job) for _, job in self.jobs()),
             "services": sum(job.record.spec.kind is JobKind.SERVICE for _, job in self.jobs()),
         }
+
+
+def _with_range_tasks(job: JobCopy, allocations: Mapping[int, TaskRecord]) -> JobCopy:
+    """Add the tasks that run in ranges. Only their nodes list them, because the home has no record of them yet."""
+    if job.record.spec.array is None or job.record.cancelled or job.tasks_left_out:
+        return job
+    indices = job.record.spec.indices()
+    tasks = dict(job.tasks)
+    for index, task in allocations.items():
+        if index in tasks or index not in indices:
+            continue
+        has_finished = any(first <= index <= last for _, first, last in job.ended)
+        if not has_finished and not ranges_contain(job.record.cancelled_tasks, indices.index(index)):
+            tasks[index] = task
+    return msgspec.structs.replace(job, tasks=tuple(sorted(tasks.items())))
 
 
 def pending_tasks(job: JobCopy) -> int:

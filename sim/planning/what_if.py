@@ -33,6 +33,7 @@ from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_id import NODE_NUMBER_MAX
 from scheduler.model.messages import BATCH_MAX, Gone
 from scheduler.model.ranges import ranges_contain
+from scheduler.model.report import RANGES
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.settings import SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
@@ -247,6 +248,8 @@ class _Forecast(Machines):
         self._new: list[tuple[int, JobSpec]] = []
         self._refused: list[str] = []
         hosts = [*map(self._host, live.nodes), *self._added()]
+        for host in hosts:  # Simulated hosts run only single tasks, so they must not offer ranges.
+            host.labels = tuple((name, value) for name, value in host.labels if name != RANGES)
         listeners = {home for home, _ in live.jobs()} | {host.name for host in hosts[:3]}
         super().__init__(hosts, sorted(listeners), Links(gossip_s=0.0))
         self._remaining = self._rebuild()
