@@ -18,7 +18,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.dependencies import JobProgress, has_exited
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.reruns import completed_tasks, progress_with_reruns
+from scheduler.home.reruns import completed_tasks, progress_with_reruns, repeated_id
 from scheduler.model.actions import RecallJobs
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
@@ -66,8 +66,8 @@ class JobWatches(Component):
         """The watches that are polled, each with the last task index of the pages received so far."""
         self._failed: dict[WatchKey, None] = {}
         """The watched jobs that did not succeed. They are polled too, because their owners can rerun them."""
-        self._deferred: dict[tuple[str, WatchJob], None] = {}
-        """The requests that wait for a search of the archive, with their senders."""
+        self._deferred: dict[tuple[str, WatchJob], set[int]] = {}
+        """The requests that wait for a search of the archive, with their senders and the job IDs that they need."""
         self._may_run = may_run
         """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
@@ -217,15 +217,18 @@ class JobWatches(Component):
 
     def on_watch_job(self, fx: Effects, home: str, watch: WatchJob) -> None:
         """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
-        if self._jobs.must_recall(watch.job):
-            self._deferred[home, watch] = None
+        resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
+        job, index = resolved or (None, None)
+        needed_ids = {watch.job}
+        if job is not None and watch.task_by_task:
+            needed_ids.add(repeated_id(job))
+        if any(map(self._jobs.must_recall, needed_ids)):
+            self._deferred.setdefault((home, watch), set()).update(needed_ids)
             fx.act(RecallJobs())
             return
-        resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None and self._may_run(watch.job, fx.now):
             return
         status = self.status(watch, fx.now)
-        job, index = resolved or (None, None)
         if job is not None and not (status.succeeded and has_exited(job)):
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes.setdefault(index, {})[home, (watch.job, watch.task)] = watch.task_by_task
@@ -236,7 +239,7 @@ class JobWatches(Component):
         fx.send(home, status)
 
     def deferred_ids(self) -> set[int]:
-        return {watch.job for _, watch in self._deferred}
+        return {job_id for needed_ids in self._deferred.values() for job_id in needed_ids}
 
     def on_recalled(self, fx: Effects) -> None:
         deferred = list(self._deferred)

@@ -13,7 +13,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, State
 from scheduler.model.job_id import home_number
-from scheduler.model.spec.queueing import After
+from scheduler.model.spec.queueing import After, Unmet
 
 
 def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
@@ -53,8 +53,33 @@ def has_failures(jobs: JobTable, job: Job) -> bool:
 
 
 def completed_tasks(jobs: JobTable, job: Job) -> set[int]:
-    """Return the indices that satisfy `aftercorr`. A requeued task counts only once its latest run has succeeded."""
-    return successes(jobs, job).keys() - unsuccessful_continuations(jobs, job)
+    """Return the indices that satisfy `aftercorr`. A requeued task counts only once its latest run has succeeded.
+
+    The tasks that a rerun does not repeat count with their results in the other runs.
+    """
+    completed = successes(jobs, job).keys() - unsuccessful_continuations(jobs, job)
+    first, _ = jobs.find(repeated_id(job)) or (job, None)
+    if first.id < job.id:
+        completed.update(index for index in completed_tasks(jobs, first) if index not in job.indices)
+    return completed
+
+
+def repeated_id(job: Job) -> int:
+    """Return the ID of the job that a rerun repeats, or else the job's own ID."""
+    return job.spec.original_job or job.record.first_run
+
+
+def arrays_with_cancelled_tasks(jobs: JobTable, job: Job) -> Iterator[Job]:
+    """Yield the local jobs in which `aftercorr` cancelled the counterparts of `job`'s failures, and need a rerun."""
+    runs = {job.id, *jobs.earlier_runs(job), *(rerun.id for rerun in jobs.reruns_of(job))}
+    for dependent in jobs.by_owner[job.record.owner].values():
+        queueing = dependent.spec.queueing
+        dependency = queueing.corresponding
+        if dependency is None or dependency.job not in runs or queueing.unmet is not Unmet.CANCEL:
+            continue
+        is_satisfied = queueing.after.index(dependency) in dependent.record.satisfied_dependencies(dependent.indices)
+        if dependent.record.cancelled_tasks and not is_satisfied and not jobs.reruns_of(dependent):
+            yield dependent
 
 
 def unsuccessful_continuations(jobs: JobTable, job: Job) -> set[int]:

@@ -25,7 +25,7 @@ from node.base.notation.task_ranges import parse_ranges
 from node.driver.home_service import HomeService
 from scheduler.home.job_table import JobTable
 from scheduler.home.origins import keeping_output
-from scheduler.home.reruns import completing_rerun, continuation
+from scheduler.home.reruns import arrays_with_cancelled_tasks, completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
@@ -236,6 +236,12 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
         warnings = [*warnings, *notes]
+        table = related_jobs()
+        warnings += [
+            f"the tasks of job {array.id} that its aftercorr dependency cancelled were not submitted again "
+            f"(run `fofoca job rerun {array.id} --failed` once that job has finished)"
+            for array in arrays_with_cancelled_tasks(table, table[context.job.id])
+        ]
     first_job = await services.jobs.find(ids[0])
     count = len(ids) if first_job.spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}

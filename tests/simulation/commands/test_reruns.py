@@ -217,7 +217,9 @@ def test_rerun_of_an_element_still_needs_its_counterpart(shell, command, running
     shell.advance(30)
     assert ana.output("squeue -h -t R -o %K").split() == running
     assert ana.output("squeue -h -t PD -o %E") == f"aftercorr:{first}(failed)"
-    shell.finish(int(ana.output(f"fofoca job rerun {first} --failed")))
+    rerun = int(ana.output(f"fofoca job rerun {first} --failed"))
+    shell.advance(5)
+    shell.finish(rerun)
     shell.advance(60)
     assert ana.output("squeue -h -n next -t R -o %K").split() == [*running, "3"]
 
@@ -262,3 +264,38 @@ def test_rerun_appends_to_the_earlier_output_during_an_upgrade(shell, monkeypatc
     spec = latest(shell).spec
     assert spec.script.append
     assert not spec.origin.keeps_output
+
+
+@pytest.mark.parametrize("later_jobs", [0, 12])
+@with_shell
+def test_dependency_on_a_rerun_counts_the_elements_that_succeeded_earlier(shell, later_jobs):
+    shell.start_cluster([HostSpec(config={"scheduler": {"history_jobs_max": 10}})])
+    ana = shell.login("ana")
+    sbatch = "sbatch --parsable --mem=100M -a 2-3 --wrap true"
+    first = int(ana.output(sbatch))
+    ana.output(f"scancel {first}_3")
+    shell.advance(40)
+    shell.finish(first)
+    shell.advance(5)
+    rerun = ana.output(f"fofoca job rerun {first} --failed")
+    for _ in range(later_jobs):  # These move the first job to the archive.
+        ana.output(f"scancel {ana.output(f'{sbatch} --hold')}")
+    shell.advance(120)
+    ana.output(f"{sbatch} -J next -d aftercorr:{rerun}")
+    shell.advance(30)
+    assert ana.output("squeue -h -n next -t R -o %K") == "2"
+
+
+@with_shell
+def test_rerun_reports_the_elements_that_aftercorr_cancelled(shell):
+    ana, first, _ = array_with_cancelled_element(shell, "2-3")
+    options = f"--kill-on-invalid-dep=yes -d aftercorr:{first}"
+    second = int(ana.output(f"sbatch --parsable --mem=100M -a 2-3 {options} --wrap true"))
+    shell.finish(second)
+    shell.advance(5)
+    rerun = ana.ok("job", "rerun", first, "--failed")
+    assert f"fofoca job rerun {second} --failed" in rerun.err
+    repeated = ana.output(f"fofoca job rerun {second} --failed")
+    shell.finish(int(rerun.out))
+    shell.advance(30)
+    assert ana.output("squeue -h -t R -o %i") == f"{repeated}_3"
