@@ -871,6 +871,7 @@ class PreviousAttemptDocument(TypedDict):
     result: ResultDocument | None
     preempted_unix_s: NotRequired[float]
     unconfirmed: NotRequired[bool]
+    time_limit_s: NotRequired[float | None]
 
 class ProblemDocument(TypedDict):
     type: str

@@ -11,6 +11,7 @@ import msgspec
 
 from scheduler.executor.occupant import Occupant
 from scheduler.home.aliases import JobAlias
+from scheduler.home.budget_limits import previous_limit_s
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -50,6 +51,8 @@ class TaskView(msgspec.Struct, frozen=True):
     former_terms: tuple[FormerTerms, ...] = ()
     resize: Resize | None = None
     evictions: tuple[Eviction, ...] = ()
+    previous_limits_s: dict[int, float | None] = {}
+    """The time limits of earlier attempts that differ from the task's, by attempt."""
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -406,6 +409,11 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
     if record.result is not None and state.final:
         since_unix_s = record.result.started_unix_s
     limit_s = job.record.time_limit_of(index, record.attempt)
+    previous_limits_s = {}
+    for previous in record.previous:
+        earlier_limit_s = previous_limit_s(job, index, previous)
+        if earlier_limit_s != limit_s:
+            previous_limits_s[previous.attempt] = earlier_limit_s
     return TaskView(
         index=index,
         state=state,
@@ -423,6 +431,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         former_terms=job.record.former_terms,
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
+        previous_limits_s=previous_limits_s,
     )
 
 

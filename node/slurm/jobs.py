@@ -606,6 +606,9 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
             state = "NODE_FAIL"
         else:
             state = "REQUEUED"
+        earlier_task: PartialTaskDocument = {**line.task, "previous": line.task["previous"][:position]}
+        if "time_limit_s" in attempt:
+            earlier_task = {**earlier_task, "time_limit_s": attempt["time_limit_s"]}
         yield line.replace(
             state=state,
             nodes=tuple(dict.fromkeys(other["node"] for other in member_attempts)),
@@ -613,7 +616,7 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
             end_unix_s=result.get("ended_unix_s", 0.0),
             result=result,
             attempt=attempt["attempt"],
-            task={**line.task, "previous": line.task["previous"][:position]},
+            task=earlier_task,
         )
 
 

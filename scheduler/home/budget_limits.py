@@ -16,6 +16,7 @@ from scheduler.core.records import put_job
 from scheduler.home.jobs import Job
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec, PendingReason
+from scheduler.model.task import PreviousAttempt
 from scheduler.settings.job_policy import JobPolicy, can_requeue
 
 REQUEUED_AT_LIMIT = "requeued at a time limit that a budget had shortened"
@@ -42,12 +43,27 @@ def record_reached_limit(fx: Effects, job: Job, index: int) -> None:
 
 def reached_limit_s(job: Job) -> float:
     """Return the longest shortened time limit that an attempt of the job has reached, or 0."""
-    longest_s = 0.0
+    return max(_reached_limits_s(job), default=0.0)
+
+
+def _reached_limits_s(job: Job) -> Iterator[float]:
     for index, attempt, limit_s in job.record.own_time_limits:
         for previous in job.task(index).previous:
             if limit_s and previous.attempt == attempt and previous.reason == REQUEUED_AT_LIMIT:
-                longest_s = max(longest_s, limit_s)
-    return longest_s
+                yield limit_s
+
+
+def previous_limit_s(job: Job, index: int, previous: PreviousAttempt) -> float | None:
+    """Return the time limit of an earlier attempt.
+
+    A shortened limit is stored only for the first task that reached it. For the others, the run time identifies it.
+    """
+    limit_s = job.record.time_limit_of(index, previous.attempt)
+    if previous.reason != REQUEUED_AT_LIMIT or limit_s != job.spec.time_limit_s:
+        return limit_s
+    result = previous.result
+    run_s = result.ended_unix_s - result.started_unix_s if result is not None else 0.0
+    return min(_reached_limits_s(job), key=lambda reached_s: abs(reached_s - run_s), default=limit_s)
 
 
 def is_too_short(job: Job, spec: JobSpec) -> bool:

@@ -173,6 +173,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An earlier attempt of a task. `result` is null if no node observed its exit.
 
     `unconfirmed` is true if the task was in a batch on a node that failed, so it may never have started there.
+    `time_limit_s` is present if the attempt's limit differs from that of the latest attempt.
     """
 
     attempt: int
@@ -181,6 +182,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     result: ResultDocument | None
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
+    time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):

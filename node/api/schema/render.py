@@ -211,7 +211,12 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         result=_result(task.result, task.former_terms),
         previous=tuple(
-            to_document(PreviousAttemptDocument, attempt, result=_result(attempt.result, task.former_terms))
+            to_document(
+                PreviousAttemptDocument,
+                attempt,
+                result=_result(attempt.result, task.former_terms),
+                time_limit_s=task.previous_limits_s.get(attempt.attempt, msgspec.UNSET),
+            )
             for attempt in task.previous
         ),
     )

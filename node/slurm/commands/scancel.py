@@ -162,7 +162,7 @@ def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
         session.end_input()
         code = [exit_code for _, _, exit_code in session.output()][-1]
     except ApiProblem as problem:
-        return _failed(parsed, job, problem)
+        return _failed(parsed, _slurm_id(api_selector(*step.job)), problem)
     if code and "quiet" not in parsed:
         print(f"scancel: error: Kill job error on job step id {step.word}: Invalid job id specified", file=sys.stderr)
     return 0
@@ -204,10 +204,10 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
             results = agent.change_each("cancel", list(ids), reruns=reruns)
         for selector, result in results:
             if isinstance(result, ApiProblem):
-                code |= _failed(parsed, ids[selector], result)
+                code |= _failed(parsed, _slurm_id(selector), result)
             elif "verbose" in parsed:
                 verb = f"Signal {name} to" if name else "Terminating"
-                print(f"scancel: {verb} job {ids[selector]}", file=sys.stderr)
+                print(f"scancel: {verb} job {_slurm_id(selector)}", file=sys.stderr)
     return code
 
 
@@ -246,7 +246,15 @@ def _is_starting(agent: AgentClient, job: int) -> bool:
     return any(listed["state"] == "pending" and not listed["waits_for"] for listed in agent.jobs(tasks="live", ids=job))
 
 
-def _failed(parsed: ParsedOptions, job: int, problem: ApiProblem) -> int:
+def _slurm_id(selector: str) -> str:
+    """Convert a selector of the API to Slurm's notation: `7`, `7_3` or `7_[3-5]`."""
+    job, _, elements = selector.partition(".")
+    if not elements:
+        return job
+    return f"{job}_{elements}" if elements.isdecimal() else f"{job}_[{elements}]"
+
+
+def _failed(parsed: ParsedOptions, job: str, problem: ApiProblem) -> int:
     if problem.status == 404:
         if "quiet" not in parsed:
             print(f"scancel: error: Kill job error on job id {job}: Invalid job id specified", file=sys.stderr)

@@ -116,3 +116,10 @@ def test_id_of_an_archived_element_selects_its_rerun(shell):
     assert queue(ana, f"-j {element}") == ["2"]
     ana.output(f"scancel {element}")
     assert queue(ana) == ["1", "3"]
+
+
+@with_shell
+def test_scancel_names_an_unknown_element(shell):
+    ana, job = submit(shell, "-a 1-3 --hold")
+    assert f"job id {job}_99: Invalid" in ana.run(f"scancel {job}_1 {job}_99 {job}_2").err
+    assert queue(ana) == ["3"]

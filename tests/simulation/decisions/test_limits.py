@@ -87,6 +87,7 @@ def test_job_is_requeued_at_a_shortened_limit_and_waits_for_a_longer_one(
     shell.advance(70)
     shell.finish(job)
     shell.wait_for_task(job, "succeeded", attempt=2)
+    assert "REQUEUED|1" in ana.output(f"sacct -nXPD -j {job} -o State,TimelimitRaw").split()
 
 
 @with_shell
@@ -111,6 +112,7 @@ def test_array_gets_no_second_short_attempt_after_its_budget_is_removed(shell: S
     shell.advance(180)
     shell.wait_for_task(job, "succeeded")
     assert shell.attempts(job) == [1, 1, 2, 2]
+    assert ana.output(f"sacct -nXPD -j {job} -o State,TimelimitRaw").split().count("REQUEUED|1") == 2
 
 
 @with_shell
