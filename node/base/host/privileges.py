@@ -28,6 +28,12 @@ class Privileges(NamedTuple):
     is_root: bool
     restriction: str = ""
     """The reason why this process cannot isolate nodes and tasks in namespaces, or "" if it can."""
+    affects_only_networks: bool = False
+    """Whether the restriction concerns only labs and bridges."""
+
+    @property
+    def can_run_containers(self) -> bool:
+        return self.can_isolate or self.affects_only_networks
 
     @property
     def can_isolate(self) -> bool:
@@ -60,26 +66,28 @@ def probe() -> Privileges:
 def _probe_root() -> Privileges:
     # Only this thread enters the new namespaces, and they disappear when it exits.
     with ThreadPoolExecutor(1) as thread:
-        restriction = thread.submit(_try_isolation).result()
-    return Privileges(is_root=True, restriction=restriction)
+        return thread.submit(_try_isolation).result()
 
 
-def _try_isolation() -> str:
-    """Move the calling thread into new namespaces and configure them. Return the first failure, or ""."""
+def _try_isolation() -> Privileges:
+    """Move the calling thread into new namespaces and configure them. The first failure is the restriction."""
     libc = ctypes.CDLL(None, use_errno=True)
     action = "create namespaces"
+    can_mount = False
     try:
         _check(libc.unshare(CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET))
         action = "mount file systems"
         _check(libc.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None))
         _check(libc.mount(b"sysfs", b"/sys", b"sysfs", ctypes.c_ulong(0), None))
+        can_mount = True
         action = "configure networks"
         with socket.socket() as control:
             fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
         os.close(os.open("/proc/sys/net/ipv4/ip_forward", os.O_WRONLY))
     except OSError as error:
-        return f"root cannot {action} on this machine: {error.strerror}"
-    return ""
+        restriction = f"root cannot {action} on this machine: {error.strerror}"
+        return Privileges(is_root=True, restriction=restriction, affects_only_networks=can_mount)
+    return Privileges(is_root=True)
 
 
 def _check(result: int) -> None:

@@ -26,8 +26,9 @@ def lxc_problems() -> list[str]:
     """Return the problems that prevent LXC from running on this host, each with its fix."""
     problems = []
     layout = detect()
-    if problem := privileges.probe().problem:
-        problems.append(problem)
+    granted = privileges.probe()
+    if not granted.can_run_containers:
+        problems.append(granted.problem)
     if bundled_programs.find("lxc-execute") is None:
         problems.append("lxc-execute is not installed (install the lxc package)")
     elif incompatibility := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):

@@ -110,7 +110,10 @@ def _privileges(privileges: Privileges) -> Iterator[Finding]:
         yield Finding("root", Severity.ERROR, "no", f"without root, {meaning}", "start the agent as root")
         return
     yield Finding("root", Severity.OK, "yes")
-    if not privileges.can_isolate:
+    if privileges.affects_only_networks:
+        meaning = "containers run, but their bridges may not work, and labs run without isolation"
+        yield Finding("privileges", Severity.WARNING, privileges.restriction, meaning, privileges.fix)
+    elif not privileges.can_isolate:
         yield Finding("privileges", Severity.ERROR, privileges.restriction, meaning, privileges.fix)
 
 

@@ -19,8 +19,8 @@ from node.base.host.preflight.checks import check_host
 from node.base.host.preflight.host_view import HostView
 from node.containers.runtime.factory import lxc_problems
 
-errors = {finding.name: finding.found for finding in check_host(HostView()) if finding.severity == "error"}
-print(json.dumps([errors["privileges"], lxc_problems()[0]]))
+finding = next(finding for finding in check_host(HostView()) if finding.name == "privileges")
+print(json.dumps([finding.found, finding.severity, " ".join(lxc_problems())]))
 """
 READ_ONLY_SYSCTLS = ("unshare", "--mount", "sh", "-ec", 'mount --bind -o ro /proc/sys /proc/sys; exec "$@"', "sh")
 
@@ -44,10 +44,12 @@ def test_probe_leaves_the_caller_in_its_namespaces() -> None:
         (READ_ONLY_SYSCTLS, "configure networks"),
     ],
 )
-def test_host_check_and_runtime_report_the_same_restriction(wrapper: tuple[str, ...], denied: str) -> None:
-    from_check, from_runtime = json.loads(subprocess.check_output([*wrapper, sys.executable, "-c", REPORT]))
+def test_host_check_and_runtime_agree_on_a_restriction(wrapper: tuple[str, ...], denied: str) -> None:
+    from_check, severity, from_runtime = json.loads(subprocess.check_output([*wrapper, sys.executable, "-c", REPORT]))
     assert from_check.startswith(f"root cannot {denied} ")
-    assert from_runtime.startswith(from_check)
+    prevents_containers = denied != "configure networks"
+    assert (from_check in from_runtime) == prevents_containers
+    assert (severity == "error") == prevents_containers
 
 
 @pytest.mark.root
