@@ -41,11 +41,11 @@ def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> 
     by_name: dict[str, int] = {}
     for pair in pairs:
         name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
-        if typed and colon and not count.isdigit():
+        if typed and colon and not count.isdecimal():
             name = pair
             count = "1"
         is_name_valid = name and not name.endswith(":") and name.count(":") <= colons_max
-        if not is_name_valid or not count.isdigit() or name in by_name:
+        if not is_name_valid or not count.isdecimal() or name in by_name:
             raise InvalidArgument(field, pair, "Use NAME or NAME:COUNT, and give each name only once.")
         by_name[name] = int(count)
     return by_name

@@ -14,9 +14,9 @@ def parse_port(text: str) -> dict[str, Any]:
     mapping = text.removesuffix(f":{scope}") if scope else text
     ports, _, protocol = mapping.partition("/")
     host_port, colon, port = ports.rpartition(":")
-    is_valid = port.isascii() and port.isdigit()
+    is_valid = port.isascii() and port.isdecimal()
     if colon:
-        is_valid = is_valid and host_port.isascii() and host_port.isdigit()
+        is_valid = is_valid and host_port.isascii() and host_port.isdecimal()
     if not is_valid or protocol not in ("", "tcp", "udp") or mapping.endswith("/"):
         expected = "[HOST:]PORT[/tcp or /udp][:local or :loopback], such as 8080:80"
         raise InvalidArgument("publish", text, f"Use {expected}.")
@@ -38,7 +38,7 @@ def parse_host(text: str) -> str:
 
 def parse_http_check(text: str, name: str) -> dict[str, Any]:
     port, slash, path = text.partition("/")
-    if not port.isdigit():
+    if not port.isdecimal():
         raise InvalidArgument(name, text, "Use PORT or PORT/PATH, such as 8080/healthz.")
     if not slash:
         return {"port": int(port)}
@@ -47,7 +47,7 @@ def parse_http_check(text: str, name: str) -> dict[str, Any]:
 
 def parse_statuses(text: str, name: str) -> dict[str, int]:
     low, _, high = text.partition("-")
-    if not low.isdigit() or not (high or low).isdigit():
+    if not low.isdecimal() or not (high or low).isdecimal():
         raise InvalidArgument(name, text, "Use MIN-MAX, such as 200-299.")
     return {"status_min": int(low), "status_max": int(high or low)}
 
@@ -61,7 +61,7 @@ def parse_volume(text: str) -> dict[str, Any]:
     """Parse `homes:shimoo/home:/home/shimoo[:ro]`, `homes/shimoo/home:/home/shimoo` or `data:/data:ro`."""
     words = text.split(":")
     read_only = words[-1] == "ro"
-    if words[-1] in ("ro", "rw"):
+    if len(words) > 1 and words[-1] in ("ro", "rw"):
         words = words[:-1]
     name, _, subdirectory = words[0].partition("/")
     if not name:

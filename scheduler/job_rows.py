@@ -145,7 +145,7 @@ class JobRows:
         inputs = (
             job.record,
             job.pending_reasons,
-            job.failed_dependencies,
+            tuple(job.failed_dependencies),
             job.released_ranges,
             job.exclusive_demand,
             status.quota,

@@ -155,7 +155,7 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
         case "count":
             fields[field] = _count(name, text)
         case "time" | "seconds":
-            is_seconds = word.syntax == "seconds" and text.isdigit()
+            is_seconds = word.syntax == "seconds" and text.isdecimal()
             fields[field] = parse_time(f"0:{text}" if is_seconds else text, name) or 0.0
         case "text":
             fields[field] = "" if (field, text) == ("parent", "root") else text

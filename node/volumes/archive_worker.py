@@ -438,7 +438,7 @@ def main(action: str, directory: str) -> int:
     except TarError as error:
         reason = str(error)[:1].lower() + str(error)[1:].removesuffix(".")
     except (ValueError, OverflowError, MemoryError, RecursionError) as error:
-        reason = f"the archive is truncated or damaged ({error or type(error).__name__})"
+        reason = f"the archive is truncated or damaged ({str(error) or type(error).__name__})"
     else:
         sys.stderr.writelines(f"{text} ({count:,})\n" for text, count in warnings.items())
         return 0

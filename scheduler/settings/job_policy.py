@@ -364,7 +364,7 @@ class JobPolicy:
             check_partition_size(self.settings, owner, spec)
             expected = f"Partition {name} needs more cores for this amount of memory."
             require(
-                _within_memory_limits(spec, name, partition) is spec,
+                _within_memory_limits(spec, name, partition) == spec,
                 "memory_bytes",
                 spec.request.memory_bytes,
                 expected,

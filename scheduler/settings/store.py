@@ -99,21 +99,22 @@ class ClusterSettings(VersionedMap[SettingEntry]):
 
 
 def derived(function: Callable[Concatenate[ClusterSettings, P], R]) -> Callable[Concatenate[ClusterSettings, P], R]:
-    """Cache a function of the settings and of positional arguments until the settings change.
+    """Cache a function of the settings and of hashable arguments until the settings change.
 
     Callers must not modify the result.
     """
 
     @wraps(function)
     def cached(settings: ClusterSettings, /, *arguments: P.args, **keywords: P.kwargs) -> R:
+        key = (arguments, *keywords.items())
         try:
-            result: R = settings.cache[function][arguments]
+            result: R = settings.cache[function][key]
         except KeyError:
             result = function(settings, *arguments, **keywords)
             results = settings.cache.setdefault(function, {})
             if len(results) >= CACHED_MAX:
                 results.clear()
-            results[arguments] = result
+            results[key] = result
         return result
 
     return cached

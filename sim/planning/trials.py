@@ -15,7 +15,7 @@ from sim.replay.agents_queue import AgentsQueue
 from sim.replay.nodes import NodeSpec
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
 from sim.replay.tasks import PlacementOutcome, Visit, visit
-from sim.replay.usage import Usage
+from sim.replay.usage import TraceUsage, Usage
 from sim.replay.workload import Workload
 from sim.results.measures import Summary, summarise
 from sim.traces.batch_trace import BatchTrace
@@ -100,6 +100,8 @@ class NodeInputs:
         """
         if ratios == NO_OVERCOMMIT and usage is None:
             return node_figures(visit(specs, self.get(number), policy))
+        if number and isinstance(usage, TraceUsage):  # A resample has other tasks at each position.
+            usage = TraceUsage.from_visits(self.get(number))
         result = overcommit(specs, self.get(number), policy, ratios, usage)
         return {
             "pods": result.tasks,

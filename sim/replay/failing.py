@@ -164,7 +164,8 @@ class _Run:
 
     def _vacate_next(self) -> None:
         """Free the processors of the next job that ends now. Planners assign them before they receive the end event."""
-        assert self._next_end_s() == self.now_s or self._due, "a planner assigned processors that are in use"
+        end_s = self._next_end_s()  # This also discards the ends of interrupted runs.
+        assert end_s == self.now_s or self._due, "a planner assigned processors that are in use"
         _, _, job = heappop(self._ends)
         self._due.append(job)
         self._vacate(job)

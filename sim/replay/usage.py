@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
+from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import DAY_S
 from sim.tables import Row, open_table, read_with_format_detection
 from sim.text_files import Findings
@@ -69,6 +70,11 @@ class TraceUsage:
     def __init__(self, shares: Sequence[tuple[float, float]], relatives: Sequence[Relatives] = ()) -> None:
         self._shares = shares
         self._relatives = relatives
+
+    @classmethod
+    def from_visits(cls, visits: Sequence[Visit]) -> TraceUsage:
+        measured = [visit if isinstance(visit, MeasuredVisit) else MeasuredVisit(*visit) for visit in visits]
+        return cls([visit.used for visit in measured], [visit.relatives for visit in measured])
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
         yield Step(0.0, *self._shares[task])

@@ -120,9 +120,9 @@ def describe_change(now: Groups, changed: Groups) -> str:
         most_affected = max(differences, key=lambda name: differences[name])
         sentence += f"; in {most_affected} {_compare_waits(now[most_affected], changed[most_affected])}"
     if lost := all_now.jobs - all_changed.jobs:
-        noun = "job" if lost == 1 else "jobs"
+        noun = "job" if abs(lost) == 1 else "jobs"
         direction = "more" if lost > 0 else "fewer"
-        sentence += f"; {abs(lost):,} {noun} {direction} would not run"
+        sentence += f"; {abs(lost):,} {direction} {noun} would not run"
     return f"{sentence}."
 
 

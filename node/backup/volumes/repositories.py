@@ -119,6 +119,10 @@ def _sweep(root: Path) -> int:
 def _write(root: Path, path: Path, call: FileCall) -> None:
     is_new_directory = not path.parent.exists()
     path.parent.mkdir(parents=True, exist_ok=True)
+    if is_new_directory:
+        for ancestor in path.parent.parents:
+            if ancestor.is_relative_to(root.parent.parent):
+                sync_directory(ancestor)
     if call.name.startswith("data/") and shutil.disk_usage(root).free < FREE_BYTES_MIN:
         raise OSError(f"less than {FREE_BYTES_MIN >> 30} GiB of its disk is free")
     partial_path = path.with_name(f".{path.name}")
@@ -130,9 +134,6 @@ def _write(root: Path, path: Path, call: FileCall) -> None:
     if not call.data:
         partial_path.rename(path)
         sync_directory(path.parent)
-        if is_new_directory:
-            for directory in (path.parent.parent, root.parent, root.parent.parent):
-                sync_directory(directory)
 
 
 class RemoteRepository:

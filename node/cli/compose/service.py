@@ -456,7 +456,9 @@ def _published(entry: Any) -> Iterator[str]:
     if isinstance(entry, dict):
         scope = ":local" if entry.get("mode") == "host" else ""
         parts = [entry.get(name) for name in ("host_ip", "published", "target")]
-        text = ":".join(str(part) for part in parts if part) + f"/{entry.get('protocol') or 'tcp'}"
+        if not entry.get("host_ip"):
+            parts = [part for part in parts if part]
+        text = ":".join(str(part or "") for part in parts) + f"/{entry.get('protocol') or 'tcp'}"
     else:
         text = str(entry)
         scope = ""

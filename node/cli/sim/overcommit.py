@@ -199,7 +199,7 @@ def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tup
         if all(visit.used == MeasuredVisit.used for visit in measured):
             findings.assume("the trace has no usage columns, so tasks use their full requests")
         print_findings(findings)
-        return TraceUsage([visit.used for visit in measured], [visit.relatives for visit in measured]), [findings]
+        return TraceUsage.from_visits(measured), [findings]
     if os.path.isdir(text):
         source, findings = _recordings(text, seed)
         return source, [findings]

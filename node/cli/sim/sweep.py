@@ -319,7 +319,7 @@ def _node_wise(
     print_findings(findings, cluster_findings)
     clusters = {share: _scale(full_cluster, share) for share in shares}
     ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}
-    usage_source, usage_findings = read_usage(usage, seed=0)
+    usage_source, usage_findings = read_usage(usage, seed=0, visits=visits)
     assumed = [
         assumption
         for source_findings in (findings, cluster_findings, *usage_findings)

@@ -292,14 +292,14 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
     ]
     errors += _check_cron_interval(_fill_defaults(app, app.cron_every))
     port = _fill_defaults(app, str(app.port))
-    if not port.isdigit() or not 1 <= int(port) <= PORT_MAX:
+    if not port.isdecimal() or not 1 <= int(port) <= PORT_MAX:
         errors.append(("port", app.port, "Use a port from 1 to 65535, or a placeholder such as {option}."))
     return errors
 
 
 def _fill_defaults(app: App, text: str) -> str:
     """Replace each option placeholder in `text` with the option's default value."""
-    return _FIELD.sub(lambda match: app.options.get(match[1], ["?"])[0], text)
+    return _FIELD.sub(lambda match: (app.options.get(match[1]) or ["?"])[0], text)
 
 
 def _check_cron_interval(every: str) -> list[tuple[str, Any, str]]:

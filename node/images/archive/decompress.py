@@ -67,10 +67,12 @@ class _ConcatenatedStreams:
     def _read_some(self, size: int) -> bytes:
         while True:
             if self._decompressor.eof:
-                next_input = self._decompressor.unused_data or self._compressed.read(_INPUT_CHUNK_BYTES)
-                self._pending = next_input.lstrip(b"\0")  # xz allows NUL padding between streams.
-                if not self._pending:
-                    return b""
+                self._pending = self._decompressor.unused_data.lstrip(b"\0")  # xz allows NUL padding between streams.
+                while not self._pending:
+                    chunk = self._compressed.read(_INPUT_CHUNK_BYTES)
+                    if not chunk:
+                        return b""
+                    self._pending = chunk.lstrip(b"\0")
                 self._decompressor = self._new_decompressor()
             if self._decompressor.needs_input and not self._pending:
                 self._pending = self._compressed.read(_INPUT_CHUNK_BYTES)

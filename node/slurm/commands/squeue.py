@@ -62,7 +62,7 @@ def main(arguments: Sequence[str]) -> int:
             parsed.put(name, os.environ[variable])
     while True:
         code = _show(parsed)
-        if "iterate" not in parsed or not parsed.get("iterate").isdigit() or code:
+        if "iterate" not in parsed or not parsed.get("iterate").isdecimal() or code:
             return code
         sys.stdout.flush()
         time.sleep(max(1, int(parsed.get("iterate"))))

@@ -224,7 +224,7 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
         "stderr": _file(options, "error"),
         "append": options.get("open-mode", "").startswith("a"),
     }
-    return {name: value for name, value in script.items() if value}
+    return {name: value for name, value in script.items() if value or name == "umask"}
 
 
 def _file(options: Mapping[str, str], name: str) -> str:

@@ -346,7 +346,7 @@ def parse_number(pairs: Mapping[str, str], name: str, default: int) -> int:
     text = pairs.get(name, "")
     if not text:
         return default
-    if not text.isdigit() or len(text) > 12:
+    if not text.isdecimal() or len(text) > 12:
         raise InvalidValue(name, text, "The value must be an integer.")
     return int(text)
 
@@ -386,7 +386,7 @@ def _partition(
         partition["billing"] = _billing(site, weights)
     defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules
     for key, field_name in DEFAULT_MEMORY.items():
-        if defaults.get(key, "").isdigit() and (size_mib := parse_number(defaults, key, 0)):
+        if defaults.get(key, "").isdecimal() and (size_mib := parse_number(defaults, key, 0)):
             partition[field_name] = size_mib << 20
     return partition
 
@@ -463,4 +463,6 @@ def _licences(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, A
         if "@" in name:
             site.skip(Hazard(f"licenses={licence} (a remote licence; define it without the server's name)"))
             continue
-        yield {"kind": "licence", "name": name, "count": int(count) if count.isdigit() else 1}
+        if count and not count.isdecimal():
+            site.skip(Hazard(f"licenses={licence} (the count is not a number, so 1 is used; correct the count)"))
+        yield {"kind": "licence", "name": name, "count": int(count) if count.isdecimal() else 1}

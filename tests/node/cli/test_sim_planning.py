@@ -120,6 +120,8 @@ def test_overcommit_ratios_are_compared_and_swept(fofoca: Callable[..., Any], tm
     assert "Memory committed" in page.read_text()
     swept = fofoca("sim", "sweep", *where, "--overcommit", "1,2", "--usage", "mean=0.3", "--out", str(out), "--json")
     assert [round(run["figures"]["refused"] * 40) for run in json.loads(swept.out)] == [24, 8]
+    traced = fofoca("sim", "sweep", *where, "--usage", "trace", "--out", str(tmp_path / "t.jsonl"), "--json")
+    assert json.loads(traced.out)[0]["figures"]["cpu_used"] > 0
     failing = fofoca(*args, "--failures", "every=1h,repair=10m", "--json")
     assert json.loads(failing.out)["runs"][0]["outages"] >= 0
     assert "the trace has no usage columns" in fofoca(*args[:-1], "trace").err

@@ -271,3 +271,7 @@ def test_switches_option_has_a_maximum_waiting_time() -> None:
 def test_private_working_directory_causes_a_warning_if_the_output_is_elsewhere() -> None:
     (warning,) = private_directory_warnings("/tmp/work", {"output": "/out"})
     assert "the working directory is /tmp/work" in warning
+
+
+def test_umask_of_zero_is_submitted() -> None:
+    assert body(umask=0)["script"]["umask"] == 0

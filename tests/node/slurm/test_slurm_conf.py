@@ -155,3 +155,8 @@ def test_import_reports_gpu_types_that_nodes_do_not_offer() -> None:
     nodes = [{"name": name, "labels": {}, "allocatable": {"extra": {"gpu": 2, **offers[name]}}} for name in offers]
     hazards = [hazard.partition(" (")[0] for hazard in missing_nodes(site, nodes)]
     assert hazards == ["the GPU type a100 of g[2-3]", "the GPU type t4 of g3"]
+
+
+def test_invalid_licence_count_is_reported() -> None:
+    site = read_slurm_conf(CONF.replace("matlab:5", "matlab:five"))
+    assert any("matlab:five" in note for note in site.not_taken)

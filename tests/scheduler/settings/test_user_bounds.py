@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperatorRequired
-from scheduler.model.job import JobKind
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Account, Allowed, Association, Partition, Policy, Qos, User
@@ -15,6 +15,7 @@ from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.queueing import Queueing
 from scheduler.settings import user_bounds
 from scheduler.settings.quotas import exceeded_quotas, quota_demands, units_within
+from scheduler.settings.store import derived
 from tests.scheduler.settings.sample_rules import GIB, JOB, rules_with
 
 SERVICE = replace(JOB, kind=JobKind.SERVICE, time_limit_s=None)
@@ -142,3 +143,17 @@ def test_usage_factor_weighs_the_budget_and_minimum_holds_a_small_job():
     ).settings
     assert units_within(settings, {}, quota_demands(settings, "ana", JOB))[0] == 3
     assert [quota.dimension for quota in exceeded_quotas(settings, "ana", JOB)] == ["min-gpu"]
+
+
+def test_exclusive_job_can_be_resized_within_the_memory_per_core() -> None:
+    rules = rules_with(partition__p=Partition(default=True, memory_per_cpu_bytes_max=GIB))
+    queueing = Queueing(partition="p", exclusive=True)
+    rules.check_resized("ana", JobSpec(name="a", argv=("a",), request=Resources(1000, GIB), queueing=queueing))
+    with pytest.raises(InvalidSpec, match="more cores"):
+        rules.check_resized("ana", JobSpec(name="a", argv=("a",), request=Resources(1000, 2 * GIB), queueing=queueing))
+
+
+def test_derived_value_depends_on_keyword_arguments() -> None:
+    settings = rules_with().settings
+    echo = derived(lambda _settings, user: user)
+    assert [echo(settings, user=user) for user in ("ana", "ben")] == ["ana", "ben"]
