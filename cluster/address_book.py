@@ -5,10 +5,14 @@ addresses for the owners that they have in common. A listing never expires and i
 depend on running agents.
 
 A listing becomes wrong when one of its addresses passes to another owner. The node that reuses the address prevents
-the harm alone. It records what it has disclosed to each peer, and *fences* the address: packets from it cannot leave
-for that peer until the peer has acknowledged a newer listing. A peer for which there is no such record is not
-*cleared*, and receives no packets at all until the first exchange. Isolation therefore depends neither on clocks nor
-on the delivery of any message.
+the harm alone. It records what it has disclosed to each peer, and *fences* the address: no packets pass between it
+and that peer until the peer has acknowledged a newer listing. A peer for which there is no such record is not
+*cleared*, and no packets pass at all until the first exchange. Isolation therefore depends neither on clocks nor on the
+delivery of any message.
+
+A new task must reach a service whose agent cannot admit it. Every listing therefore includes the node's service
+instances, and the peer *guards* them: it lets only their owner's containers send to them. Once the peer has
+acknowledged an instance, the check is *delegated*, and the instance accepts the peer's whole pool until it exits.
 
 After each event, the caller must apply `take_changes` and store the affected peer before it sends a listing or starts
 a container.
@@ -46,6 +50,8 @@ class Listing(msgspec.Struct, frozen=True, array_like=True):
     version: int
     pools: tuple[str, ...]
     tasks: tuple[TaskAddresses, ...]
+    services: tuple[TaskAddresses, ...] | None = None
+    """The instances that the receiver must guard. Release 0.7 omits and ignores this field, and guards nothing."""
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
@@ -63,13 +69,36 @@ class Cleared(msgspec.Struct, frozen=True, gc=False):
 
 
 class Fenced(msgspec.Struct, frozen=True, gc=False):
-    """A local address may not send packets to the peer with this mark."""
+    """A local address may not exchange packets with the peer with this mark."""
 
     mark: int
     address: str
 
 
-Entry = Admitted | Cleared | Fenced
+class Guarded(msgspec.Struct, frozen=True, gc=False):
+    """Exactly the local containers that admit this remote address may exchange packets with it, even if fenced.
+
+    If the address has passed to another owner, its own node has retired it.
+    """
+
+    address: str
+
+
+class Retired(msgspec.Struct, frozen=True, gc=False):
+    """The peer with this mark may still guard a fenced address, which therefore accepts not even guarded senders."""
+
+    mark: int
+    address: str
+
+
+class Delegated(msgspec.Struct, frozen=True, gc=False):
+    """A local address accepts packets from all containers of the peer with this mark."""
+
+    mark: int
+    address: str
+
+
+Entry = Admitted | Cleared | Fenced | Guarded | Retired | Delegated
 
 
 class Peer(msgspec.Struct):
@@ -89,6 +118,12 @@ class Peer(msgspec.Struct):
     tasks: tuple[TaskAddresses, ...] = ()
     version: int = 0
     """The version of the peer's listing that `tasks` comes from."""
+    services: tuple[TaskAddresses, ...] | None = None
+    """The `services` of that listing."""
+    disclosed_services: dict[str, int] = {}
+    """The local addresses that the peer may guard, with the version of the latest listing."""
+    delegated: frozenset[TaskAddresses] = frozenset()
+    """The local instances that are in a listing that the peer has acknowledged, and in all later ones."""
 
     @property
     def mark(self) -> int:
@@ -115,6 +150,8 @@ class AddressBook:
         self._pools = pools
         self._version = max([version, *map(_latest_local_version, saved.values())])
         self._local: dict[str, _Local] = {}
+        self._local_tasks: set[TaskAddresses] = set()
+        self._services: set[TaskAddresses] = set()
         self._owner_at: dict[str, str] = {}
         self._marks: dict[str, int] = {}
         self._by_job: dict[int, dict[str, list[TaskAddresses]]] = {}
@@ -136,13 +173,15 @@ class AddressBook:
     def attach(self, name: str, mark: int, tasks: tuple[TaskAddresses, ...], since_s: float) -> None:
         """Record the tasks that share a set of local addresses. `mark` identifies their owner in the firewall."""
         owner = tasks[0].owner
-        self.revision += 1
+        self.detach(name)
         self._local[name] = _Local(tasks, self._next_version(), since_s)
+        self._local_tasks.update(tasks)
+        self._update_delegations(tasks)
         for address in tasks[0].addresses:
             self._owner_at[address] = owner
             for node, peer in self.peers.items():
                 if address in peer.disclosed and self._is_misattributed(peer, address):
-                    self._set_entries(node, self._entries[node] | {Fenced(peer.mark, address)})
+                    self._set_entries(node, self._entries[node] | _fence(peer, address))
         if self._marks.get(owner) != mark:
             self._assign_mark(owner, mark)
 
@@ -152,6 +191,19 @@ class AddressBook:
         if local:
             for address in local.tasks[0].addresses:
                 self._owner_at.pop(address, None)
+            self._local_tasks.difference_update(local.tasks)
+            self._services.difference_update(local.tasks)
+            self._update_delegations(local.tasks)
+
+    def mark_service(self, name: str) -> None:
+        """Have the peers guard an attached container. No other owner may have a right to connect to it."""
+        self._services.update(self._local[name].tasks)
+        self._local[name] = self._local[name]._replace(version=self._next_version(), since_s=-inf)
+
+    def _update_delegations(self, tasks: tuple[TaskAddresses, ...]) -> None:
+        for node, peer in self.peers.items():
+            if peer.delegated and not peer.delegated.isdisjoint(tasks):
+                self._update_entries(node)
 
     def _assign_mark(self, owner: str, mark: int) -> None:
         former_owners = [other for other, other_mark in self._marks.items() if other_mark == mark]
@@ -191,17 +243,24 @@ class AddressBook:
             del self.peers[node], self._entries[node], self._owners[node]
             self._requested.pop(node, None)
 
+    def on_peer_restarted(self, node: str) -> None:
+        """Introduce the local services again, because the peer may have been rebooted or upgraded."""
+        if self._services and node in self.peers:
+            self.peers[node].introduced = 0
+
     def reset_disclosures(self, node: str) -> None:
         """Record that a peer may have received local addresses outside of an exchange."""
         peer = self.peers[node]
         peer.recorded_since = self._version
         peer.is_cleared = False
         peer.disclosed = {}
+        peer.delegated = frozenset()
         peer.introduced = 0
         self._update_entries(node)
 
     def on_polled(self, node: str, tasks: tuple[TaskAddresses, ...]) -> None:
         if node in self.peers and self.peers[node].is_polled:
+            self.peers[node].services = None
             self._set_tasks(node, tasks)
             self._update_entries(node)
 
@@ -219,12 +278,11 @@ class AddressBook:
         if request.version <= peer.version:
             return peer.version
         common_owners = {task.owner for task in request.tasks} & self.local_owners()
-        peer.version = request.version
-        self._set_tasks(node, tuple(task for task in request.tasks if task.owner in common_owners))
+        self._store_listing(node, request, (task for task in request.tasks if task.owner in common_owners))
         response = self._disclose(node, (task for task in self.local_tasks() if task.owner in common_owners))
         self._update_entries(node)
-        # Nothing acknowledges a response, so only a request of this node can lift a fence.
-        if self.is_open(node):
+        # Nothing acknowledges a response, so only a request of this node can lift a fence or delegate a check.
+        if self.is_open(node) and (peer.services is None or self._services <= peer.delegated):
             peer.introduced = response.version
         return response
 
@@ -236,12 +294,16 @@ class AddressBook:
         peer = self.peers.get(node)
         if peer is None or request.version <= peer.recorded_since or response.pools != peer.pools:
             return False
-        _drop_replaced_disclosures(peer, request.version, {task.owner for task in response.tasks})
+        stored_owners = {task.owner for task in (*response.tasks, *(request.services or ()))}
+        _drop_replaced_disclosures(peer, request.version, stored_owners)
+        if response.services is not None:
+            for local in self._local.values():
+                if local.version < request.version and local.tasks[0] in self._services:
+                    peer.delegated = peer.delegated.union(local.tasks)
         peer.is_cleared = True
         peer.introduced = max(peer.introduced, request.version)
         if response.version > peer.version:
-            peer.version = response.version
-            self._set_tasks(node, response.tasks)
+            self._store_listing(node, response, response.tasks)
         self._update_entries(node)
         return True
 
@@ -257,12 +319,27 @@ class AddressBook:
         return min(due, key=lambda node: self._requested.get(node, -inf), default=None)
 
     def _disclose(self, node: str, tasks: Iterable[TaskAddresses]) -> Listing:
-        listing = Listing(self._next_version(), self._pools, tuple(tasks))
-        disclosed = self.peers[node].disclosed
-        for task in listing.tasks:
+        services = tuple(sorted(self._services))
+        listing = Listing(self._next_version(), self._pools, tuple(tasks), services)
+        peer = self.peers[node]
+        if not peer.delegated <= self._services:
+            peer.delegated &= self._services
+            self._update_entries(node)
+        for task in (*listing.tasks, *services):
             for address in task.addresses:
-                disclosed.setdefault(address, {})[task.owner] = listing.version
+                peer.disclosed.setdefault(address, {})[task.owner] = listing.version
+        for task in services:
+            peer.disclosed_services.update(dict.fromkeys(task.addresses, listing.version))
         return listing
+
+    def _store_listing(self, node: str, listing: Listing, relevant_tasks: Iterable[TaskAddresses]) -> None:
+        peer = self.peers[node]
+        peer.version = listing.version
+        peer.services = listing.services
+        if listing.services is None:
+            peer.delegated = frozenset()
+        distinct_tasks = dict.fromkeys((*relevant_tasks, *(listing.services or ())))
+        self._set_tasks(node, tuple(distinct_tasks))
 
     def _next_version(self) -> int:
         self._version += 1
@@ -304,19 +381,20 @@ class AddressBook:
 
     def blocking_peer(self, source: str, destination: str) -> str | None:
         """Return the peer with which an exchange could allow a packet that the entries do not allow."""
-        if source in self._owner_at:
-            node = self._node_at(destination)
-            if node is None:
-                return None
-            peer = self.peers[node]
-            is_allowed = peer.is_cleared and Fenced(peer.mark, source) not in self._entries[node]
-        else:
-            node = self._node_at(source)
-            mark = self._marks.get(self._owner_at.get(destination, ""))
-            if node is None or mark is None:
-                return None
-            is_allowed = Admitted(mark, source) in self._entries[node]
-        return None if is_allowed else node
+        is_outbound = source in self._owner_at
+        local, remote = (source, destination) if is_outbound else (destination, source)
+        node = self._node_at(remote)
+        mark = self._marks.get(self._owner_at.get(local, ""))
+        if node is None or mark is None:
+            return None
+        peer = self.peers[node]
+        entries = self._entries[node]
+        is_admitted = Admitted(mark, remote) in entries
+        is_allowed = is_admitted if Guarded(remote) in entries else Fenced(peer.mark, local) not in entries
+        if not is_outbound:
+            is_allowed = is_allowed and is_admitted and Retired(peer.mark, local) not in entries
+            is_allowed = is_allowed or Delegated(peer.mark, local) in entries
+        return None if peer.is_cleared and is_allowed else node
 
     def _node_at(self, address: str) -> str | None:
         for node, peer in self.peers.items():
@@ -348,10 +426,16 @@ class AddressBook:
                 # The addresses of additional networks are not routed, and other nodes may use them too.
                 if task.owner in self._marks and is_within(address, peer.pools):
                     entries.add(Admitted(self._marks[task.owner], address))
+        for task in peer.services or ():
+            entries.update(Guarded(address) for address in task.addresses if is_within(address, peer.pools))
+        for task in peer.delegated & self._local_tasks:
+            routed_addresses = (address for address in task.addresses if is_within(address, self._pools))
+            entries.update(Delegated(peer.mark, address) for address in routed_addresses)
         if peer.is_cleared or peer.is_polled:
             entries.update(Cleared(peer.mark, pool) for pool in peer.pools)
         misattributed = (address for address in peer.disclosed if self._is_misattributed(peer, address))
-        entries.update(Fenced(peer.mark, address) for address in misattributed)
+        for address in misattributed:
+            entries |= _fence(peer, address)
         self._set_entries(node, entries)
 
     def _set_entries(self, node: str, entries: set[Entry]) -> None:
@@ -366,8 +450,16 @@ class AddressBook:
         self._removed -= added
 
 
+def _fence(peer: Peer, address: str) -> set[Entry]:
+    if address in peer.disclosed_services:
+        return {Fenced(peer.mark, address), Retired(peer.mark, address)}
+    return {Fenced(peer.mark, address)}
+
+
 def _drop_replaced_disclosures(peer: Peer, acknowledged: int, common_owners: set[str]) -> None:
     """Keep only the part of the acknowledged listing that the peer has stored, and all later listings."""
+    services = peer.disclosed_services.items()
+    peer.disclosed_services = {address: version for address, version in services if version >= acknowledged}
     for address, owners in list(peer.disclosed.items()):
         for owner, version in list(owners.items()):
             if version < acknowledged or (version == acknowledged and owner not in common_owners):

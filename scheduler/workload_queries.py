@@ -34,7 +34,9 @@ class WorkloadQueries:
         self.service_keeper = parts.services.definitions.controller_of
         self.can_control_services = parts.services.definitions.can_control
         self.instances_of = parts.services.table.of_service
-        self.serving_instances = parts.services.serving
+        self.last_known_instances = parts.services.table.last_known
+        self.last_announcements = parts.services.table.last_announcements
+        self.retain_instances = partial(parts.services.table.restore, local_services=parts.executor.instances.services)
         self.upcoming_images = parts.services.upcoming_images
         self.schedule = parts.schedule_requests.view
         self.schedules = parts.schedule_requests.views
@@ -46,6 +48,14 @@ class WorkloadQueries:
         self.inventory = partial(inventory, parts)
         self.queued_demands = partial(queued_demands, parts)
         self.blocking_services = partial(blocking_services, parts)
+
+    def is_host_removed(self, node: str) -> bool:
+        return node in self._parts.view.removed
+
+    def serving_instances(self, key: str) -> list[tuple[str, Instance]]:
+        """Return the (node, instance) pairs to which this node routes a service's requests."""
+        services = self._parts.services
+        return services.table.with_last_resort(services.definitions.get(key), services.serving(key))
 
     def are_instances_known(self) -> bool:
         """Return whether this node has received the instances of all services since it started."""
@@ -62,7 +72,7 @@ class WorkloadQueries:
         services = self._parts.services
         if not services.table.settled:
             return None
-        return {key: services.serving(key) for key in services.table.services()}
+        return {key: self.serving_instances(key) for key in services.table.services()}
 
     def service_address_steps(self) -> dict[str, int]:
         """Map each service's key to its `address_step`, which selects another IP address after a collision.
@@ -88,7 +98,7 @@ class WorkloadQueries:
         if not self._parts.services.table.settled:
             return None
         named = (service for service in self._parts.services.definitions.all() if service.name == name)
-        return [(service.owner, self._parts.services.serving(service.key)) for service in named]
+        return [(service.owner, self.serving_instances(service.key)) for service in named]
 
     def resolve_service_name(self, container: str, name: str) -> str:
         """Resolve a service name, as used by a local container, to a service of the container's owner.

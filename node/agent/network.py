@@ -10,6 +10,7 @@ from pathlib import Path
 import trio
 
 from node.agent import dns
+from node.agent.services import read_saved_instances
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.config.node_address import with_own_pool
@@ -33,6 +34,7 @@ from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler import Scheduler
+from scheduler.model.task import AllocationId
 
 FINAL_EXCHANGE_TIMEOUT_S = 1.0
 RETURN_CALLS_S = 0.2
@@ -140,9 +142,15 @@ async def join_cluster(
 
     Call the returned function before a planned stop. It prepares the connections and names of all running containers.
     """
+    machine.retain_instances(await trio.to_thread.run_sync(read_saved_instances, network, config.data_dir))
+    for attachment in network.attachments().values():
+        spec = machine.local_spec(AllocationId.parse(attachment.name))
+        if spec is not None and spec.service is not None:
+            network.mark_service(attachment)
     exchanges = Exchanges(network, peers, nursery)
     address = gossip.address[0]
     peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)
+    await peer_networks.restore()
     if network.routed:
         peer_networks.start_exchanges()
     gossip.subscribe(peer_networks.on_member, peer_networks.on_state)
@@ -156,6 +164,7 @@ async def join_cluster(
         network.names = await node_dns.start(nursery)
     nursery.start_soon(peer_networks.run)
     nursery.start_soon(peer_networks.forget_departed_peers)
+    nursery.start_soon(peer_networks.expire_statuses, machine.is_host_removed)
     nursery.start_soon(NetworkRepairer(network, peer_networks).run)
 
     async def prepare_for_stop() -> None:

@@ -82,7 +82,7 @@ class Separation:
             yield current_spec, (self._network.service_addresses.address_of(service.key),)
             if not self._network.routed:
                 continue
-            for node, instance in self._machine.instances_of(service.key):
+            for node, instance in self._machine.last_known_instances(service.key):
                 if node != self._machine.node:
                     yield service.spec_of(instance.version) or current_spec, instance.addresses
 

@@ -3,26 +3,53 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import Path
 
+import msgspec
 import trio
 
+from node.agent import dns
 from node.agent.separation import Separation
 from node.base import logs
 from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
+from node.network import known_cluster
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
+from node.network.dns.snapshot import read_snapshot
 from node.network.listening_ports import listening_ports
 from node.network.pools import PortKey
 from node.network.services.loopback_ports import LoopbackPorts
 from node.network.services.service_addresses import address_route
 from node.network.services.service_ports import Routes, loopback_ports, routes_of
 from scheduler.model.events import PinServiceAddress
+from scheduler.model.messages import NodeInstances
+from scheduler.model.service import service_key
 
 DEBOUNCE_S = 0.02
 RETRY_S = 1.0
 
 log = logs.get("services")
+
+
+def read_saved_instances(network: ContainerNetwork, root: Path) -> list[tuple[str, NodeInstances]]:
+    """Return the announcements that the previous agent had. `root` is the data directory. This call blocks."""
+    announcements = known_cluster.read_instances(network.directory)
+    if announcements is not None:
+        return announcements
+    try:
+        snapshot = read_snapshot(root / dns.DIRECTORY)  # Release 0.7 saved instances only there.
+    except (OSError, msgspec.DecodeError) as error:
+        log.debug("found no saved service instances", why=str(error))
+        return []
+    announcements = []
+    for name, by_owner in snapshot.services.items():
+        for owner, served in by_owner.items():
+            for node in dict(served):
+                instances = tuple(instance for host, instance in served if host == node)
+                announcement = NodeInstances(service_key(owner, name), boot_epoch=0, sequence=0, instances=instances)
+                announcements.append((node, announcement))
+    return announcements
 
 
 class NodeServices:
@@ -37,6 +64,7 @@ class NodeServices:
         self._wake = trio.Event()
         self._published: set[PortKey] = set()
         self._taken: set[PortKey] = set()
+        self._saved_instances: list[tuple[str, NodeInstances]] | None = None
         self._network = network
         # Containers can start before `run` does.
         self._separation = Separation(self._machine, network) if network is not None else None
@@ -86,7 +114,19 @@ class NodeServices:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))
                 self._wake.set()
                 await trio.sleep(RETRY_S)
+            await self._save_instances(network.directory)
             await trio.sleep(DEBOUNCE_S)
+
+    async def _save_instances(self, directory: Path) -> None:
+        announcements = self._machine.last_announcements()
+        if announcements == self._saved_instances:
+            return
+        try:
+            await trio.to_thread.run_sync(known_cluster.write_instances, directory, announcements)
+        except OSError as error:
+            log.warning("cannot save the service instances for the next agent", why=str(error))
+        else:
+            self._saved_instances = announcements
 
     def _without_busy_ports(self, routes: Routes, gateways: Iterable[str] = ()) -> Routes:
         """Return `routes` without the ports that a program on this host listens on.

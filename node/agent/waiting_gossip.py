@@ -80,7 +80,7 @@ class WaitingGossip:
             return False
         if NETWORK_KEY not in peer_view.state:
             return True
-        # Peers drop their routes to a node's containers when it announces a new start.
+        # Peers of release 0.7 drop their routes to a node's containers when it announces a new start.
         return not await trio.to_thread.run_sync(running_containers, self._directory.containers)
 
     async def _take_part(self, gossip: GossipService) -> None:

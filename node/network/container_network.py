@@ -69,6 +69,7 @@ class ContainerNetwork:
         `make_links` creates the links and `recover` loads the rules.
         """
         self._settings = settings
+        self.directory = directory
         self._local = LocalNetworks(settings)
         self._records = AttachmentRecords(directory)
         attachments = self._records.attachments.values()
@@ -418,6 +419,13 @@ class ContainerNetwork:
         tasks = tuple(TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses) for id_ in ids)
         started_s = -inf if is_service else time.monotonic()
         self.book.attach(attachment.name, attachment.owner_mark, tasks, started_s)
+        if is_service:
+            self.mark_service(attachment)
+
+    def mark_service(self, attachment: Attachment) -> None:
+        """Let the owner's future tasks on other nodes connect to an instance without this agent's help."""
+        if not attachment.open:  # A guard would shut out the other users.
+            self.book.mark_service(attachment.name)
 
     def _remove_members(self, attachment: Attachment, names: set[str]) -> None:
         remaining = _without(attachment, names)

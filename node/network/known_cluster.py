@@ -1,4 +1,4 @@
-"""Persist the last known state of the cluster's network: node pools, node addresses and service routes.
+"""Persist the last known state of the cluster's network: node pools, node addresses, instances and routes.
 
 Containers outlive their agent. Without this state, a restarted agent would load rules that omit the other nodes until
 gossip converges. Packets from containers to other nodes would then leave with this host's address, which other nodes
@@ -14,9 +14,11 @@ from typing import TypeVar
 import msgspec
 
 from node.network.pools import PortKey
+from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import Routes, ServiceRoute
+from scheduler.model.messages import NodeInstances
 
 FILE = "cluster"
 ROUTES_FILE = "services"
@@ -24,6 +26,8 @@ ADDRESSES_FILE = "addresses"
 SEPARATION_FILE = "separation"
 """These files share a directory with the containers' records, whose names end in .json."""
 INGRESS_FILE = "ingress"
+STATUSES_FILE = "statuses"
+INSTANCES_FILE = "instances"
 T = TypeVar("T")
 
 
@@ -77,6 +81,23 @@ def read_ingress(directory: Path) -> IngressAccess:
 
 def write_ingress(directory: Path, access: IngressAccess) -> None:
     _replace(directory, INGRESS_FILE, msgspec.json.encode(access))
+
+
+def read_statuses(directory: Path) -> dict[str, NetworkStatus]:
+    return _load(directory / STATUSES_FILE, dict[str, NetworkStatus]) or {}
+
+
+def write_statuses(directory: Path, statuses: dict[str, NetworkStatus]) -> None:
+    _replace(directory, STATUSES_FILE, msgspec.json.encode(statuses))
+
+
+def read_instances(directory: Path) -> list[tuple[str, NodeInstances]] | None:
+    """Load the nodes' last announcements, or return None if none were saved."""
+    return _load(directory / INSTANCES_FILE, list[tuple[str, NodeInstances]])
+
+
+def write_instances(directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:
+    _replace(directory, INSTANCES_FILE, msgspec.json.encode(announcements))
 
 
 def _replace(directory: Path, name: str, content: bytes) -> None:

@@ -11,18 +11,23 @@ import trio
 from cluster import MemberChanged, StateChanged
 from cluster.errors import InvalidState
 from node.base import logs
+from node.network import known_cluster
 from node.network.bridges import NetworkError
 from node.network.container_network import SAVED_STATE_TTL_S, ContainerNetwork
 from node.network.remote.exchanges import Exchanges
+from node.network.remote.peer_statuses import PeerStatuses
 from node.network.remote.polling import Polling
 from node.network.remote.status import NetworkStatus, decode_status
-from node.network.routes import Routes, sync_routes, usable
+from node.network.routes import Routes, installed_routes, sync_routes, usable
 from node.peers.rpc import Peers
 
 KEY = "net"
 POOLS_MAX = 8
 SETTLE_S = 0.1
 RETRY_S = 1.0
+EXPIRY_INTERVAL_S = 5.0
+EPOCH_SHIFT = 20
+"""The position of the boot epoch in the version of a status."""
 RESYNC_INTERVAL_S = 30.0
 """The interval between attempts to install routes that have failed or that conflict with the host's own."""
 
@@ -55,8 +60,8 @@ class PeerNetworks:
         self._publish = publish
         self._address = address
         self._routed = network.routed
-        self._version = boot_epoch << 20
-        self._statuses: dict[str, NetworkStatus] = {}
+        self._version = boot_epoch << EPOCH_SHIFT
+        self._statuses = PeerStatuses()
         self._needs_sync = True
         self._wake = trio.Event()
         self.routes = 0
@@ -76,24 +81,43 @@ class PeerNetworks:
             self._exchanges.start(self._network.packet_queue)
         self._wake.set()
 
+    async def restore(self) -> None:
+        """Continue with the statuses that the previous agent had. Call this before subscribing to gossip."""
+        saved = await trio.to_thread.run_sync(self._read_statuses)
+        saved.pop(self._name, None)
+        for name, status in saved.items():
+            self._statuses.on_status(name, status)
+        for name in saved:
+            self._statuses.on_absent(name, trio.current_time())
+
+    def _read_statuses(self) -> dict[str, NetworkStatus]:
+        """Return the saved statuses. Release 0.7 saved none, so the missing ones are derived from its routes."""
+        statuses = known_cluster.read_statuses(self._network.directory)
+        unsaved = {name: peer for name, peer in self._network.book.peers.copy().items() if name not in statuses}
+        routes = installed_routes() if unsaved else {}
+        for name, peer in unsaved.items():
+            for pool in routes.keys() & peer.pools:
+                statuses[name] = NetworkStatus(0, routes[pool], peer.pools, routed=True, can_exchange=True)
+        return statuses
+
     # --- gossip
 
     def on_member(self, change: MemberChanged) -> None:
         if change.new is None:
-            self._forget(change.member.name)
+            self._statuses.on_absent(change.member.name, trio.current_time())
 
     def on_state(self, change: StateChanged) -> None:
         if change.key != KEY or change.name == self._name:
             return
         if change.value is None:
-            self._forget(change.name)
+            self._statuses.on_absent(change.name, trio.current_time())
         else:
             self.apply_status(change.name, change.value)
 
-    def _forget(self, name: str) -> None:
-        if self._statuses.pop(name, None) is not None:
+    def _forget(self, names: list[str]) -> None:
+        for name in names:
+            self._update_peer(name)
             self.request_sync()
-        self._update_peer(name)
 
     def apply_status(self, name: str, value: bytes) -> None:
         try:
@@ -102,8 +126,10 @@ class PeerNetworks:
         except (msgspec.MsgspecError, ValueError) as error:
             log.warning("cannot decode a node's network status", node=name, why=str(error))
             return
-        previous = self._statuses.get(name)
-        self._statuses[name] = status
+        previous = self._statuses.by_node.get(name)
+        self._forget(self._statuses.on_status(name, status))
+        if previous is not None and previous.version >> EPOCH_SHIFT != status.version >> EPOCH_SHIFT:
+            self._network.book.on_peer_restarted(name)
         if previous is None or previous.routing != status.routing:
             self._polling.forget(name)
             self._needs_sync = True
@@ -112,7 +138,7 @@ class PeerNetworks:
 
     def _update_peer(self, name: str) -> None:
         book = self._network.book
-        status = self._statuses.get(name)
+        status = self._statuses.by_node.get(name)
         if status is not None and status.routed and self._routed and book.accepts_pools(status.pools):
             is_polled = not status.can_exchange or self._network.packet_queue is None
             changed = book.set_peer(name, status.pools, is_polled=is_polled)
@@ -132,10 +158,16 @@ class PeerNetworks:
         except (NetworkError, OSError) as error:
             log.error("cannot update the firewall rules for a node's containers", node=name, why=str(error))
 
+    async def expire_statuses(self, is_removed: Callable[[str], bool]) -> None:
+        """Drop the routes and rules of hosts that are no longer in the cluster. Runs until cancelled."""
+        while True:
+            await trio.sleep(EXPIRY_INTERVAL_S)
+            self._forget(self._statuses.expire(trio.current_time(), is_removed))
+
     async def forget_departed_peers(self) -> None:
-        """Remove the saved peers that have left the cluster while no agent ran here."""
+        """Remove the saved peers for which neither gossip nor the previous agent had a status."""
         await trio.sleep(SAVED_STATE_TTL_S)
-        for name in sorted(self._network.book.peers.keys() - self._statuses.keys()):
+        for name in sorted(self._network.book.peers.keys() - self._statuses.by_node.keys()):
             self._update_peer(name)
         self.request_sync()
 
@@ -174,7 +206,12 @@ class PeerNetworks:
             log.error("cannot gossip this node's network status, remove labels to free space", why=str(error))
 
     def _sync_cluster(self) -> None:
-        statuses = list(self._statuses.values())
+        by_node = self._statuses.by_node.copy()
+        try:
+            known_cluster.write_statuses(self._network.directory, by_node)
+        except OSError as error:
+            log.warning("cannot save the other nodes' network statuses", why=str(error))
+        statuses = by_node.values()
         routed = [status for status in statuses if status.routed and self._routed]
         pools = [pool for status in routed for pool in status.pools[:POOLS_MAX]]
         try:

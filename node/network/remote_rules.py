@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from cluster.address_book import Admitted, Cleared, Entry
+from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Retired
 from node.network.nftables import Script
 from node.network.set_elements import Element, ElementChange, Value
 
@@ -20,8 +20,15 @@ HOLD_RATE_LIMIT = "limit rate over 100/second burst 2000 packets"
 SETS = """
   map cleared4 { type ipv4_addr : mark; flags interval; }
   map cleared6 { type ipv6_addr : mark; flags interval; }
+  set guarded4 { type ipv4_addr; }
+  set guarded6 { type ipv6_addr; }
+  set delegated4 { type mark . ipv4_addr; }
+  set delegated6 { type mark . ipv6_addr; }
+  set retired4 { type mark . ipv4_addr; }
+  set retired6 { type mark . ipv6_addr; }
   set fenced4 { type mark . ipv4_addr; }
   set fenced6 { type mark . ipv6_addr; }"""
+_SET_NAMES = {Admitted: "peers", Fenced: "fenced", Retired: "retired", Delegated: "delegated"}
 _HOLD = f"""
   set holding4 {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
   set holding6 {{ type ipv6_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
@@ -30,6 +37,24 @@ _HOLD = f"""
     update @holding4 {{ ip saddr {HOLD_RATE_LIMIT} }} accept
     update @holding6 {{ ip6 saddr {HOLD_RATE_LIMIT} }} accept
   }}"""
+
+
+def _entry_rules(family: str, version: int) -> str:
+    """Return the rules that accept the packets that the entries allow, as in `AddressBook.blocking_peer`."""
+    source = f"{family} saddr"
+    destination = f"{family} daddr"
+    outbound = f"meta mark set {destination} map @cleared{version}"
+    inbound = f"meta mark set {source} map @cleared{version}"
+    source_admits = f"meta mark set {source} map @owner{version} meta mark . {destination} @peers{version}"
+    destination_admits = f"meta mark set {destination} map @owner{version} meta mark . {source} @peers{version}"
+    conditions = (
+        f"{outbound} {destination} @guarded{version} {source_admits}",
+        f"{outbound} {destination} != @guarded{version} meta mark . {source} != @fenced{version}",
+        f"{inbound} meta mark . {destination} @delegated{version}",
+        f"{inbound} {source} @guarded{version} meta mark . {destination} != @retired{version} {destination_admits}",
+        f"{inbound} meta mark . {destination} != @fenced{version} {destination_admits}",
+    )
+    return "\n    ".join(f"{condition} meta mark set 0 accept" for condition in conditions)
 
 
 def _check(name: str, priority: int, verdict: str) -> str:
@@ -48,10 +73,8 @@ def _check(name: str, priority: int, verdict: str) -> str:
     goto {name}_owner
   }}
   chain {name}_owner {{
-    meta mark set ip daddr map @cleared4 meta mark . ip saddr != @fenced4 meta mark set 0 accept
-    meta mark set ip6 daddr map @cleared6 meta mark . ip6 saddr != @fenced6 meta mark set 0 accept
-    meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
-    meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
+    {_entry_rules("ip", 4)}
+    {_entry_rules("ip6", 6)}
     ip daddr @open4 meta l4proto {{ tcp, icmp }} meta mark set 0 accept
     ip6 daddr @open6 meta l4proto {{ tcp, icmpv6 }} meta mark set 0 accept
     {verdict}
@@ -73,10 +96,12 @@ def entries_changed(table: str, removed: Collection[Entry], added: Collection[En
 
 
 def _element(entry: Entry) -> Element:
+    if isinstance(entry, Guarded):
+        return Element("inet", _set_for("guarded", entry.address), Value.address(entry.address))
     mark = Value.mark(entry.mark)
     if isinstance(entry, Cleared):
         return Element("inet", _set_for("cleared", entry.pool), Value(entry.pool, b""), mark)
-    name = "peers" if isinstance(entry, Admitted) else "fenced"
+    name = _SET_NAMES[type(entry)]
     return Element("inet", _set_for(name, entry.address), mark.concatenate(Value.address(entry.address)))
 
 

@@ -65,9 +65,18 @@ def sync_routes(wanted: Routes) -> dict[str, str]:
     """Install as many of the `wanted` routes as possible, and return them. Raises NetworkError on failure."""
     existing = host_routes()
     possible = without_conflicts(usable(wanted), existing)
-    current = {str(route.network): route.via for route in existing if route.protocol == str(PROTOCOL)}
+    current = _own_routes(existing)
     apply(changes(current, possible))
     return possible
+
+
+def installed_routes() -> dict[str, str]:
+    """Return the routes that this agent or an earlier one has installed. Raises NetworkError on failure."""
+    return _own_routes(host_routes())
+
+
+def _own_routes(existing: Iterable[HostRoute]) -> dict[str, str]:
+    return {str(route.network): route.via for route in existing if route.protocol == str(PROTOCOL)}
 
 
 def has_route_to(pool: str) -> bool:

@@ -365,6 +365,8 @@ INET = """
     iifname != @bridges ip6 saddr @hosts6 accept
     meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
     meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
+    iifname != @bridges meta mark set ip saddr map @cleared4 meta mark . ip daddr @delegated4 meta mark set 0 accept
+    iifname != @bridges meta mark set ip6 saddr map @cleared6 meta mark . ip6 daddr @delegated6 meta mark set 0 accept
     ip saddr @pools4 ip daddr @open4 meta l4proto { tcp, icmp } accept
     ip6 saddr @pools6 ip6 daddr @open6 meta l4proto { tcp, icmpv6 } accept
     drop
@@ -408,7 +410,7 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = INET + remote_rules.SETS + (remote_rules.CHAINS if context.has_fences else "")
+    chains = remote_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
     chains = chains.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"

@@ -15,6 +15,12 @@ from cluster.address_book import Peer
 from node.base import logs
 from node.base.host.boot import boot_id
 
+GUARDS_SUFFIX = "+guards"
+"""Follows the boot ID of a record of a peer that supports guards, so that release 0.7 discards the record.
+
+That release does not enforce guards. Without the record, it sends no packets until an exchange has shown this.
+"""
+
 log = logs.get("network")
 
 
@@ -41,7 +47,7 @@ class SavedPeers:
                 record = msgspec.msgpack.decode(path.read_bytes(), type=_Record)
             except (msgspec.DecodeError, UnicodeDecodeError):  # A crash has interrupted the write.
                 record = None
-            if record is not None and record.boot_id == self._boot_id:
+            if record is not None and record.boot_id.removesuffix(GUARDS_SUFFIX) == self._boot_id:
                 peers[record.node] = record.peer
             else:
                 path.unlink()
@@ -53,8 +59,9 @@ class SavedPeers:
         path.unlink(missing_ok=True)
         if peer is None or peer.is_polled:
             return
+        suffix = GUARDS_SUFFIX if peer.services is not None else ""
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            path.write_bytes(msgspec.msgpack.encode(_Record(self._boot_id, node, peer)))
+            path.write_bytes(msgspec.msgpack.encode(_Record(self._boot_id + suffix, node, peer)))
         except OSError as error:
             log.debug("cannot save a node's addresses; the next agent will request them", node=node, why=str(error))

@@ -26,6 +26,8 @@ from scheduler.settings.shared import Component, Shared
 
 ALL = ""
 """The service key that stands for all instances announced before this agent started."""
+FAILOVER_SEQUENCE = 1
+"""Marks the reset of a failover agent, which has no information about the containers on the node's host."""
 REROUTE_S = 3.0
 """The time that a node needs to change its routes after it has acknowledged an announcement."""
 LINGER_MAX_S = 30.0
@@ -156,9 +158,6 @@ class InstanceAnnouncer(Component):
         self._messages.forget(node)
 
     def flush(self, fx: Effects) -> None:
-        if not self._unconfirmed and not self._reset_sent:
-            self._reset_sent = True
-            self._announce(NodeInstances(ALL, self._boot_epoch, sequence=0))
         if self._dirty:
             unconfirmed = {
                 _key(self._allocations[id_].allocation) for id_ in self._unconfirmed if id_ in self._allocations
@@ -166,6 +165,11 @@ class InstanceAnnouncer(Component):
             for key in [key for key in self._dirty if key not in unconfirmed]:
                 del self._dirty[key]
                 self._announce_if_changed(key)
+        # The reset comes last, so that it does not withdraw instances that are about to be announced again.
+        if not self._unconfirmed and not self._reset_sent:
+            self._reset_sent = True
+            sequence = FAILOVER_SEQUENCE if self._config.is_failover_agent else 0
+            self._announce(NodeInstances(ALL, self._boot_epoch, sequence))
         self._messages.flush(fx)
 
     def _announce_if_changed(self, key: str) -> None:

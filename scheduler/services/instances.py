@@ -1,7 +1,10 @@
 """The table of all service instances, as announced by their nodes. DNS and published ports route to them.
 
-Every node has the whole table, so requests find an instance even while other nodes are unreachable. Instances on a
-failed host are ignored until the same agent returns, or until a new agent announces them.
+Every node has the whole table, so requests find an instance even while other nodes are unreachable. Controllers ignore
+the instances on a failed host until the same agent returns, or until a new agent announces them.
+
+Silence does not show that an instance has stopped. A host's last announcement is therefore *retained* until that host
+replaces it or is removed, also across a restart of this agent. Its instances receive requests if no other can.
 
 If no instance is ready, requests go to instances that are leaving. Failing that, they go to instances whose health
 checks only report, as in Docker. A check may access its own service by name, or depend on other services that do.
@@ -9,14 +12,16 @@ checks only report, as in Docker. A check may access its own service by name, or
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from scheduler.core.effects import Effects
+from scheduler.executor.instances import FAILOVER_SEQUENCE
 from scheduler.model.condition import HealthState
 from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.service import FinalExit, Instance, InstanceState, Service
 from scheduler.model.task import AllocationId
 from scheduler.placement.node import Membership
+from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component, Shared
 
 SETTLE_MIN_S = 2.0
@@ -31,6 +36,9 @@ yet.
 """
 TAKEOVER_S = 120.0
 """How long a final exit is stored for a new controller, in addition to the grace period of the old one."""
+RETENTION_S = 24 * 3600.0
+"""How long the instances and routes of a host are retained without any confirmation."""
+REVIEW_INTERVAL_S = 5.0
 GONE = (Membership.FAILED, Membership.UNHEARD)
 
 
@@ -43,6 +51,10 @@ class InstanceTable(Component):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._announcements: dict[str, dict[str, NodeInstances]] = {}
+        self._retained: dict[str, dict[str, NodeInstances]] = {}
+        """The announcements that only routing still uses, by service and node."""
+        self._retained_since_s: dict[str, float] = {}
+        self._local_services: Callable[[], list[str]] = list
         self._synced_nodes: set[str] = set()
         self._failed_nodes: set[str] = set()
         """The nodes that have not been alive since their hosts failed. A removal changes their membership to LEFT."""
@@ -56,11 +68,46 @@ class InstanceTable(Component):
         self._exits: dict[str, dict[int, FinalExit]] = {}
         """The recent final exits, by service and job."""
         self._timers.handle(instance_steady=self._on_steady, instance_exit=self._on_exit_expired)
+        self._timers.handle(instances_retained=self._review_retained)
 
     def start(self, now: float) -> None:
         """Start waiting for the other nodes' announcements after startup."""
         self.started_s = now
         self._timers.set(("instances_settled", None), now + SETTLE_MIN_S)
+
+    def restore(self, saved: Iterable[tuple[str, NodeInstances]], local_services: Callable[[], list[str]]) -> None:
+        """Retain the previous agent's `last_announcements`. `local_services` returns those with local allocations."""
+        self._local_services = local_services
+        for node, announcement in saved:
+            if node not in self._announcements.get(announcement.service, {}):
+                self._retain(node, announcement)
+
+    def _retain(self, node: str, announcement: NodeInstances) -> None:
+        if announcement.instances:
+            self._announcements.setdefault(announcement.service, {})
+            self._retained.setdefault(announcement.service, {})[node] = announcement
+            self._retained_since_s.pop(node, None)
+            self._timers.set(("instances_retained", node), self.started_s)
+
+    def _review_retained(self, fx: Effects, node: str) -> None:
+        since_s = self._retained_since_s.pop(node, fx.now)
+        is_obsolete = node in self._view.removed or fx.now - since_s >= RETENTION_S
+        for key in self._retained_services(node):
+            if is_obsolete or (node == self._me and key not in self._local_services()):
+                self._discard_retained(key, node)
+        if self._retained_services(node):
+            self._retained_since_s[node] = since_s
+            self._timers.set(("instances_retained", node), fx.now + REVIEW_INTERVAL_S)
+
+    def _retained_services(self, node: str) -> list[str]:
+        return [key for key, retained in self._retained.items() if node in retained]
+
+    def _discard_retained(self, key: str, node: str) -> None:
+        retained = self._retained.get(key, {})
+        if retained.pop(node, None) is not None:
+            self.changed[key] = None
+            if not retained:
+                del self._retained[key]
 
     def on_settled_timer(self, now: float, peers: list[str], local_services: list[str]) -> None:
         """Mark the instance table as complete once all nodes have announced their instances, or after a timeout.
@@ -96,12 +143,9 @@ class InstanceTable(Component):
     def on_announcement(self, fx: Effects, node: str, announcement: NodeInstances) -> None:
         fx.send(node, NodeInstancesAck(announcement.service, announcement.boot_epoch, announcement.sequence))
         if not announcement.service:
-            self.mark_synced(node)
-            for key, announced in self._announcements.items():
-                if node in announced and announced[node].boot_epoch < announcement.boot_epoch:
-                    del announced[node]
-                    self.changed[key] = None
+            self._on_reset(node, announcement)
             return
+        self._discard_retained(announcement.service, node)
         announced = self._announcements.setdefault(announcement.service, {})
         old = announced.get(node)
         if old is None or (old.boot_epoch, old.sequence) < (announcement.boot_epoch, announcement.sequence):
@@ -121,6 +165,24 @@ class InstanceTable(Component):
                     ):
                         self._warming_up[instance.id] = announcement.service
                         self._timers.set(("instance_steady", instance.id), fx.now + WARM_UP_S)
+
+    def _on_reset(self, node: str, reset: NodeInstances) -> None:
+        """Drop the announcements of a node's earlier agents. They are retained if the sender runs on another host."""
+        self.mark_synced(node)
+        for key, announced in self._announcements.items():
+            if node in announced and announced[node].boot_epoch < reset.boot_epoch:
+                self._retain(node, announced.pop(node))
+                self.changed[key] = None
+        if not self._is_from_failover_agent(node, reset):
+            for key in self._retained_services(node):
+                if self._retained[key][node].boot_epoch < reset.boot_epoch:
+                    self._discard_retained(key, node)
+
+    def _is_from_failover_agent(self, node: str, reset: NodeInstances) -> bool:
+        status = self._view.get(node)
+        if status is not None and self._view.boot_epoch(node) == reset.boot_epoch:
+            return bool(failover_host(status.report))  # Release 0.7 does not mark its resets.
+        return reset.sequence == FAILOVER_SEQUENCE
 
     def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
         old_ids = {instance.id for instance in old.instances}
@@ -159,13 +221,15 @@ class InstanceTable(Component):
         elif self._view.alive(node):
             self._failed_nodes.discard(node)
         self.changed.update({key: None for key, announced in self._announcements.items() if node in announced})
+        self.changed.update(dict.fromkeys(self._retained_services(node)))
 
     def on_forgotten(self, node: str) -> None:
         self._synced_nodes.discard(node)
         self._failed_nodes.discard(node)
         self._failed_boots.pop(node, None)
         for key, announced in self._announcements.items():
-            if announced.pop(node, None) is not None:
+            if node in announced:
+                self._retain(node, announced.pop(node))
                 self.changed[key] = None
 
     def services(self) -> list[str]:
@@ -178,6 +242,39 @@ class InstanceTable(Component):
             has_failed = node in self._failed_nodes or announced.boot_epoch == self._failed_boots.get(node)
             if not has_failed and self._view.membership(node) not in GONE:
                 yield from ((node, instance) for instance in announced.instances)
+
+    def last_announcements(self) -> list[tuple[str, NodeInstances]]:
+        """Return every host's last announcement of each service that it runs."""
+        return [pair for key in self._announcements for pair in self._last_announcements_of(key)]
+
+    def _last_announcements_of(self, key: str) -> Iterator[tuple[str, NodeInstances]]:
+        announced = self._retained.get(key, {}) | self._announcements.get(key, {})
+        return ((node, announcement) for node, announcement in announced.items() if announcement.instances)
+
+    def last_known(self, key: str) -> Iterator[tuple[str, Instance]]:
+        """Yield the node and instance pairs of a service, including those of silent hosts."""
+        for node, announcement in self._last_announcements_of(key):
+            yield from ((node, instance) for instance in announcement.instances)
+
+    def with_last_resort(
+        self, service: Service | None, serving: list[tuple[str, Instance]]
+    ) -> list[tuple[str, Instance]]:
+        """Return the result of `serving`, or the ready instances of silent hosts if no other instance has started."""
+        if service is None or not service.replicas:
+            return serving
+        if any(instance.reported is not HealthState.STARTING for _, instance in serving):
+            return serving
+        silent = [
+            (node, instance)
+            for node, instance in self.last_known(service.key)
+            if instance.is_healthy and instance.born == service.born and node not in self._view.removed
+        ]
+        responding = [(node, instance) for node, instance in silent if self._has_responding_host(node)]
+        ready = [(node, instance) for node, instance in serving if instance.state is InstanceState.READY]
+        return ready or responding or silent or serving
+
+    def _has_responding_host(self, node: str) -> bool:
+        return self._view.has_host(node) or self._view.membership(node) in (Membership.DOWN, Membership.LEFT)
 
     def is_stranded(self, node: str, instance: Instance, version: int) -> bool:
         """Return whether an instance of a version other than `version` cannot be stopped because its agent is

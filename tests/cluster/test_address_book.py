@@ -5,8 +5,9 @@ import itertools
 import random
 
 import pytest
+from msgspec.structs import replace
 
-from cluster.address_book import AddressBook, Admitted, Cleared, Fenced, TaskAddresses
+from cluster.address_book import AddressBook, Admitted, Cleared, Delegated, Fenced, Guarded, Retired, TaskAddresses
 
 POOLS = {"a": ("10.0.1.0/24",), "b": ("10.0.2.0/24",)}
 OWNERS = ("ana", "ben", "cem")
@@ -19,6 +20,7 @@ class Node:
         self.name = name
         self.peer = peer
         self.containers = {}
+        self.services = set()
         self.marks = {}
         self.restart(0, {})
 
@@ -27,20 +29,26 @@ class Node:
         self.firewall = set()
         for address, owner in self.containers.items():
             self.book.attach(address, self.marks[owner], (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+        for address in self.services:
+            self.book.mark_service(address)
         self.meet()
 
     def meet(self):
         self.book.set_peer(self.peer, POOLS[self.peer], is_polled=False)
 
-    def replace_container(self, slot, owner):
+    def replace_container(self, slot, owner, *, is_service=False):
         address = POOLS[self.name][0].replace("0/24", str(slot))
         self.containers.pop(address, None)
+        self.services.discard(address)
         self.book.detach(address)
         self.marks = {user: mark for user, mark in self.marks.items() if user in self.containers.values()}
         if owner is not None:
             mark = self.marks.setdefault(owner, min({1, 2, 3, 4} - set(self.marks.values())))
             self.containers[address] = owner
             self.book.attach(address, mark, (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+            if is_service:
+                self.services.add(address)
+                self.book.mark_service(address)
 
     def commit(self):
         removed, added = self.book.take_changes()
@@ -48,17 +56,30 @@ class Node:
         self.firewall = self.firewall - removed | added
         assert self.firewall == set(self.book.entries())
 
+    def has(self, kind, value):
+        return kind(self.book.peers[self.peer].mark, value) in self.firewall
+
+    def admits(self, local, remote):
+        return Admitted(self.marks[self.containers[local]], remote) in self.firewall
+
+    def lets_out(self, local, remote):
+        is_allowed = self.admits(local, remote) if Guarded(remote) in self.firewall else not self.has(Fenced, local)
+        return is_allowed and self.has(Cleared, POOLS[self.peer][0])
+
+    def lets_in(self, remote, local):
+        is_admitted = self.admits(local, remote) and self.lets_out(local, remote) and not self.has(Retired, local)
+        is_allowed = self.has(Delegated, local) or is_admitted
+        return is_allowed and self.has(Cleared, POOLS[self.peer][0])
+
 
 def paths(nodes):
     """Yield for each pair of containers whether they have the same owner, and whether packets pass."""
     for node in nodes:
         node.commit()
     for sender, receiver in itertools.permutations(nodes):
-        mark = sender.book.peers[receiver.name].mark
-        is_cleared = Cleared(mark, POOLS[receiver.name][0]) in sender.firewall
-        for (source, owner), other in itertools.product(sender.containers.items(), receiver.containers.values()):
-            leaves = is_cleared and Fenced(mark, source) not in sender.firewall
-            yield owner == other, leaves and Admitted(receiver.marks[other], source) in receiver.firewall
+        for source, destination in itertools.product(sender.containers, receiver.containers):
+            is_same_owner = sender.containers[source] == receiver.containers[destination]
+            yield is_same_owner, sender.lets_out(source, destination) and receiver.lets_in(source, destination)
 
 
 def exchange(caller, callee):
@@ -76,7 +97,7 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
         node, other = rng.sample(nodes, 2)
         match rng.choices(["container", "request", "deliver", "respond", "restart", "forget"], [8, 8, 8, 8, 1, 1])[0]:
             case "container":
-                node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]))
+                node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]), is_service=rng.random() < 0.5)
             case "request":
                 requests.append((node, other, node.book.request(other.name)))
             case "deliver" if requests:
@@ -140,3 +161,31 @@ def test_unresponsive_peer_does_not_block_introductions_to_other_peers():
     for peer in ("b", "c", "b", "c"):
         assert node.book.next_introduction(100.0) == peer
         node.book.request(peer)
+
+
+def test_new_task_at_a_reused_address_reaches_only_its_owners_service_without_an_exchange():
+    server = Node("a", "b")
+    client = Node("b", "a")
+    server.replace_container(2, "ana", is_service=True)
+    server.replace_container(3, "ben", is_service=True)
+    client.replace_container(2, "ben")
+    assert exchange(server, client)
+    assert exchange(client, server)
+    client.replace_container(2, "ana")
+    client.commit()
+    server.commit()
+    assert client.lets_out("10.0.2.2", "10.0.1.2")
+    assert server.lets_in("10.0.2.2", "10.0.1.2")
+    assert set(paths([server, client])) == {(True, True), (False, False)}
+
+
+def test_nothing_is_delegated_to_a_peer_of_release_0_7():
+    server = Node("a", "b")
+    client = Node("b", "a")
+    server.replace_container(2, "ana", is_service=True)
+    assert exchange(server, client)
+    server.book.on_request("b", replace(client.book.request("a"), services=None))
+    request = server.book.request("b")
+    assert server.book.on_response("b", request, replace(client.book.on_request("a", request), services=None))
+    server.commit()
+    assert not server.has(Delegated, "10.0.1.2")

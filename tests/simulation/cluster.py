@@ -43,6 +43,7 @@ from tests.simulation.edges.runtime import Run
 from tests.simulation.edges.sockets import SocketFactory
 from tests.simulation.edges.substitutes import all_substitutes
 from tests.simulation.host import API_PORT, Crash, Host, HostSpec
+from tests.simulation.reachability import Reachability
 
 __all__ = ["IMAGE", "Cluster", "Crash", "Host", "HostSpec", "LogLine", "Run", "Unreachable", "preload", "simulate"]
 
@@ -63,6 +64,7 @@ class Cluster:
         self.hosts: dict[str, Host] = {}
         self.network = Network(self.clock, self.rng, self.hosts)
         self.etcd = Etcd(self.network)
+        self.reachability = Reachability(self)
         self.logs: list[LogLine] = []
         self.crashes: list[Crash] = []
         """The agents that an internal error has terminated."""

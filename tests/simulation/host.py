@@ -75,7 +75,7 @@ class Host:
         self.boot_count = 0
         self.kernel = Process(self)
         """The owner of the tasks that outlive the agent."""
-        self.firewall = Firewall()
+        self.firewall = Firewall(cluster.reachability.on_change)
         self.etcd_server: EtcdServer | None = None
         self._agent: Process | None = None
         self._is_enabled = False
@@ -131,15 +131,17 @@ class Host:
             await trio.sleep(POLL_S)
 
     def start(self) -> None:
-        """Switch the host on if necessary, and start its agent."""
+        """Switch the host on if necessary, and start or thaw its agent."""
         if self.is_destroyed:
             return
         self._is_enabled = True
+        if self.is_running:
+            self._agent.thaw()
         if not self.is_powered:
             self.is_powered = True
             self.boot_count += 1
             self.kernel = Process(self)
-            self.firewall = Firewall()
+            self.firewall = Firewall(self.cluster.reachability.on_change)
         self._start_if_enabled()
 
     def heal(self) -> None:
@@ -202,6 +204,11 @@ class Host:
         self._is_enabled = False
         if self.is_running:
             self._agent.send_signal(signal.SIGTERM)
+
+    def freeze(self) -> None:
+        """Send SIGSTOP to the agent."""
+        if self.is_running:
+            self._agent.freeze()
 
     def crash(self) -> None:
         """Kill the agent. Containers and the etcd member continue."""

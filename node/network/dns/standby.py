@@ -3,11 +3,14 @@
 While the agent runs, the standby is only a shell that holds the DNS sockets and waits for its input to close. It then
 executes this module. The next agent receives the sockets over a Unix socket. They are never closed in between, so the
 kernel queues queries instead of refusing them. The standby exits after that handover, or with the last container.
+
+The agent also sends heartbeats to the shell. While they are missing, the module serves beside the unresponsive agent.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -31,20 +34,31 @@ SOCKETS_MAX = 253
 DRAIN_S = 1.0
 """How long the queries in progress may take after the handover."""
 POLL_S = 0.5
-# `read` returns when the agent's pipe closes. The shell then executes the standby if the snapshot file ($0) exists.
-_WAIT_FOR_AGENT_EXIT = 'read -r line; test -e "$0" && exec "$@"'
+HEARTBEAT_INTERVAL_S = 0.5
+UNTIL_HEARTBEAT = "--until-heartbeat"
+# `read` fails with 1 when the agent's pipe closes, and with a higher status at its timeout, which only bash sets from
+# TMOUT. $0 is the snapshot file.
+_WATCH_AGENT = f"""
+TMOUT=2
+while :; do
+    read -r line && continue
+    test $? -gt 128 || break
+    test -e "$0" && "$@" {UNTIL_HEARTBEAT}
+done
+test -e "$0" && exec "$@"
+"""
 _PROGRAM = (sys.executable, str(Path(__file__).parents[3] / "_fofoca_main.py"), "node.network.dns.standby")
 
 
 async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None:
-    """Start a standby that takes over when this call is cancelled or the agent dies.
+    """Start a standby that takes over when this call is cancelled, or when the agent dies or hangs.
 
     The call returns only if the standby is killed. Raises OSError.
     """
     with _listen_for_handover(directory) as handover, (directory / "standby.log").open("wb") as log:
         descriptors = [inherited.fileno() for inherited in (handover, *sockets)]
         process = await start_process(
-            ["/bin/sh", "-c", _WAIT_FOR_AGENT_EXIT, FILE_NAME, *_PROGRAM, *map(str, descriptors)],
+            [shutil.which("bash") or "/bin/sh", "-c", _WATCH_AGENT, FILE_NAME, *_PROGRAM, *map(str, descriptors)],
             stdin=subprocess.PIPE,
             stdout=log,
             stderr=log,
@@ -54,6 +68,10 @@ async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None
         )
     assert process.stdin is not None
     async with process.stdin:
+        with suppress(trio.BrokenResourceError):  # The standby was killed.
+            while True:
+                await process.stdin.send_all(b"\n")
+                await trio.sleep(HEARTBEAT_INTERVAL_S)
         await process.wait()
 
 
@@ -108,7 +126,8 @@ async def _wait_for_agent(handover: socket.socket, bridges: Sequence[str]) -> so
     return None
 
 
-async def _serve(descriptors: Sequence[str]) -> None:
+async def _serve(arguments: Sequence[str]) -> None:
+    descriptors = [argument for argument in arguments if argument != UNTIL_HEARTBEAT]
     handover, *sockets = (socket.socket(fileno=int(descriptor)) for descriptor in descriptors)
     messages.load_library()  # A package upgrade may be about to replace the files.
     snapshot = read_snapshot(Path())
@@ -117,7 +136,11 @@ async def _serve(descriptors: Sequence[str]) -> None:
     async with trio.open_nursery() as queries:
         async with trio.open_nursery() as listeners:
             resolver.serve(sockets, listeners, queries)
-            agent = await _wait_for_agent(handover, snapshot.bridges)
+            agent = None
+            if UNTIL_HEARTBEAT in arguments:
+                await trio.lowlevel.wait_readable(sys.stdin)
+            else:
+                agent = await _wait_for_agent(handover, snapshot.bridges)
             listeners.cancel_scope.cancel()
         if agent is not None:
             with suppress(ConnectionError):  # The agent has stopped waiting, and uses another port.

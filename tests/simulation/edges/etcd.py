@@ -74,6 +74,8 @@ class EtcdCluster:
     def _reaches(self, one: Member, other: Member) -> bool:
         if not (one.is_running and other.is_running and one.cluster is other.cluster is self):
             return False
+        if self._network.blocks_etcd and one is not other:
+            return False
         return self._network.connects(one.process.host, other.process.host)
 
     def _majority_of(self, member: Member) -> list[Member]:

@@ -1,4 +1,4 @@
-"""The firewall of a simulated host: the sets that isolate users and projects, and the packet queue.
+"""The firewall of a simulated host: its routes, service backends, isolation sets and packet queue.
 
 The sets outlive the agent, as the kernel's do. `tests/end_to_end/test_address_reuse.py` tests the real rules.
 """
@@ -9,11 +9,13 @@ import itertools
 import re
 from collections import deque
 from collections.abc import Callable
+from ipaddress import ip_network
 from typing import TYPE_CHECKING
 
 import trio
 
 from cluster.address_book import is_within
+from node.network.host_networks import AGENTS_PROTOCOL, HostRoute
 from node.network.nftables import Script
 from node.network.packet_queue import HeldPacket
 from node.network.set_elements import ElementChange
@@ -23,18 +25,24 @@ from tests.simulation.edges.process import current_host, current_process
 if TYPE_CHECKING:
     from tests.simulation.host import Host
 
-SETS = ("owner4", "peers4", "cleared4", "fenced4", "separated4")
+SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4")
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
+_SERVICE_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ addresses_(\w+)(.*)$", re.MULTILINE)
 
 
 class Firewall:
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self.on_change = on_change
+        self.backends: dict[str, list[str]] = {}
+        """The instances' addresses for each service address."""
+        self._routes: dict[str, str] = {}
         self.queue: Queue | None = None
         self._sets: dict[str, dict[str, str]] = {name: {} for name in SETS}
         self._has_fences = False
 
     def run(self, script: Script) -> None:
         current_process()
+        self.on_change()
         if isinstance(script, ElementChange):
             for action, elements in (("delete", script.deleted), ("add", script.added)):
                 for family, name, key, data in elements:
@@ -44,8 +52,26 @@ class Firewall:
         if "delete table bridge" in script:
             self._sets = {name: {} for name in SETS}
             self._has_fences = "chain enforce" in script
+            self.backends = {}
         for command in _COMMAND.findall(script):
             self._change(*command)
+        for chain, rule in _SERVICE_CHAIN.findall(script):
+            self.backends[chain.replace("_", ".")] = re.findall(r" : ([\d.]+)", rule)
+
+    def change_routes(self, lines: list[str]) -> None:
+        self.on_change()
+        for _, action, pool, _, via, *_ in map(str.split, lines):
+            if action == "del":
+                del self._routes[pool]
+            else:
+                self._routes[pool] = via
+
+    def host_routes(self) -> list[HostRoute]:
+        protocol = str(AGENTS_PROTOCOL)
+        return [HostRoute(ip_network(pool), "eth0", via, protocol, False) for pool, via in self._routes.items()]
+
+    def has_route(self, destination: str) -> bool:
+        return is_within(destination, self._routes)
 
     def _change(self, action: str, name: str, key: str, data: str) -> None:
         if action == "add":
@@ -57,11 +83,26 @@ class Firewall:
         return f"{source} . {destination}" in self._sets["separated4"]
 
     def lets_out(self, source: str, destination: str) -> bool:
-        marks = [mark for pool, mark in self._sets["cleared4"].items() if is_within(destination, [pool])]
-        return not self._has_fences or any(f"{mark} . {source}" not in self._sets["fenced4"] for mark in marks)
+        if self._has_fences and destination in self._sets["guarded4"]:
+            return self._cleared_mark(destination) is not None and self._admits(source, destination)
+        return self._is_unfenced(source, destination)
 
     def lets_in(self, source: str, destination: str) -> bool:
-        return f"{self._sets['owner4'].get(destination)} . {source}" in self._sets["peers4"]
+        if f"{self._cleared_mark(source)} . {destination}" in self._sets["delegated4"]:
+            return True
+        if f"{self._cleared_mark(source)} . {destination}" in self._sets["retired4"]:
+            return False
+        return self.lets_out(destination, source) and self._admits(destination, source)
+
+    def _cleared_mark(self, remote: str) -> str | None:
+        return next((mark for pool, mark in self._sets["cleared4"].items() if is_within(remote, [pool])), None)
+
+    def _is_unfenced(self, local: str, remote: str) -> bool:
+        mark = self._cleared_mark(remote)
+        return not self._has_fences or (mark is not None and f"{mark} . {local}" not in self._sets["fenced4"])
+
+    def _admits(self, local: str, remote: str) -> bool:
+        return f"{self._sets['owner4'].get(local)} . {remote}" in self._sets["peers4"]
 
     async def passes(self, check: Callable[[str, str], bool], source: str, destination: str) -> bool:
         if not check(source, destination) and self.queue is not None:
@@ -115,4 +156,6 @@ async def send_packet(sender: Host, source: str, receiver: Host, destination: st
 SUBSTITUTES = {
     "node.network.nftables:Nftables": lambda: current_host().firewall,
     "node.network.packet_queue:PacketQueue": Queue,
+    "node.network.routes:apply": lambda lines: current_host().firewall.change_routes(lines),
+    "node.network.host_networks:host_routes": lambda **_: current_host().firewall.host_routes(),
 }

@@ -31,6 +31,8 @@ class Network:
         """The highest additional delay of a packet."""
         self.reset_rate = 0.0
         """The fraction of TCP writes between hosts that reset their connection."""
+        self.blocks_etcd = False
+        """Whether the members of etcd cannot reach each other."""
         self.trace = hashlib.sha256()
         self.sockets: dict[int, Socket] = {}
         self.bound: dict[tuple[Host | None, int, int], list[Socket]] = {}
@@ -47,6 +49,7 @@ class Network:
 
     def heal(self) -> None:
         self._cut.clear()
+        self.blocks_etcd = False
         self.loss = self.delay_s = self.reset_rate = 0.0
 
     def host_at(self, address: str, source: Host | None) -> Host | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
@@ -30,16 +31,41 @@ class Unreachable(Exception):
     """A request got no complete response."""
 
 
+class _RunQueue(deque):
+    """Replaces trio's queue of runnable tasks, and sets the tasks of frozen processes aside."""
+
+    def append(self, task: trio.lowlevel.Task) -> None:
+        process = task.context.get(CURRENT)
+        if process is not None and process.is_frozen:
+            process.delayed_tasks.append(task)
+        else:
+            super().append(task)
+
+
 class Process:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.is_alive = True
+        self.is_frozen = False
+        self.delayed_tasks: list[trio.lowlevel.Task] = []
         self.resources: dict[object, Callable[[], None]] = {}
         """The function that releases each open socket, lock, database and task tree."""
         self._roots: set[trio.lowlevel.Task] = set()
         self._signals: trio.MemorySendChannel[int] | None = None
 
+    def freeze(self) -> None:
+        """Stop running the tasks, as SIGSTOP does. Sockets stay open, and time passes."""
+        runner = trio._core._run.GLOBAL_RUN_CONTEXT.runner
+        runner.runq = _RunQueue(runner.runq)
+        self.is_frozen = True
+
+    def thaw(self) -> None:
+        self.is_frozen = False
+        trio._core._run.GLOBAL_RUN_CONTEXT.runner.runq.extend(self.delayed_tasks)
+        self.delayed_tasks.clear()
+
     def kill(self) -> None:
+        self.thaw()
         self.is_alive = False
         with acting_as(None):
             while self.resources:

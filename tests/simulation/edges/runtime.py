@@ -56,6 +56,7 @@ class Run:
         self.attempt = allocation_id.attempt
         self.allocation = allocation_of(container.spec)
         self.started_unix_s = workloads.clock.unix_s()
+        workloads.machine.firewall.on_change()  # The container has paths from now on.
         self.stopped_unix_s = math.inf
         """The time at which an agent first stopped or removed the running container."""
         self.freezes: list[tuple[float, float]] = []

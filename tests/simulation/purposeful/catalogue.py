@@ -7,7 +7,7 @@ import dataclasses
 from msgspec.structs import replace
 
 from tests.simulation import stored
-from tests.simulation.purposeful import controllers, failures, preemption, queues, recovery, restrictions
+from tests.simulation.purposeful import connections, controllers, failures, preemption, queues, recovery, restrictions
 from tests.simulation.purposeful.script import Script
 from tests.simulation.scenarios import table
 from tests.simulation.workload.generate import generate
@@ -32,6 +32,7 @@ FIXED_SEEDS = {
     failures.storage: 2,
     failures.memory: 1,
     failures.maintenance: 1,
+    connections.connections: 1,
     controllers.rollouts: 2,
     controllers.schedules: 2,
 }

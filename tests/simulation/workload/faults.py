@@ -18,6 +18,8 @@ TIME_JUMP = "time jump"
 BROKEN_NODE = "broken node"
 POWER_CUT = "power cut"
 KEY_ROTATION = "key rotation"
+FROZEN_AGENT = "frozen agent"
+LOST_QUORUM = "lost quorum"
 DRAIN = "drain"
 ARMED_S_MAX = 10.0
 
@@ -153,6 +155,8 @@ def _victim(session: Session, fault: Fault) -> Any:
 FAULTS = {
     "agent crash": lambda session, fault: _interrupt(session, fault, fault.nodes, "crash"),
     "agent stop": lambda session, fault: _interrupt(session, fault, fault.nodes, "stop"),
+    FROZEN_AGENT: lambda session, fault: _interrupt(session, fault, fault.victims, "freeze"),
+    LOST_QUORUM: lambda session, fault: _impair(session, fault, session.cluster.network, blocks_etcd=True),
     POWER_CUT: lambda session, fault: _interrupt(session, fault, fault.nodes, "power_cut"),
     "blackout": lambda session, fault: _interrupt(session, fault, session.nodes, "power_cut"),
     "partition": _partition,

@@ -16,7 +16,15 @@ REFERENCE = re.compile(r"\$id\d+")
 """Stands for the ID in the response to an earlier request."""
 NOW = "$now+"
 """The prefix of a timestamp that is relative to the time of its request."""
-_CLUSTER_FAULTS = ("blackout", "packet loss", "slow network", "connection resets", "unknown commits", "key rotation")
+_CLUSTER_FAULTS = (
+    "blackout",
+    "packet loss",
+    "slow network",
+    "connection resets",
+    "unknown commits",
+    "key rotation",
+    "lost quorum",
+)
 _GROUP_FAULTS = ("agent crash", "agent stop", "power cut", "partition")
 """These faults affect all their nodes. The remaining ones affect only their first node."""
 

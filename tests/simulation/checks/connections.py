@@ -1,0 +1,40 @@
+"""Checks that connections between containers do not depend on agents or on etcd (guarantee 6)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from tests.simulation.checks.registry import Evidence, Verdict, check, check_of, verdict
+from tests.simulation.reachability import Path
+
+SERVICE_CHANGES = r"(POST|PATCH|DELETE) /v1/(services|projects).*|(PUT|POST) /v1/(projects|users).*"
+
+
+@check
+def healthy_containers_stay_connected(evidence: Evidence) -> Iterator[Verdict]:
+    reachability = evidence.cluster.reachability
+    for path in reachability.opened_unix_s:
+        lost_unix_s = reachability.lost_unix_s.get(path, math.inf)
+        holds = lost_unix_s >= evidence.history.plan_end_unix_s or _is_intended(evidence, path, lost_unix_s)
+        yield verdict(holds, lost_unix_s, f"{path} stopped working")
+
+
+def _is_intended(evidence: Evidence, path: Path, unix_s: float) -> bool:
+    """Return whether a user has withdrawn the server or removed a host, or the server is not healthy."""
+    requests = evidence.history.unrefused("DELETE /v1/nodes/{name}")
+    if path.service_address:
+        if not path.server.is_healthy or path.server.freezes or path.server.stopped_unix_s <= unix_s:
+            return True
+        requests += evidence.history.unrefused(SERVICE_CHANGES)
+    return any(request.sent_unix_s <= unix_s for request in requests)
+
+
+@check_of("connections")
+def new_tasks_reach_their_services(evidence: Evidence) -> Iterator[Verdict]:
+    opened = evidence.cluster.reachability.opened_unix_s
+    for run in evidence.runs:
+        if run.allocation.spec.name == "newcomer":
+            paths = [path for path in opened if path.client is run and path.service_address]
+            services = {path.service_address for path in paths if opened[path] < run.started_unix_s + 1}
+            yield verdict(len(services) == 2, run.started_unix_s, f"{run} reached only {services}")
