@@ -88,6 +88,31 @@ def test_only_the_same_user_reaches_a_task_on_the_other_host(hosts: list[Host]) 
         first.run(f"fofoca cancel {job}")
 
 
+def test_no_request_fails_while_agents_restart(hosts: list[Host]) -> None:
+    first, second = hosts
+    small = "--image busybox --cpu 100m --memory 32M --stop-grace 0s"
+    first.run(f"fofoca service deploy steady {small} --constraint node=n2 --health-tcp 8080 -- {PAGE}")
+    address = re.search(r"address: +(\S+)", first.run("fofoca service show steady"))[1]
+    fetch = f"timeout 20 wget -qO- http://{address}:8080"
+    # TCP would hide a short outage by retransmitting, but ping does not.
+    loop = f"while :; do ping -c 1 -W 20 {address} >/dev/null && {fetch} || echo failed; sleep 0.1; done"
+    job = first.run(f"fofoca submit {small} --constraint node=n1 -- sh -c '{loop}'").strip()
+    try:
+        first.wait_until(f"fofoca logs {job} | grep hello")
+        second.run("systemctl stop fofoca")
+        first.run("systemctl restart fofoca")
+        first.wait_until(f"fofoca exec {job} -- true")
+        assert first.run(f"{RUN} --constraint node=n1 -- {fetch}") == "hello\n"
+        second.run("systemctl start fofoca")
+        first.wait_until("fofoca exec steady -- true")
+        count = len(first.run(f"fofoca logs {job}").splitlines())
+        first.wait_until(f"test $(fofoca logs {job} | wc -l) -gt {count + 10}")
+        assert set(first.run(f"fofoca logs {job}").splitlines()) == {"hello"}
+    finally:
+        second.run("systemctl start fofoca")
+        first.run(f"fofoca cancel {job}; fofoca service rm steady")
+
+
 def test_built_project_is_served_over_https(hosts: list[Host], shop: None) -> None:
     assert hosts[0].wait_until(FETCH) == "built\n"
 
