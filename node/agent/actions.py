@@ -14,6 +14,7 @@ from node.containers.allocations.runner import AllocationRunner
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
+from node.driver.interventions import InterventionFile
 from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
 from node.gateway.sites.local_sites import LocalSites
@@ -22,6 +23,7 @@ from scheduler.model.actions import (
     Action,
     CapMemory,
     ClaimRun,
+    DropIntervention,
     FreezeContainer,
     JobChanged,
     OrphansChanged,
@@ -32,6 +34,7 @@ from scheduler.model.actions import (
     RenewLease,
     RequestYield,
     RunCommand,
+    SaveIntervention,
     Send,
     ServiceChanged,
     SetCpuWeight,
@@ -72,6 +75,7 @@ class ActionHandlers:
     notifier: Notifier
     hosts: HostList
     run_claims: RunClaims
+    interventions: InterventionFile
     prefetch: Callable[[str], None]
     """Fetches the images that the service with this key needs next."""
 
@@ -117,6 +121,8 @@ class ActionHandlers:
             SignalContainer: lambda action: runner.signal(action.id, action.signals, action.target),
             StopContainer: lambda action: runner.stop(action.id, action.grace_s, action.reason),
             RemoveContainer: lambda action: runner.remove(action.id),
+            SaveIntervention: self.interventions.save,
+            DropIntervention: self.interventions.drop,
             CapMemory: adjust_memory,
             SwapOut: adjust_memory,
             SetCpuWeight: adjust_memory,

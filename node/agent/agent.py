@@ -370,6 +370,7 @@ class Agent:
         rows = await reconcile_allocations(
             rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced
         )
+        rows = await parts.handlers.interventions.recover(rows, ledger)
         # A large ledger takes longer than its lease lasts. Unless the lease is renewed meanwhile, the next node takes
         # over, and so on forever. Nothing else uses the scheduler yet.
         driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))

@@ -58,6 +58,7 @@ from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
+from node.driver.interventions import InterventionFile
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
@@ -406,6 +407,7 @@ class Assembly:
             notifier=notifier,
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
+            interventions=InterventionFile(self._directory.interventions),
         )
         load = LoadHistory(self._directory.load, machine, base.gossip)
         meter = self.containers.meter(base, hooks.startup_fault)

@@ -67,6 +67,8 @@ class DataDirectory:
         """The id of the host boot in which the other files were last written (node.base.host.boot)."""
         self.run = root / "run"
         """Sockets and other files that need not survive a reboot."""
+        self.interventions = self.run / "interventions"
+        """The uncommitted reasons for stopping or freezing containers (node.driver.interventions)."""
 
     @property
     def was_used(self) -> bool:

@@ -2,7 +2,8 @@
 
 Outcomes are queued as the scheduler returns them and are committed in batches (group commit). Only then are their
 actions performed, in order, and their callers released. Container starts are announced before the commit, so that they
-can be prepared meanwhile. Events can be posted at any time, including from actions.
+can be prepared meanwhile. Events can be posted at any time, including from actions. If a commit stalls, the actions
+that `scheduler/core/commit_order.py` selects are performed without it.
 
 A failed ledger write stops the agent, and so does a scheduler bug in the middle of an event. In both cases the
 in-memory state would be ahead of the state that a restart recovers. Containers continue to run, and the restarted agent
@@ -12,10 +13,12 @@ takes them over.
 from __future__ import annotations
 
 import math
+import time
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice, takewhile
 
 import trio
 
@@ -25,6 +28,7 @@ from node.base.errors import LedgerUnreachable, NodeError, OutcomeUnknown
 from node.driver.timings import Timings
 from node.ledger.protocol import Ledger
 from scheduler import Scheduler
+from scheduler.core.commit_order import STALL_S, CommitOrder, merge_outcomes
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Action, Change, Outcome, Put, Send, StartContainer
 from scheduler.model.codec import drop_admit_requests
@@ -49,6 +53,11 @@ CHANGES_PER_COMMIT_MAX = 10_000
 BYTES_PER_COMMIT_MAX = 16 << 20
 BACKLOG_MAX = 10_000
 """When more outcomes than this wait for the disk, responses to other nodes are delayed as backpressure."""
+OUTAGE_S = 5.0
+"""Once a commit has taken this long, the waiting outcomes are merged.
+
+Backpressure would not limit the outcomes of timers, and it would block the announcements of service instances.
+"""
 
 YIELD_AFTER_S = 0.005
 """Maximum time spent performing a batch's actions before yielding to the agent's other tasks."""
@@ -78,6 +87,10 @@ class _PendingOutcome:
     """The jobs that this outcome withdraws. Until it is applied, messages that would start them are suppressed."""
     refusal: NodeError | None = None
     """The error with which a submission is rejected, even though its outcome will still be written."""
+    is_split: bool = False
+    """Whether the actions that need no commit have been performed and removed from `outcome`."""
+    merged_done: Sequence[weakref.ref[trio.Event]] = ()
+    """The `done` events of the outcomes that were merged into this one. Most callers give up during an outage."""
 
     @property
     def job_ids(self) -> set[object]:
@@ -110,6 +123,11 @@ class SchedulerDriver:
         self._caught_up = trio.Event()
         self._timer_scope = trio.CancelScope()
         """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
+        self._order = CommitOrder()
+        self._committing: Sequence[_PendingOutcome] = ()
+        self._commit_started_s = math.inf
+        self._stall_scope = trio.CancelScope()
+        """The cancel scope of the wait for a stalled commit, or for further outcomes during one."""
         self.timings = Timings()
         self.change_objects: ChangeObjects | None = None
         """Builds a request for a setting, service or schedule within the store's transaction, and then applies it."""
@@ -249,6 +267,8 @@ class SchedulerDriver:
         self._queue.append(pending)
         self._wake.set()
         self._timer_scope.deadline = self._due_s()
+        if self._committing:
+            self._stall_scope.deadline = self._commit_started_s + STALL_S
         return pending
 
     async def run(
@@ -267,6 +287,7 @@ class SchedulerDriver:
         self._expect = expect
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._apply_forever)
+            nursery.start_soon(self._overtake_stalled_commits)
             nursery.start_soon(self._run_timers)
             nursery.start_soon(self._batch_container_events)
 
@@ -302,8 +323,48 @@ class SchedulerDriver:
             if not self._queue:
                 self._wake = trio.Event()
             await self._apply(batch)
-            self._caught_up.set()
-            self._caught_up = trio.Event()
+            self._release_backpressure()
+
+    def _release_backpressure(self) -> None:
+        self._caught_up.set()
+        self._caught_up = trio.Event()
+
+    async def _overtake_stalled_commits(self) -> None:
+        while True:
+            with self._stall_scope:
+                await trio.sleep_forever()
+            self._stall_scope = trio.CancelScope()
+            if self._fatal_error is not None:
+                raise self._fatal_error
+            if self._committing:
+                self._perform_urgent_actions()
+            is_outage = trio.current_time() - self._commit_started_s > OUTAGE_S
+            if is_outage and len(self._queue) > OUTCOMES_PER_COMMIT_MAX:
+                self._merge_queue()
+
+    def _perform_urgent_actions(self) -> None:
+        """Split all waiting outcomes, including those that the performed actions cause."""
+        while True:
+            newest_first = chain(reversed(self._queue), reversed(self._committing))
+            unsplit = list(takewhile(lambda pending: not pending.is_split, newest_first))
+            if not unsplit:
+                return
+            for pending in reversed(unsplit):
+                urgent, pending.outcome = self._order.split(pending.outcome, time.time())
+                pending.is_split = True
+                self._carry_out(urgent)
+
+    def _merge_queue(self) -> None:
+        merged = _PendingOutcome(merge_outcomes(pending.outcome for pending in self._queue), is_split=True)
+        references: list[weakref.ref[trio.Event]] = []
+        for pending in self._queue:
+            merged.withdrawn |= pending.withdrawn
+            references += pending.merged_done
+            if pending.done is not None:
+                references.append(weakref.ref(pending.done))
+        merged.merged_done = [reference for reference in references if reference() is not None]
+        self._queue = deque([merged])
+        self._release_backpressure()
 
     def _next_batch(self) -> Sequence[_PendingOutcome]:
         batch: list[_PendingOutcome] = []
@@ -327,7 +388,9 @@ class SchedulerDriver:
             for start in islice(starts, EXPECTED_MAX):
                 self._expect(start.allocation)
             assert self._ledger is not None, "a query-only scheduler must not produce changes"
+            self._set_committing(batch, started_s)
             await self._ledger.commit(changes)
+            self._set_committing((), math.inf)
             self.timings.commits.add(trio.current_time() - started_s)
         last_yield_s = trio.current_time()
         for pending in batch:
@@ -336,12 +399,26 @@ class SchedulerDriver:
                 last_yield_s = trio.current_time()
             if pending.done is not None:
                 pending.done.set()
-            if pending.outcome.notices:
-                self._emit(pending.outcome.notices)
-            for action in pending.outcome.actions:
-                self.timings.on_action(trio.current_time(), action)
-                self._perform_unless_withdrawn(action)
+            for reference in pending.merged_done:
+                done = reference()
+                if done is not None:
+                    done.set()
+            if pending.is_split:
+                self._order.on_committed(pending.outcome)
+            self._carry_out(pending.outcome)
             self._withdrawn -= pending.withdrawn
+
+    def _set_committing(self, batch: Sequence[_PendingOutcome], started_s: float) -> None:
+        self._committing = batch
+        self._commit_started_s = started_s
+        self._stall_scope.deadline = started_s + STALL_S
+
+    def _carry_out(self, outcome: Outcome) -> None:
+        if outcome.notices:
+            self._emit(outcome.notices)
+        for action in outcome.actions:
+            self.timings.on_action(trio.current_time(), action)
+            self._perform_unless_withdrawn(action)
 
     def _perform_unless_withdrawn(self, action: Action) -> None:
         if self._withdrawn and isinstance(action, Send):

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from scheduler.model.condition import FrozenFor
 from scheduler.model.notice import Notice
 from scheduler.model.run_claim import RunClaim
 from scheduler.model.site import Site
@@ -159,6 +160,27 @@ class StopContainer(Action, frozen=True, gc=False):
     reason: str
 
 
+class Intervention(msgspec.Struct, frozen=True, gc=False):
+    """The reason why a node has stopped or frozen a container on its own. The fields are those of `LocalAllocation`."""
+
+    id: AllocationId
+    unhealthy: str
+    eviction_reason: str
+    frozen_for: FrozenFor | None
+
+
+class SaveIntervention(Action, frozen=True, gc=False):
+    """Store an intervention on the host for the next agent, because the ledger does not have it yet."""
+
+    intervention: Intervention
+
+
+class DropIntervention(Action, frozen=True, gc=False):
+    """Delete the host's copy of an intervention that the ledger now has."""
+
+    intervention: Intervention
+
+
 class RemoveContainer(Action, frozen=True, gc=False):
     """Clean up an exited container. Its stored output remains for as long as the driver's retention limit allows."""
 
@@ -306,7 +328,8 @@ class ServiceChanged(Action, frozen=True, gc=False):
 class Outcome:
     """The result of handling one event.
 
-    The driver must make `changes` durable before it executes `actions` in order.
+    The driver must make `changes` durable before it executes `actions` in order. `scheduler/core/commit_order.py`
+    has the exceptions.
     """
 
     changes: list[Change] = field(default_factory=list)

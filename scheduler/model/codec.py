@@ -70,6 +70,17 @@ def _decode_as_sent(message: bytes, size_max: int) -> tuple[Item, ...]:
     return items
 
 
+def split_items(message: bytes, types: tuple[type[Item], ...]) -> tuple[list[bytes], list[bytes]]:
+    """Split a message into messages with the items of `types`, and messages with all other items."""
+    tags = (_encoder.encode(item_type.__struct_config__.tag) for item_type in types)
+    if not any(tag in message for tag in tags):  # This saves decoding most messages.
+        return [], [message]
+    items = _decode_as_sent(message, len(message))
+    selected = [item for item in items if isinstance(item, types)]
+    others = [item for item in items if not isinstance(item, types)]
+    return list(encode(selected)), list(encode(others))
+
+
 def drop_admit_requests(message: bytes, jobs: Set[int]) -> bytes | None:
     """Remove from a message the requests to start tasks of `jobs`. Return None if no items remain."""
     sent = _decode_as_sent(message, len(message))

@@ -95,6 +95,8 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The user who caused the event."""
     key: str = ""
     """A deduplication key for events that several nodes observe."""
+    unix_s: float = 0.0
+    """The time of the event, if it reaches the event log late. The log stores it outside the notice."""
 
 
 def format_notice_text(event: str, reason: str = "") -> str:

@@ -2,7 +2,7 @@
 
 The host performs the same steps as an agent's driver, in the same order. It commits outcomes in groups and then
 executes their actions one at a time. A crash can occur at any step, and it discards all uncommitted changes and
-unexecuted actions.
+unexecuted actions. The commits of a slow host stall, so that the actions which need no commit overtake them.
 
 Containers survive an agent crash. A host crash kills them and also loses some unsynced commits. Each host's monotonic
 clock has its own origin, and its wall clock has its own error.
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from cluster.store.repair import Sync
 from scheduler import Scheduler
+from scheduler.core.commit_order import CommitOrder
 from scheduler.core.records import ALLOCATIONS, TABLES, AllocationRecord, encode_allocation, read_table
 from scheduler.executor.clock_check import SKEW_MAX_S
 from scheduler.model.actions import (
@@ -105,6 +106,7 @@ class Container:
 class _Queued:
     outcome: Outcome
     on_response: Callable[[object], object] | None = None
+    is_split: bool = False
 
 
 @dataclass(eq=False)
@@ -130,6 +132,7 @@ class Host:
     crash_steps: int | None = None
     commits: CommitLog = field(default_factory=CommitLog)
     _generation: int = 0
+    _order: CommitOrder = field(default_factory=CommitOrder)
     _queue: list[_Queued] = field(default_factory=list)
     _busy: bool = False
     _timer: Handle | None = None
@@ -248,6 +251,7 @@ class Host:
         self.crash_steps = None
         self._generation += 1
         self._queue.clear()
+        self._order = CommitOrder()
         self._pending_events.clear()
         self._exited.clear()
         self._busy = self._is_batching = False
@@ -354,6 +358,20 @@ class Host:
             self._busy = True
             delay_s = 0.05 if self.slow else 0.0005
             self.world.kernel.after(delay_s, self._commit, self._generation)
+        if self.slow:
+            self.world.kernel.after(STEP_S, self._overtake_commit, self._generation)
+
+    def _overtake_commit(self, generation: int) -> None:
+        if generation != self._generation:
+            return
+        for queued in self._queue:
+            if not queued.is_split:
+                urgent, queued.outcome = self._order.split(queued.outcome, self.unix())
+                queued.is_split = True
+                for action in urgent.actions:
+                    if self._crash_if_due():
+                        return
+                    self._execute(action)
 
     def _commit(self, generation: int) -> None:
         if generation != self._generation or self._crash_if_due():
@@ -363,6 +381,7 @@ class Host:
         self.commits.commit(self.disk, changes, self._before_change)
         steps: list[Callable[[], object]] = []
         for queued in batch:
+            self._order.on_committed(queued.outcome)
             if queued.on_response is not None:
                 steps.append(partial(queued.on_response, queued.outcome.answer))
             steps += [partial(self._execute, action) for action in queued.outcome.actions]

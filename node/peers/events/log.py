@@ -113,7 +113,11 @@ class EventLog:
             self._dropped += len(notices)
             return
         unix_s = self._clock()
-        self._pending += ((unix_s, notice) for notice in notices)
+        for notice in notices:
+            if notice.unix_s:
+                self._pending.append((min(notice.unix_s, unix_s), msgspec.structs.replace(notice, unix_s=0.0)))
+            else:
+                self._pending.append((unix_s, notice))
         self._wake.set()
 
     async def run(self) -> None:

@@ -14,7 +14,8 @@ from node.base.errors import LedgerUnreachable, OutcomeUnknown
 from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, WITHDRAWN, SchedulerDriver
 from node.ledger.protocol import LedgerError, LedgerFull
 from scheduler import Scheduler
-from scheduler.model.actions import JobChanged, Outcome, Publish, Put, Send, StartContainer
+from scheduler.core.commit_order import MESSAGES_MAX
+from scheduler.model.actions import JobChanged, Outcome, Publish, Put, Send, StartContainer, StopContainer
 from scheduler.model.codec import encode
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import (
@@ -29,7 +30,7 @@ from scheduler.model.events import (
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Admit
 from scheduler.model.resources import Resources
-from scheduler.model.task import AllocationId
+from scheduler.model.task import Allocation, AllocationId
 from tests.node.ledger.memory_ledger import MemoryLedger
 from tests.node.shell import SPEC, CountingLedger, Node, running
 
@@ -335,3 +336,36 @@ async def test_first_container_event_is_immediate_and_bursts_are_batched(autojum
     assert machine.batches[0] == (pytest.approx(start_s), [1])
     assert [job for _, jobs in machine.batches for job in jobs] == list(range(1, 102))
     assert len(machine.batches) < 10
+
+
+async def test_stop_overtakes_stalled_commit_but_not_its_own_start(autojump_clock: trio.abc.Clock) -> None:
+    starting = Allocation(AllocationId(1001, 0, 1), "n1", "ann", SPEC)
+    stop_starting = StopContainer(starting.id, 0.0, "cancelled")
+    stop_running = StopContainer(AllocationId(2001, 0, 1), 0.0, "cancelled")
+    async with running(CountingLedger(commit_delay_s=10.0)) as node:
+        node.effects.enqueue(Outcome([Put("meta", "row", b"")], [StartContainer(starting)]))
+        node.effects.enqueue(Outcome(actions=[stop_starting, stop_running]))
+        await trio.sleep(1)
+        assert node.done == [stop_running]
+        await node.effects.flush()
+        assert node.of(StopContainer) == [stop_running, stop_starting]
+
+
+async def test_long_outage_has_bounded_backlog_and_loses_no_change(autojump_clock: trio.abc.Clock) -> None:
+    ledger = CountingLedger(commit_delay_s=60.0)
+    async with running(ledger) as node:
+        node.effects.enqueue(Outcome([Put("meta", "row", b"")]))
+        await trio.sleep(10)
+        done = trio.Event()
+        node.effects.enqueue(Outcome([Put("meta", "early", b"1")], [JobChanged(1001)]), done)
+        for number in range(2 * MESSAGES_MAX):
+            value = str(number).encode()
+            node.effects.enqueue(Outcome([Put("meta", "row", value)], [Send("n2", value), Publish("key", value)]))
+            await trio.sleep(0.001)
+        assert not done.is_set()
+        await node.effects.flush()
+        assert done.is_set()
+        assert ledger.durable["meta"].items() >= {("early", b"1"), ("row", value)}
+        assert {JobChanged(1001), Send("n2", value), Publish("key", value)} <= set(node.done)
+        assert sum(ledger.commits) < MESSAGES_MAX / 2
+        assert len([send for send in node.of(Send) if send.to == "n2"]) < 1.5 * MESSAGES_MAX

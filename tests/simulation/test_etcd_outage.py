@@ -1,0 +1,97 @@
+"""Nodes protect themselves and their services while etcd has no quorum and their writes are pending."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from tests.simulation.cluster import IMAGE, HostSpec, simulated
+from tests.simulation.edges.etcd import EtcdCluster
+
+GIB = 1 << 30
+
+
+async def submit(cluster, node, command, **options):
+    body = {"image": IMAGE, "argv": command.split(), "cpu_milli": 50, "constraints": [f"node={node}"], **options}
+    response = await cluster.request("n1", "POST", "/v1/jobs", user="ana", json=body)
+    assert response.is_success, response.text
+    await trio.sleep(1)
+    return cluster.hosts[node].workloads.runs[-1]
+
+
+@asynccontextmanager
+async def outage(cluster):
+    """Cut etcd's members off from each other. A task then exits on each node, so that each has a pending write."""
+    for node in cluster.hosts:
+        await submit(cluster, node, "sleep 6", memory_bytes=16 << 20)
+    with patch.object(EtcdCluster, "_majority_of", lambda *_: []):
+        await trio.sleep(10)
+        yield
+    await trio.sleep(40)
+
+
+def record_backend_counts(cluster):
+    """Return a dictionary that follows the number of instances to which each node routes the only service."""
+    counts = {}
+    for name, host in cluster.hosts.items():
+
+        def update_services(routes, addresses, name=name, update=host.base.network.update_services):
+            counts[name] = sum(len(route.instances) for route in addresses.values())
+            update(routes, addresses)
+
+        host.base.network.update_services = update_services
+    return counts
+
+
+@simulated
+async def test_unhealthy_and_dead_instances_are_withdrawn(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    counts = record_backend_counts(cluster)
+    body = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 50, "replicas": 3}
+    body["life"] = {"health": {"command": ["exit", "0"], "interval_s": 1}}
+    response = await cluster.request("n1", "PUT", "/v1/services/web", user="ana", json=body)
+    assert response.is_success, response.text
+    await trio.sleep(15)
+    unhealthy, dead, survivor = cluster.runs()
+
+    async with outage(cluster):
+        assert counts == {"n1": 3, "n2": 3, "n3": 3}
+        unhealthy.is_healthy = False
+        await trio.sleep(6)
+        assert counts == {"n1": 2, "n2": 2, "n3": 2}
+        await trio.sleep(200)  # The waiting outcomes are merged meanwhile.
+        host = cluster.hosts[dead.host]
+        await host.call(host.base.runtime.stop, dead.name, 0.0)
+        await trio.sleep(1)
+        assert counts == {"n1": 1, "n2": 1, "n3": 1}
+
+    assert counts == {"n1": 3, "n2": 3, "n3": 3}
+    assert survivor.exit is None
+    assert len([run for run in cluster.runs() if run.allocation.spec.service]) == 5
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@simulated
+async def test_guard_raises_caps_and_evicts(cluster, crashes):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    run = await submit(cluster, "n2", "idle", memory_bytes=GIB, limit={"memory_bytes": 8 * GIB})
+
+    async with outage(cluster):
+        first_cap_bytes = run.cap_bytes
+        run.used_bytes = 4 * GIB
+        await trio.sleep(0.5)
+        assert run.cap_bytes > first_cap_bytes
+        run.used_bytes = 8 * GIB - 1
+        await trio.sleep(3)
+        assert run.exit is not None
+        if crashes:
+            cluster.hosts["n2"].crash()
+            await trio.sleep(1)
+            cluster.hosts["n2"].start()
+
+    job = await cluster.request("n1", "GET", f"/v1/jobs/{run.job}")
+    assert "n2 ran out of memory" in job.text
+    assert not (cluster.hosts["n2"].data_dir / "run" / "interventions").exists()
