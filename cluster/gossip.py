@@ -23,6 +23,7 @@ from cluster.core import Core, Counters
 from cluster.effects import Effect, NameConflict, StreamReply
 from cluster.encryption import HEADER_BYTES, Decryptor, KeyRing
 from cluster.errors import BadPacket, InvalidConfig, NotRunning
+from cluster.links import LinkReport
 from cluster.member_state import MemberStateMachine
 from cluster.membership import Address, Identity, Member, MemberEntry, member_of
 from cluster.probe import Prober
@@ -97,6 +98,7 @@ class Gossip:
             core.counters.packets_bad += 1
             return self._take_effects()
         sender = core.table.by_session(session)
+        self._prober.links.on_packet(sender)
         for message in messages:
             self._dispatch(message, sender, source)
         return self._take_effects()
@@ -277,6 +279,9 @@ class Gossip:
     def excluded(self) -> Mapping[str, wire.Alive]:
         """Return the agents that have tried to join but cannot be members because of their release, by name."""
         return self._membership.excluded
+
+    def link_report(self) -> LinkReport:
+        return self._prober.links.report()
 
     def state_of(self, name: str) -> Mapping[str, bytes]:
         return self._core.store.values(name)

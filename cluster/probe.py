@@ -13,6 +13,7 @@ from typing import Final
 
 from cluster import wire
 from cluster.core import Core, Timer
+from cluster.links import LinkWatcher
 from cluster.member_state import MemberStateMachine
 from cluster.membership import Address, MemberEntry
 from cluster.wire import Status
@@ -58,6 +59,7 @@ class Prober:
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        self.links = LinkWatcher(core)
         self.membership: MemberStateMachine
         # Start at a random number. A restart clears the replay windows, and acks recorded before it must not match.
         self._sequence = core.rng.getrandbits(31)
@@ -80,6 +82,7 @@ class Prober:
     def _tick(self) -> None:
         core = self._core
         core.timers.at(core.now_s + core.config.probe_interval_s * core.health.factor, self._tick)
+        self.links.ping_watched()
         self._ring_turn = not self._ring_turn
         target = self._next_on_ring() if self._ring_turn and core.config.ring_probes else None
         target = target or self._next_in_order()
@@ -207,6 +210,7 @@ class Prober:
 
     def on_ack(self, ack: wire.Ack, sender: MemberEntry | None) -> None:
         """Complete a probe, or forward the ack to the node that requested the ping."""
+        self.links.on_ack(sender)
         relay = self._relays.pop(ack.sequence, None)
         if relay is not None:
             relay.timer.cancel()
@@ -216,6 +220,8 @@ class Prober:
         if probe is not None:
             if sender is not probe.entry:
                 self._core.counters.acks_by_others += 1
+                if sender is not None:
+                    self.links.watch(probe.entry)
             self._on_probe_acked(probe)
 
     def on_nack(self, nack: wire.Nack, sender: MemberEntry | None) -> None:
@@ -304,6 +310,7 @@ class Prober:
         probe = self._streams.pop(stream_id)
         if isinstance(ack, wire.Ack) and self._probes.get(ack.sequence) is probe:
             self._core.counters.acks_by_stream += 1
+            self.links.watch(probe.entry)
             self._on_probe_acked(probe)
 
     def on_stream_failed(self, stream_id: int, reason: str) -> None:

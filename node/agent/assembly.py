@@ -201,7 +201,7 @@ class Assembly:
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
         hosts = HostList(store, gossip, members.ever_seen)
         if not self._failover_host:
-            member_events = MemberEvents(events.local.emit)
+            member_events = MemberEvents(self._name, events.local.emit)
             gossip.subscribe(member_events.on_member, member_events.on_state)
         allowed_registries = AllowedRegistries(store, SecretBox(gossip.key_ring, REGISTRIES))
         client = RegistryClient(allowed_registries, self._name)

@@ -131,7 +131,7 @@ class Rebalancer:
         output = Output()
         for move in plan.moves:
             output.add(progress(f"Planned {move.service} from {move.source} to {move.target}: {move.reason}."))
-        steps = steps_for(plan, secrets.token_hex(8), is_automatic=True)
+        steps = steps_for(plan, secrets.token_hex(8), self._machine.version, is_automatic=True)
         await self._operations.start(
             AUTOMATIC, AUTOMATIC.principal.name, KIND, "the cluster", plan=steps, output=output, busy=()
         )

@@ -8,6 +8,8 @@ from cluster.operations import When
 from fofoca.documents import InstanceMoveBody
 from fofoca.routes import API
 from node.operations.program import FAILED, Memo, Pause, Plan, Program, Step, problem, result, unless_missing, warning
+from scheduler.model.cluster_version import ActiveVersion
+from scheduler.model.condition import shorten_text
 from scheduler.model.rebalance import RebalancePlan, Room
 
 KIND = "rebalance"
@@ -29,6 +31,7 @@ class MoveService(Step, frozen=True):
     room: Room | None = None
     first_for_s: float = 0.0
     moves_again: bool = False
+    reason: str = ""
     is_exclusive = True
 
     @property
@@ -58,6 +61,8 @@ class MoveService(Step, frozen=True):
         """Request the move until it has finished, and return its failure or ""."""
         instance = memo.get(str(self.instance), self.instance)
         body: InstanceMoveBody = {"service": self.service, "instance": instance, "target": self.target, "key": self.key}
+        if self.reason:
+            body["reason"] = self.reason
         while True:
             if self.room is not None:
                 yield from _hold(self.room, self.first_for_s)
@@ -111,10 +116,11 @@ class CheckMoves(Step, frozen=True):
         yield result("The rebalance is complete.")
 
 
-def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
+def steps_for(plan: RebalancePlan, key: str, version: ActiveVersion, *, is_automatic: bool) -> Plan:
     """Return the operation for a plan. `key` is unique. Only an operator's rebalance changes the queue's order."""
     first_for_s = 0.0 if is_automatic or plan.room is None else FIRST_FOR_S
     last_moves = {move.instance: move for move in plan.moves}
+    origin = "automatic rebalance" if is_automatic else "requested rebalance"
     steps: list[Step] = []
     for move in plan.moves:
         moves_again = move is not last_moves[move.instance]
@@ -128,6 +134,7 @@ def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
                 room=plan.room,
                 first_for_s=first_for_s,
                 moves_again=moves_again,
+                reason=shorten_text(f"{move.reason} ({origin})") if version.allows(8) else "",
             )
         )
     steps.append(CheckMoves(len(plan.moves)))

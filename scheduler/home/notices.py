@@ -28,7 +28,8 @@ def notify_job(fx: Effects, job: Job, kind: NoticeKind, text: str, *, by: str = 
 def notify_submitted(fx: Effects, job: Job) -> None:
     count = len(job.indices)
     tasks = f", {count:,} tasks" if count > 1 else ""
-    notify_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {job.record.owner}: {job.spec.name}{tasks}")
+    submitter = job.record.owner if job.spec.service is None else f"a service of {job.record.owner}"
+    notify_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {submitter}: {job.spec.name}{tasks}")
 
 
 def notify_step(
@@ -116,6 +117,11 @@ def _notify_task(
 def _task_notice(
     job: Job, index: int, record: TaskRecord, kind: NoticeKind, text: str, node: str = "", result: Result | None = None
 ) -> Notice:
+    unix_s = 0.0
+    if result is not None:
+        unix_s = result.ended_unix_s
+    elif kind in (NoticeKind.TASK_PLACED, NoticeKind.TASK_STARTED) and job.tasks.get(index) is record:
+        unix_s = job.started_unix_s.get(index, 0.0)
     return Notice(
         kind,
         text,
@@ -127,6 +133,7 @@ def _task_notice(
         state=job.state.value if kind is NoticeKind.TASK_ENDED and job.finished else "",
         owner=job.record.owner,
         service=_service_of(job),
+        unix_s=unix_s,
     )
 
 

@@ -96,7 +96,7 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     key: str = ""
     """A deduplication key for events that several nodes observe."""
     unix_s: float = 0.0
-    """The time of the event, if it reaches the event log late. The log stores it outside the notice."""
+    """The time of the event, or 0 for the time at which it reaches the event log."""
 
 
 def format_notice_text(event: str, reason: str = "") -> str:

@@ -124,6 +124,7 @@ class MoveInstance(Event, frozen=True, gc=False):
     instance: int
     target: str
     key: str
+    reason: str = ""
 
 
 class MoveStatus(msgspec.Struct, frozen=True):

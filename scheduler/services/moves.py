@@ -20,6 +20,7 @@ from scheduler.core.rollout import STUCK_S, RolloutInstance
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.rebalance import MoveInstance, MoveStatus
 from scheduler.model.service import Service
 from scheduler.placement.fit import fits
@@ -122,6 +123,9 @@ class InstanceMoves(Component):
             self._start(fx, service, move, instances)
         elif not move.is_stopping:
             self._watch(fx, service, move, by_job.get(move.replacement))
+            if move.is_stopping:
+                text = f"moved {service.name} from {old.node} to {move.request.target} as job {move.replacement}"
+                _notify(fx, service, move, text, job=old.job, node=old.node)
         if not move.is_stopping:
             return [instance for instance in instances if instance.job != move.replacement]
         if not old.leaving:
@@ -147,6 +151,8 @@ class InstanceMoves(Component):
                 self._fail(fx, move, f"its replacement was refused: {error}")
             else:
                 self._adopt(service.key, move.replacement)
+                text = f"moving {service.name} to {move.request.target} to replace job {move.request.instance}"
+                _notify(fx, service, move, text, job=move.replacement, node=move.request.target)
 
     def _lasting_problem(self, service: Service, move: _Move) -> str:
         if (service.version, service.replicas) != (move.version, move.replicas):
@@ -188,6 +194,11 @@ class InstanceMoves(Component):
         move.failure = reason
         if move.replacement:
             self._jobs.cancel_unfinished(fx, move.replacement)
+
+
+def _notify(fx: Effects, service: Service, move: _Move, event: str, *, job: int, node: str) -> None:
+    text = format_notice_text(event, move.request.reason)
+    fx.notify(Notice(NoticeKind.SERVICE_STEP, text, node=node, job=job, owner=service.owner, service=service.name))
 
 
 def _finish_without_source(move: _Move, instances: list[RolloutInstance]) -> None:

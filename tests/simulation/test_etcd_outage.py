@@ -95,3 +95,17 @@ async def test_guard_raises_caps_and_evicts(cluster, crashes):
     job = await cluster.request("n1", "GET", f"/v1/jobs/{run.job}")
     assert "n2 ran out of memory" in job.text
     assert not (cluster.hosts["n2"].data_dir / "run" / "interventions").exists()
+
+
+@simulated
+async def test_events_carry_the_time_at_which_they_happened(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    async with outage(cluster):
+        await trio.sleep(50)
+        recovered_unix_s = cluster.clock.unix_s()
+
+    events = (await cluster.request("n1", "GET", "/v1/events")).json()
+    ended = {event["job"]: event["unix_s"] for event in events if event["kind"] == "task.ended"}
+    assert ended == pytest.approx({run.job: run.ended_unix_s for run in cluster.runs()}, abs=1, rel=0)
+    unfit = [event["unix_s"] for event in events if event["kind"] == "node.unfit"]
+    assert max(unfit) < recovered_unix_s - 30

@@ -12,6 +12,7 @@ from node.driver.host_removal import HostRemoval
 from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.peers.gossip import GossipService
+from node.peers.links import serve_link_reports
 from node.store.store import Store
 from node.version.monitor import VersionMonitor
 
@@ -23,6 +24,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
         if name not in base.hosts.removed():
             await parts.host_removal.remove(name)
 
+    serve_link_reports(base.peers, base.gossip.machine.link_report)
     base.hosts.follow(parts.driver.post)
     base.members.remove_host = remove_once
     wiring.nursery.start_soon(base.members.homes.persist_forever)

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import msgspec
 
+from cluster.links import BrokenLink
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -14,6 +15,7 @@ from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.network.peer_networks import KEY as NETWORK_KEY
 from node.network.remote.status import overlapping_nodes
 from node.peers.gossip import GossipService
+from node.peers.links import find_broken_links
 from node.version.monitor import VersionMonitor, VersionStatus
 from scheduler.model.notice import NoticeKind
 
@@ -43,6 +45,7 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `archived_jobs`: the number of jobs in the archive, if it has any.
     - `archive_copies`: on request, the number of reachable copies that every archived job has.
     - `overlapping_pools`: pairs of routed nodes whose container networks overlap, if there are any.
+    - `broken_links`: on request, the pairs of running hosts that cannot communicate directly, if there are any.
     """
 
     name: str
@@ -60,6 +63,7 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     archived_jobs: int | msgspec.UnsetType = msgspec.UNSET
     archive_copies: int | msgspec.UnsetType = msgspec.UNSET
     overlapping_pools: list[list[str]] | msgspec.UnsetType = msgspec.UNSET
+    broken_links: list[BrokenLink] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryDocument(msgspec.Struct, frozen=True):
@@ -69,7 +73,11 @@ class RecoveryDocument(msgspec.Struct, frozen=True):
     lost: list[str]
 
 
-@route("GET /v1/cluster", Parameter("copies", YES, "count the copies of the job archive, which calls every node"))
+@route(
+    "GET /v1/cluster",
+    Parameter("copies", YES, "count the copies of the job archive, which calls every node"),
+    Parameter("links", YES, "list the broken links between hosts, which calls every node"),
+)
 async def show(
     context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor, gossip: GossipService
 ) -> ClusterDocument:
@@ -86,6 +94,9 @@ async def show(
     pairs = overlapping_nodes(statuses)
     if pairs:
         document = msgspec.structs.replace(document, overlapping_pools=pairs)
+    if context.declares("links") and context.flag("links") and context.services.jobs.machine.version.allows(8):
+        links = await find_broken_links(context.services.peers, context.services.hosts.others().reachable)
+        document = msgspec.structs.replace(document, broken_links=links or msgspec.UNSET)
     return msgspec.structs.replace(document, version=monitor.status())
 
 

@@ -17,6 +17,7 @@ from node.base.errors import Conflict, InvalidValue
 from node.operations.program import call
 from node.operations.rebalancer import Rebalancer
 from node.operations.rebalancing import FIRST_FOR_S, KIND, steps_for
+from scheduler.model.condition import Text
 from scheduler.model.rebalance import HoldRoom, MoveInstance, MoveStatus, RebalancePlan, Room
 from scheduler.rebalance.planner import plan_balance, plan_packing, plan_room
 
@@ -47,12 +48,16 @@ class RebalanceDocument(RebalancePlan, frozen=True):
 
 
 class InstanceMoveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A move of a service's instance. `service` is OWNER/NAME, and `key` distinguishes a new try from a repetition."""
+    """A move of a service's instance. `service` is OWNER/NAME, and `key` distinguishes a new try from a repetition.
+
+    `reason` appears in the events of the move.
+    """
 
     service: Name
     instance: int
     target: Name
     key: Name
+    reason: Text = ""
 
 
 class RoomHoldBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -88,7 +93,8 @@ async def rebalance(context: RequestContext, body: RebalanceBody, *, rebalancer:
     operation = None
     if plan.moves and not body.plan:
         await rebalancer.record(plan, is_automatic=False)
-        operation = await start(context, KIND, "the cluster", steps_for(plan, secrets.token_hex(8), is_automatic=False))
+        steps = steps_for(plan, secrets.token_hex(8), context.services.jobs.machine.version, is_automatic=False)
+        operation = await start(context, KIND, "the cluster", steps)
     return RebalanceDocument(**msgspec.structs.asdict(plan), operation=operation)
 
 
@@ -114,7 +120,8 @@ async def move(context: RequestContext, body: InstanceMoveBody) -> Any:
     machine = context.services.jobs.machine
 
     async def handle_locally() -> Any:
-        return await context.services.jobs.request(MoveInstance(body.service, body.instance, body.target, body.key))
+        event = MoveInstance(body.service, body.instance, body.target, key=body.key, reason=body.reason)
+        return await context.services.jobs.request(event)
 
     controller = machine.service_keeper(body.service)
     if not machine.can_control_services(controller) or (context.forwarded and controller != context.services.node):

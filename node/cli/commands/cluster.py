@@ -28,6 +28,12 @@ if TYPE_CHECKING:
 
 TOKEN_FILE_BYTES_MAX = 4_096
 
+BROKEN_LINK_TEXTS = {
+    "one_way": "Packets from {source} do not reach {target}, so their link works in only one direction.",
+    "both": "{source} and {target} cannot reach each other, although both are running.",
+    "unknown": "The link between {source} and {target} is broken in at least one direction.",
+}
+
 
 @click.group(short_help="Create a cluster, add hosts, show fault tolerance.", invoke_without_command=True)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -51,18 +57,24 @@ def show(as_json: bool) -> None:
     agents = connect.agents()
     status = agents.get_cluster().json()
     copies = single_copies.fetch(agents)
-    if "archived_jobs" in status:
+    version_status = status.get("version")
+    if version_status and version_status["active"] >= 8:  # Older agents reject the parameter `links`.
+        status = agents.get_cluster(copies=1, links=1).json()
+    elif "archived_jobs" in status:
         status = agents.get_cluster(copies=1).json()
     if as_json:
         output.print_json(status if copies is None else {**status, "single_copies": copies})
     else:
-        version = cluster_version.describe(status.get("version"))
+        version = cluster_version.describe(version_status)
         problems = ingress.describe_problems(agents)
         for nodes in status.get("overlapping_pools", ()):
             problems.append(
                 f"The container networks of {' and '.join(nodes)} overlap, so other nodes cannot reach all their "
                 "containers. Drain one of them, change its runtime.address_pool, and reboot it."
             )
+        for link in status.get("broken_links", ()):
+            description = BROKEN_LINK_TEXTS[link["direction"]].format_map(link)
+            problems.append(f"{description} Check the firewalls and routes between these hosts.")
         data = [*single_copies.describe_archive(status), *single_copies.describe(copies)]
         click.echo("\n".join([protection.summary(status), *data, *problems, *version]))
 

@@ -67,7 +67,7 @@ def events(
     if not limit:
         limit = None if since else DEFAULT_LIMIT
     past, after = _fetch_past_events(agents, filters, limit)
-    for event in past:
+    for event in _chronological(past):
         _print(event, as_json=as_json)
     if follow:
         sys.stdout.flush()  # show past events before waiting for new ones
@@ -76,6 +76,19 @@ def events(
             sys.stdout.flush()
     elif about is not None and not past:
         print(f"fofoca: No events found for {about}.", file=sys.stderr)
+
+
+def _chronological(events: list[EventDocument]) -> list[EventDocument]:
+    """Sort events by time, because an outage delays some of them. The events of one job keep their order."""
+    latest_unix_s: dict[int, float] = {}
+    sort_keys = []
+    for position, event in enumerate(events):
+        unix_s = event["unix_s"]
+        if "job" in event:
+            unix_s = max(unix_s, latest_unix_s.get(event["job"], 0.0))
+            latest_unix_s[event["job"]] = unix_s
+        sort_keys.append((unix_s, position))
+    return [events[position] for _, position in sorted(sort_keys)]
 
 
 def _subject_filter(agents: Agents, subject: str | None) -> dict[str, str | int]:

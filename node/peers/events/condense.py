@@ -31,7 +31,7 @@ def condense(notices: Iterable[TimedNotice]) -> list[TimedNotice]:
             condensed.append((unix_s, notice))
             continue
         index = notice.tasks[0][0]
-        group_key = msgspec.structs.replace(notice, tasks=(), state="")
+        group_key = msgspec.structs.replace(notice, tasks=(), state="", unix_s=notice.unix_s // 1)
         position = groups.get(group_key, -1)
         before = max(last.get((notice.job, index), -1), last.get((notice.job, -1), -1))
         if position <= before or (notice.state and position < newest[notice.job]):

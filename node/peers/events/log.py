@@ -25,6 +25,8 @@ from node.peers.events.event import Event, EventFilter, EventPage, EventQuery
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 GATHER_S = 0.1
+LATE_S = 2.0
+"""A notice keeps its own time only if it is older than this, so that small clock differences do not reorder events."""
 WAITING_MAX = 50_000
 """Maximum number of events waiting to be written. Further events are dropped."""
 OTHER_EVENTS_SHARE = 5
@@ -114,8 +116,8 @@ class EventLog:
             return
         unix_s = self._clock()
         for notice in notices:
-            if notice.unix_s:
-                self._pending.append((min(notice.unix_s, unix_s), msgspec.structs.replace(notice, unix_s=0.0)))
+            if notice.unix_s and notice.unix_s > unix_s - LATE_S:
+                self._pending.append((unix_s, msgspec.structs.replace(notice, unix_s=0.0)))
             else:
                 self._pending.append((unix_s, notice))
         self._wake.set()
@@ -183,11 +185,14 @@ class EventLog:
         return EventPage(events, events[-1].position if is_truncated else until)
 
     def _take_pending(self) -> list[Event]:
-        """Condense the pending events, assign their positions and return them."""
+        """Condense the pending events, assign their positions and return them.
+
+        A late event is positioned by its arrival, because readers have already passed its own time.
+        """
         events = []
         for unix_s, notice in condense(self._pending):
             self._last = max(self._last + 1, int(unix_s * 1e6))
-            events.append(Event(self._last, unix_s, notice))
+            events.append(Event(self._last, notice.unix_s or unix_s, msgspec.structs.replace(notice, unix_s=0.0)))
         self._pending = []
         self._wake = trio.Event()
         self._writing = bool(events)

@@ -1,6 +1,7 @@
 """Turn gossip's membership changes into events about nodes that go down, fail, leave or return.
 
 Every node records these events, so they survive whichever nodes remain. A shared key identifies the duplicates.
+A node that reaches only a minority may itself be isolated, so its events do not state that the others have failed.
 """
 
 from __future__ import annotations
@@ -32,9 +33,13 @@ Such a member goes down when its failover agent stops, because the host of that 
 
 
 class MemberEvents:
-    """Emits events for the membership changes that one node observes. `emit` receives them."""
+    """Emits events for the membership changes that the node `observer` sees. `emit` receives them."""
 
-    def __init__(self, emit: Callable[[Sequence[Notice]], None]) -> None:
+    def __init__(self, observer: str, emit: Callable[[Sequence[Notice]], None]) -> None:
+        self._observer = observer
+        self._responding: set[str] = {observer}
+        self._silent: set[str] = set()
+        self._lost_in_minority: set[str] = set()
         self._emit = emit
         self._absent: dict[str, Member] = {}
         """The absent members, as they were when they became absent."""
@@ -48,7 +53,9 @@ class MemberEvents:
         """Handle a membership change. A member that this agent sees for the first time produces no event."""
         member = change.member
         former = self._absent.get(change.member.name)
+        self._track_reachability(change)
         if change.new is None:
+            self._lost_in_minority.discard(member.name)
             self._unconfirmed.pop(member.name, None)
         elif member.state in _ABSENCE_EVENTS:
             self._unconfirmed.pop(member.name, None)
@@ -61,7 +68,10 @@ class MemberEvents:
                     kind, text = _AFTER_FAILURE_EVENTS[member.state]
                 else:
                     kind, text = _ABSENCE_EVENTS[member.state]
-                self._emit_event(member, kind, text)
+                if member.state is Status.FAILED:
+                    self._emit_failure(member, text)
+                else:
+                    self._emit_event(member, kind, text)
         elif member.state is Status.ALIVE and former is not None:
             if former.state is Status.FAILED and former.address != member.address:
                 self._unconfirmed[member.name] = member
@@ -78,10 +88,31 @@ class MemberEvents:
         else:
             self._mark_back(member)
 
+    def _track_reachability(self, change: MemberChanged) -> None:
+        name = change.member.name
+        self._responding.discard(name)
+        self._silent.discard(name)
+        if change.new in (Status.ALIVE, Status.DOWN):
+            self._responding.add(name)
+        elif change.new in (Status.SUSPECT, Status.FAILED):
+            self._silent.add(name)
+
+    def _emit_failure(self, member: Member, text: str) -> None:
+        responding = len(self._responding)
+        total = responding + len(self._silent)
+        if 2 * responding >= total:
+            self._emit_event(member, NoticeKind.NODE_LOST, f"{text} from {self._observer}")
+            return
+        self._lost_in_minority.add(member.name)
+        claim = f"unreachable from {self._observer}, which may be isolated: it sees {responding} of {total} nodes"
+        self._emit_event(member, NoticeKind.NODE_LOST, claim)
+
     def _mark_back(self, member: Member) -> None:
         self._absent.pop(member.name, None)
         self._unconfirmed.pop(member.name, None)
-        self._emit_event(member, NoticeKind.NODE_BACK, "back")
+        text = f"back in contact with {self._observer}" if member.name in self._lost_in_minority else "back"
+        self._lost_in_minority.discard(member.name)
+        self._emit_event(member, NoticeKind.NODE_BACK, text)
 
     def _emit_event(self, member: Member, kind: NoticeKind, text: str) -> None:
         key = f"{member.name} {member.boot_epoch} {member.incarnation} {member.state}"

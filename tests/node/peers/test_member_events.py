@@ -10,7 +10,7 @@ from scheduler.model.notice import Notice
 def event_texts(*changes: tuple[Status, str]) -> list[str]:
     """Return the events for a live member that changes to each state and host in turn."""
     notices: list[Notice] = []
-    events = MemberEvents(notices.extend)
+    events = MemberEvents("n2", notices.extend)
     old = Status.ALIVE
     for state, host in changes:
         events.on_member(MemberChanged(Member("n1", (host, 1), state, 1, 1), old, state, "", "n2"))

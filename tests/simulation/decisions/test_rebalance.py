@@ -227,6 +227,7 @@ def test_automatic_rebalance_unblocks_a_job_and_does_not_move_back(shell):
     shell.advance(330)
     assert shell.job(job)["state"] == "succeeded"
     assert len(runs(shell, "web")) == 4
+    assert shell.ok("events", "web").out.count(f"blocks job {job} (automatic rebalance)") == 2
     assert shell.ok("cluster", "rebalance", "--plan", "--json").json["moves"]
 
 
