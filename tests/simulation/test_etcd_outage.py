@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from unittest.mock import patch
 
 import pytest
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
-from tests.simulation.edges.etcd import EtcdCluster
 
 GIB = 1 << 30
 
@@ -27,9 +25,10 @@ async def outage(cluster):
     """Cut etcd's members off from each other. A task then exits on each node, so that each has a pending write."""
     for node in cluster.hosts:
         await submit(cluster, node, "sleep 6", memory_bytes=16 << 20)
-    with patch.object(EtcdCluster, "_majority_of", lambda *_: []):
-        await trio.sleep(10)
-        yield
+    cluster.network.blocks_etcd = True
+    await trio.sleep(10)
+    yield
+    cluster.network.heal()
     await trio.sleep(40)
 
 
