@@ -219,7 +219,7 @@ def get_visible_job(services: Services, caller: Principal, requested_id: int) ->
     """Return a local job without its tasks. Raises UnknownJob if it does not exist or the caller may not see it."""
     element = services.jobs.machine.element(requested_id)
     with suppress(UnknownJob):
-        job = services.jobs.machine.job(element[0] if element else requested_id, 0, 0)
+        job = services.jobs.machine.job(element[0] if element else requested_id, count=0)
         if job.owner == caller.name or caller.operator:
             return job
     # Use the same error in both cases, so that another user's job is indistinguishable from a missing one.

@@ -204,17 +204,17 @@ class CaddyProcess:
         paths = [f"{STORAGE}/{name}" for name in names if SHARED_FILE.fullmatch(name)]
         self._run(["rm", "-f", "--", *paths], b"")
 
-    def news(self, stored: Mapping[str, bytes]) -> dict[str, bytes]:
+    def newer_files(self, stored: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the cluster's files that must replace Caddy's own.
 
-        A file that has not changed in the cluster since `note` is left alone, because Caddy may have renewed it.
+        A file that is unchanged in the cluster since `record_applied` is omitted, because Caddy may have renewed it.
         """
         recorded_digests = set(read_text_or_empty(self._noted).split())
         changed = {name: content for name, content in stored.items() if _digest(content) not in recorded_digests}
         local = self.shared_files() if changed else {}
         return {name: content for name, content in changed.items() if local.get(name) != content}
 
-    def note(self, stored: Mapping[str, bytes]) -> None:
+    def record_applied(self, stored: Mapping[str, bytes]) -> None:
         """Record that Caddy's storage has these files of the cluster, or newer ones."""
         ensure_content(self._noted, " ".join(sorted(map(_digest, stored.values()))))
 

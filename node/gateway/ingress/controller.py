@@ -120,7 +120,7 @@ class IngressController:
         changed_files: dict[str, bytes] = {}
         local_files: dict[str, bytes] = {}
         if is_issuer:
-            changed_files = await trio.to_thread.run_sync(self._caddy.news, stored_files)
+            changed_files = await trio.to_thread.run_sync(self._caddy.newer_files, stored_files)
             shared_files = await trio.to_thread.run_sync(self._caddy.shared_files)
             local_files = files_of_authority(shared_files, settings.acme_url) | changed_files
         uploaded = directory.uploaded()
@@ -137,7 +137,7 @@ class IngressController:
         directory.reports.offer_soon(self._peers.name, report, announce=True)
         if not is_issuer:
             return
-        await trio.to_thread.run_sync(self._caddy.note, stored_files)
+        await trio.to_thread.run_sync(self._caddy.record_applied, stored_files)
         if settings == directory.settings:
             managed_hosts = sorted({entry.route.host for entry in entries} - uploaded.keys())
             self._requests.start_due(nursery, managed_hosts if settings.acme_url else [], local_files)

@@ -90,7 +90,7 @@ def caddy_contract(caddy):
         assert caddy.was_started
         assert caddy.shared_files() == files
         renewed = dict.fromkeys(files, b"three")
-        caddy.apply(config, "", caddy.news(renewed))
+        caddy.apply(config, "", caddy.newer_files(renewed))
         assert caddy.shared_files() == renewed
     finally:
         caddy.remove()
