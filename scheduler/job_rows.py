@@ -146,6 +146,7 @@ class JobRows:
             job.record,
             job.pending_reasons,
             tuple(job.failed_dependencies),
+            job.awaits_rerun,
             job.released_ranges,
             job.exclusive_demand,
             status.quota,

@@ -266,7 +266,8 @@ def _nodes(job: Job) -> tuple[str, ...]:
 
 
 def _dependency_states(job: Job) -> tuple[str, ...]:
-    states = dict.fromkeys((*job.failed_dependencies, *job.record.settled), "failed")
+    settled = () if job.awaits_rerun and not job.finished else job.record.settled
+    states = dict.fromkeys((*job.failed_dependencies, *settled), "failed")
     states |= dict.fromkeys(job.record.satisfied_dependencies(job.indices), "satisfied")
     return tuple(states.get(position, "pending") for position in range(len(job.spec.queueing.after)))
 

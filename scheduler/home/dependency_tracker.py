@@ -53,6 +53,7 @@ class DependencyTracker:
         self._save_s = inf
         self.outcome = DependencyState.WAITS
         job.failed_dependencies = {}
+        job.awaits_rerun = False
         for position, dependency in enumerate(self._after):
             self._positions.setdefault(dependency.target, []).append(position)
             if self._needs_status(position):
@@ -79,6 +80,7 @@ class DependencyTracker:
             return False
         job = self._job
         job.release_tasks(status.ranges)
+        job.awaits_rerun = status.is_rerunning
         if not status.known or not self._watches.is_final(status.job, self._owner):
             return False
         position = self._after.index(self.corresponding)

@@ -227,7 +227,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.ranges:
         nodes = ", ".join(sorted({bound.node for bound in job.ranges.values()}))
         return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
-    if job.waits_per_task and _counterparts_have_finished(job):
+    if job.waits_per_task and not job.awaits_rerun and _counterparts_have_finished(job):
         text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
         return (PendingReason("dependency", text + rerun_hint(_corresponding(job)), WarningCode.NEVER_MET),)
     if job.waits_per_task:

@@ -159,6 +159,8 @@ class Job:
     """The time since which all tasks have started."""
     waits_per_task: bool = False
     """Whether each task waits for the corresponding task of another job."""
+    awaits_rerun: bool = False
+    """Whether that other job has an unfinished rerun, which can release more tasks."""
     resumed: dict[int, None] = field(default_factory=dict)
     """The live tasks whose attempts were created before the agent's latest start."""
     stopping: set[int] | None = None

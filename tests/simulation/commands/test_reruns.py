@@ -219,6 +219,7 @@ def test_rerun_of_an_element_still_needs_its_counterpart(shell, command, running
     assert ana.output("squeue -h -t PD -o %E") == f"aftercorr:{first}(failed)"
     rerun = int(ana.output(f"fofoca job rerun {first} --failed"))
     shell.advance(5)
+    assert ana.output("squeue -h -n next -t PD -o %r,%E") == f"Dependency,aftercorr:{first}(unfulfilled)"
     shell.finish(rerun)
     shell.advance(60)
     assert ana.output("squeue -h -n next -t R -o %K").split() == [*running, "3"]
