@@ -29,7 +29,7 @@ from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
-from scheduler.model.resources import Resources
+from scheduler.model.resources import Resources, format_amount
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
@@ -444,6 +444,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self._parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
             warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
+        warnings += self._memory_warnings(queued)
         plain = spec.gang is None and next(self._parts.settings.settings.of_kind(Partition), None) is None
         reserved = self._parts.job_policy.reserved_nodes(spec, now)
         if plain and not reserved and self._parts.view.is_feasible(spec.request, requirements(spec)):
@@ -461,6 +462,20 @@ class Queries(LedgerQueries, WorkloadQueries):
         elif reserved and (causes := unschedulable_reasons(job, self._parts.diagnoses, reserved)):
             warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
+
+    def _memory_warnings(self, spec: JobSpec) -> list[JobWarning]:
+        tasks_per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
+        amount = spec.request * tasks_per_node
+        most_bytes = self._parts.view.physical_shortage(amount, requirements(spec))
+        if not most_bytes:
+            return []
+        requested = format_amount("memory", amount.memory_bytes)
+        most = format_amount("memory", most_bytes)
+        text = (
+            f"the job requests {requested}, but no suitable node offers more than {most} of physical memory. "
+            "If the job uses more, it is evicted and waits for a larger node. Lower --memory, or add such a node."
+        )
+        return [JobWarning(text, WarningCode.BEYOND_MEMORY)]
 
     def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
         """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""

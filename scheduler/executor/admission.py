@@ -15,6 +15,7 @@ from collections.abc import Callable
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
+from scheduler.model.job import JobKind
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
 from scheduler.model.reasons import for_job
@@ -28,6 +29,8 @@ from scheduler.placement.requirements import describe_missing, requirements
 
 FENCE_ENTRIES_MAX = 100_000
 """Number of finished or refused tasks that a node remembers, so that late duplicate requests start nothing."""
+AWAITS_HEADROOM_SINCE = 8
+"""The queue leader of an older cluster would keep choosing a node that has no headroom for an evicted task."""
 
 Refusal = tuple[str, int, int]
 """The reason for a refusal, followed by the required and free amounts if a resource is insufficient."""
@@ -53,7 +56,18 @@ class Admission(NodePart):
         self._gang_reservations.drop_older(home, id_)
         if id_.attempt <= self._fence.get((id_.job, id_.index), 0):
             return ANSWERED_BEFORE, 0, 0
-        return self.refusal_for(fx, home, request)
+        return self.refusal_for(fx, home, request) or self._peak_refusal(request, id_)
+
+    def _peak_refusal(self, request: Admit, id_: AllocationId) -> Refusal | None:
+        """Return a refusal if other batch tasks have taken the headroom of an evicted one since its placement."""
+        if not request.memory_peaks or request.spec.kind is not JobKind.BATCH or request.spec.gang is not None:
+            return None
+        if not self._cluster_version.allows(AWAITS_HEADROOM_SINCE):
+            return None
+        peak_bytes = dict(request.memory_peaks).get(id_.index, 0)
+        if peak_bytes > max(0, self._capacity.headroom.memory_bytes) and self._capacity.releases():
+            return "the node has too little memory headroom for the evicted task", 0, 0
+        return None
 
     def raise_fence(self, id_: AllocationId) -> None:
         """Prevent this attempt and all older attempts of its task from starting on this node in the future.

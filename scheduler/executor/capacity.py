@@ -7,7 +7,7 @@ record the purpose of a reservation. `overcommit/node.py` decides how much may b
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple
 
 from scheduler.executor.headroom import HeadroomEstimator
@@ -38,6 +38,8 @@ class NodeCapacity:
         self._committed = Resources()
         self._exclusive = 0
         self._reserved: dict[Hashable, Release] = {}
+        self._evicted_before: set[Hashable] = set()
+        """The reservations of batch tasks that have had an attempt evicted."""
 
     @property
     def exclusive(self) -> bool:
@@ -46,7 +48,23 @@ class NodeCapacity:
 
     @property
     def permitted(self) -> Resources:
-        return self.overcommit.permitted(self.allocatable, self._committed)
+        permitted = self.overcommit.permitted(self.allocatable, self._committed)
+        permille_max = self.memory_permille_max
+        if permille_max is None:
+            return permitted
+        memory_bytes = min(permitted.memory_bytes, self.allocatable.memory_bytes * permille_max // 1000)
+        return Resources(permitted.cpu_milli, memory_bytes, permitted.extra)
+
+    @property
+    def memory_permille_max(self) -> int | None:
+        """The memory ratio that the headroom covers while an evicted batch task grows again, or else None.
+
+        Without this bound, new tasks could cause the eviction of the same task over and over.
+        """
+        if not any(map(self.load.is_new, self._evicted_before)):
+            return None
+        covered_bytes = self._committed.memory_bytes + max(0, self.headroom.memory_bytes)
+        return max(1000, ceil(1000 * covered_bytes / max(1, self.allocatable.memory_bytes)))
 
     @property
     def committed(self) -> Resources:
@@ -86,6 +104,8 @@ class NodeCapacity:
         self.overcommit.reserve(str(key), claim)
         self._committed = self._committed + request
         self.load.add(key, request, peak_bytes)
+        if peak_bytes and end_s < inf:
+            self._evicted_before.add(key)
         self.containers += 1
         self._exclusive += request.get(WHOLE_NODE)
         self._reserved[key] = Release(end_s, request)
@@ -96,6 +116,7 @@ class NodeCapacity:
         self.overcommit.release(str(key))
         self._committed = self._committed - request
         self.load.remove(key)
+        self._evicted_before.discard(key)
         self.containers -= 1
         self._exclusive -= request.get(WHOLE_NODE)
         self.changed = True

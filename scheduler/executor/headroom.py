@@ -57,6 +57,9 @@ class HeadroomEstimator:
         """Count a new task. `peak_bytes` is the memory that an earlier attempt used before its eviction."""
         self._insert(key, _Task(request, peak_bytes), settles_s=inf)
 
+    def is_new(self, key: Hashable) -> bool:
+        return key in self._settles_s
+
     def on_started(self, now: float, key: Hashable) -> None:
         if key in self._settles_s:
             self._settles_s[key] = now + (PEAK_SETTLE_S if self._tasks[key].peak_bytes else SETTLE_S)

@@ -13,10 +13,9 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.holds import NodeHolds
 from scheduler.executor.reporting import NodeReporter
-from scheduler.model.job import JobKind, OnLost
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import AllocationId
-from scheduler.overcommit.relief import EvictionCandidate
+from scheduler.overcommit.relief import EvictionCandidate, is_evictable
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.shared import Component, Shared
 
@@ -52,10 +51,8 @@ def eviction_candidate(
     allocation = local.allocation
     spec = local.allocation.spec
     ran_s = max(0.0, job_policy.wall.unix_s(now) - local.started_unix_s)
-    restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE
     lost_core_s = ran_s * spec.request.cpu_milli / 1000
-    movable = restartable and not spec.limits.guaranteed
-    return EvictionCandidate(allocation.id, excess_bytes, job_policy.tier(spec), lost_core_s, movable)
+    return EvictionCandidate(allocation.id, excess_bytes, job_policy.tier(spec), lost_core_s, is_evictable(spec))
 
 
 def describe_lost_work(candidate: EvictionCandidate) -> str:

@@ -126,6 +126,11 @@ class NodeReporter(Component):
         disabled_reason = self.disabled_reason
         overcommit = self._capacity.overcommit
         cpu_permille, memory_permille = overcommit.permille(measured.allocatable, self._capacity.committed)
+        outlook = overcommit.outlook(measured.pressure)
+        permille_max = self._capacity.memory_permille_max
+        if permille_max is not None and permille_max < memory_permille:
+            memory_permille = permille_max
+            outlook = msgspec.structs.replace(outlook, learns_memory=True)
         headroom = self._capacity.headroom
         allocatable = measured.allocatable
         if self.measured is not None:
@@ -153,7 +158,7 @@ class NodeReporter(Component):
             orphans=self._hooks.orphans(),
             closed_for=self.cordon_reason,
             failing=self._failing,
-            outlook=overcommit.outlook(measured.pressure),
+            outlook=outlook,
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
         )

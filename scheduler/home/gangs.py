@@ -80,7 +80,8 @@ class Gangs(HomeComponent):
         nodes = self._choose(job, gang.nodes, exclude=())
         if len(nodes) == gang.nodes:
             options = self._attempts.direct_options(nodes, job.spec.request * gang.tasks_per_node)
-            self._begin(fx, job, nodes, placed_by="by its home node", leader="", options=options)
+            placed_by = f"by its home node{self._view.describe_headroom(nodes)}"
+            self._begin(fx, job, nodes, placed_by=placed_by, leader="", options=options)
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
         nodes = list(directive.nodes)

@@ -8,12 +8,13 @@ from itertools import islice
 from scheduler.home.jobs import Job
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import EXCLUDED_MAX, exclude_unfit_nodes
-from scheduler.model.evictions import bounded_memory_bytes, evicted_peak_bytes
+from scheduler.model.evictions import awaited_peak_bytes, bounded_memory_bytes, evicted_peak_bytes
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.task import TaskRecord
 from scheduler.placement.affinity import address_constraints
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.memory_need import prefer_headroom
+from scheduler.placement.memory_need import await_peak, may_gain_headroom, prefer_headroom
+from scheduler.placement.requirements import requirements
 
 PEAK_FACTOR = 2
 """An eviction interrupts a task's growth, so the next node should have headroom for this multiple of its peak."""
@@ -34,6 +35,8 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
         constraints = with_memory_need(job.spec, job.tasks.values() or [job.task(0)], constraints)
     elif job.has_retries:
         constraints = with_memory_need(job.spec, job.next_retries(EXCLUDED_MAX), constraints)
+    if job.has_retries:
+        constraints += _required_headroom(job)
     if job.spec.placement.depends_on_siblings:
         constraints += TopologySpread(job, view).constraints()
     # The failures of other jobs do not override this job's own preferences.
@@ -56,6 +59,32 @@ def with_memory_need(
     if spec.kind is JobKind.SERVICE and (spec.files.has_writable_volume or spec.deploy.private_paths):
         return (*constraints, preference)
     return (preference, *constraints)
+
+
+def _required_headroom(job: Job) -> tuple[Constraint, ...]:
+    peak_bytes = max(awaited_peak_bytes(job.spec, record) for record in job.next_retries(EXCLUDED_MAX))
+    gang = job.spec.gang
+    # The peak of one component does not apply to the others.
+    if not peak_bytes or (gang is not None and gang.components):
+        return ()
+    tasks_per_node = gang.tasks_per_node if gang is not None else 1
+    return (await_peak(peak_bytes * tasks_per_node),)
+
+
+def would_block_siblings(job: Job, index: int, view: ClusterView) -> bool:
+    """Return whether an evicted task must let the rest of its array go first, because no node may cover its peak.
+
+    The waiting tasks of a job share their constraints, so they would all wait for that headroom.
+    """
+    if job.spec.array is None or not (job.placeable or job.slots):
+        return False
+    peak_bytes = awaited_peak_bytes(job.spec, job.task(index))
+    if not peak_bytes:
+        return False
+    request = job.spec.request
+    required = requirements(job.spec)
+    nodes = (node for node in view.nodes() if view.is_feasible_on(node.name, request, required))
+    return not any(may_gain_headroom(request, peak_bytes, node) for node in nodes)
 
 
 def _prefer_others(nodes: set[str]) -> tuple[Constraint, ...]:

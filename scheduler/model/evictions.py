@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import format_amount
 from scheduler.model.task import Result, TaskRecord
 
@@ -71,6 +71,19 @@ def evicted_peak_bytes(spec: JobSpec, record: TaskRecord) -> int:
     if spec.service is not None and spec.service.memory_peak_bytes:
         peaks.append(spec.service.memory_peak_bytes)
     return bounded_memory_bytes(spec, max(peaks)) if peaks else 0
+
+
+def awaited_peak_bytes(spec: JobSpec, record: TaskRecord) -> int:
+    """Return the measured peak for which a task's next node must have headroom, or 0 if the task need not wait.
+
+    A service that exceeded its request does not wait, because it is useful until it grows that far again.
+    """
+    peak_bytes = 0
+    for attempt in record.previous:
+        result = attempt.result
+        if result is not None and result.evicted and (result.unfit or spec.kind is JobKind.BATCH):
+            peak_bytes = max(peak_bytes, result.memory_peak_bytes, 1)  # A very short attempt has no measurement.
+    return min(peak_bytes, max(spec.request.memory_bytes, spec.limit.memory_bytes))
 
 
 def bounded_memory_bytes(spec: JobSpec, size_bytes: int) -> int:

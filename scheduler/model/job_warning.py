@@ -25,6 +25,8 @@ class WarningCode(enum.StrEnum):
     """The job has no time limit and gets one that needs most of what is left of a budget."""
     NO_SUCH_NODE = "no-such-node"
     """No node in the current cluster can run the job."""
+    BEYOND_MEMORY = "beyond-memory"
+    """The job fits only through overcommit, because it requests more memory than any suitable node has."""
     RESERVED = "reserved"
     """The nodes that could run the job are reserved for other users."""
     OPERATORS_ONLY = "operators-only"

@@ -122,6 +122,11 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return Resources(self.allocatable.cpu_milli - self.committed.cpu_milli, min(uncommitted_bytes, unused_bytes))
 
     @property
+    def learns_memory(self) -> bool:
+        """Whether the node currently derives its memory ratio from measurements."""
+        return self.outlook is not None and self.outlook.learns_memory
+
+    @property
     def is_unfit(self) -> bool:
         """Whether the node refuses new tasks because of a fault."""
         return not self.accepting and bool(self.trouble) and not self.draining

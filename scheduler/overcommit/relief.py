@@ -4,14 +4,16 @@ A task within its request is never chosen while another task exceeds its request
 furthest above its request. If there is none, the node is overcommitted, and the victim is the task in the lowest tier
 that loses the least work.
 
-The kernel's OOM killer may act first. `kernel_score` makes it follow the same rule. This module is pure, so agents and
-simulations make the same choice.
+The kernel's OOM killer may act first. `task_kernel_score` makes it spare the same tasks. This module is pure, so agents
+and simulations make the same choice.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
+
+from scheduler.model.job import JobKind, JobSpec, OnLost
 
 OOM_SCORE_MAX = 1000
 """The scale of the OOM score, which is in thousandths of total memory.
@@ -35,6 +37,12 @@ class EvictionCandidate(NamedTuple):
     """Whether the task may be restarted elsewhere even though it is within its request."""
 
 
+def is_evictable(spec: JobSpec) -> bool:
+    """Return whether a node may evict a job's tasks although they stay within their requests."""
+    is_restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE
+    return is_restartable and not spec.limits.guaranteed
+
+
 def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate | None:
     """Return the task to stop, or None if no task is eligible."""
     tasks = list(candidates)
@@ -48,8 +56,24 @@ def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate 
     )
 
 
-def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:
+def task_kernel_score(spec: JobSpec, offered_bytes: int, *, overcommits: bool) -> int:
     """Return the `oom_score_adj` for each process of a task, on a node that offers `offered_bytes`.
+
+    If the node overcommits memory, even the smallest process of an evictable task is rated above the node's whole
+    memory. A process of any other task reaches that rating only by exceeding the task's request.
+    """
+    if overcommits and is_evictable(spec):
+        return OOM_SCORE_MAX
+    request_bytes = spec.request.memory_bytes
+    is_burstable = spec.limit.memory_bytes > request_bytes
+    if overcommits and is_burstable:
+        # The kernel rounds, and also counts shared pages that are not charged to the task.
+        request_bytes += 2 * TASK_SCORE_BIAS * offered_bytes // OOM_SCORE_MAX
+    return kernel_score(request_bytes, offered_bytes, within_request=not is_burstable)
+
+
+def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:
+    """Return the `oom_score_adj` that protects a task's request, on a node that offers `offered_bytes`.
 
     The score corresponds to all memory except the task's request, so the kernel compares tasks by their excess over
     their requests.

@@ -19,7 +19,14 @@ from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, counts_itself, is_satisfied
 from scheduler.placement.engine import NO_NODES, fit_count
 from scheduler.placement.fit import first_unmet, fits, meets
-from scheduler.placement.memory_need import needed_bytes, prefer_headroom, surplus_bytes
+from scheduler.placement.memory_need import (
+    headroom_slots,
+    needed_bytes,
+    peak_in,
+    prefer_headroom,
+    required_free,
+    surplus_bytes,
+)
 from scheduler.placement.node import Node
 from scheduler.placement.stages import StagedSearch
 from scheduler.placement.topology import choose_gang_nodes, rule_in
@@ -75,6 +82,8 @@ class NodeChoice:
     _placed: Counter[str] = field(default_factory=Counter)
     _original: dict[str, tuple[Resources, int]] = field(default_factory=dict)
     """The free capacity and the surplus that nodes had before this search tentatively placed tasks on them."""
+    _headroom_slots: dict[str, int] = field(default_factory=dict)
+    """The number of evicted tasks for which nodes had headroom when the search began."""
 
     def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
         """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
@@ -207,7 +216,8 @@ class NodeChoice:
         return stage, node.name not in self.held, level, ring
 
     def _has_capacity(self, amount: Resources, node: Node) -> bool:
-        return fits(amount, self._capacity(node.name))
+        needed = required_free(amount, peak_in(self.constraints), node)
+        return fits(needed, self._capacity(node.name))
 
     def _capacity(self, name: str) -> Resources:
         """Return the capacity that the job could use on a node when the search began."""
@@ -221,6 +231,10 @@ class NodeChoice:
     def _slots(self, name: str, per_node: int) -> int:
         """Return the number of further tasks that a node can receive."""
         slots = fit_count(self.request, self._capacity(name))
+        if peak_bytes := peak_in(self.constraints):
+            if name not in self._headroom_slots:
+                self._headroom_slots[name] = headroom_slots(self.request, peak_bytes, self.nodes[name])
+            slots = min(slots, self._headroom_slots[name])
         return min(slots, per_node or slots) - self._placed[name]
 
     def _satisfiable(self, static: Rules, dynamic: Rules, per_node: int) -> Rules:

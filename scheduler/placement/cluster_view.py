@@ -8,7 +8,7 @@ double bookings, because every node decides about its own resources.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Hashable, Iterator, Mapping
+from collections.abc import Collection, Container, Hashable, Iterable, Iterator, Mapping
 from math import inf
 
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ from scheduler.placement.choice import NodeChoice, static_constraints
 from scheduler.placement.engine import NO_NODES
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import UNKNOWN, Membership, Node
-from scheduler.placement.reasons import RUNNERS_UP
+from scheduler.placement.reasons import RUNNERS_UP, seen_headroom
 from scheduler.placement.requirements import FAILOVER_LABEL
 from scheduler.placement.score import Policy
 from scheduler.placement.stages import StagedSearch
@@ -64,6 +64,7 @@ class ClusterView:
         self._surpluses: dict[Hashable, int] = {}
         self._values: dict[tuple[str, Resources, tuple[Constraint, ...]], tuple[str, ...]] = {}
         self._feasible_cache: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
+        self._physical_shortages: dict[tuple[Resources, tuple[Constraint, ...]], int] = {}
         self._cache_version = -1
 
     # --- Membership
@@ -337,6 +338,13 @@ class ClusterView:
         """Whether the nodes' headroom or GPUs can override the placement policy."""
         return not self._engine.has_one_stage
 
+    def describe_headroom(self, names: Iterable[str]) -> str:
+        """Return the end of a placement's reason, or "" if headroom cannot have affected the choice of these nodes."""
+        nodes = [self._nodes[name] for name in names]
+        if self.has_stages or any(node.report is not None and node.report.learns_memory for node in nodes):
+            return seen_headroom(nodes)
+        return ""
+
     def is_feasible(self, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Return whether any usable node could run such a task if it were empty.
 
@@ -350,6 +358,24 @@ class ClusterView:
                 self._feasible_nodes(request, static_constraints(constraints))
             )
         return is_feasible
+
+    def physical_shortage(self, request: Resources, constraints: tuple[Constraint, ...]) -> int:
+        """Return the most allocatable memory of a feasible node if all have less than `request`, or else 0.
+
+        The result is cached until `capacity_version` changes.
+        """
+        self._invalidate_caches()
+        key = (request, constraints)
+        if key not in self._physical_shortages:
+            most_bytes = 0
+            for node in self._feasible_nodes(request, static_constraints(constraints)):
+                assert node.report is not None
+                most_bytes = max(most_bytes, node.report.allocatable.memory_bytes)
+                if most_bytes >= request.memory_bytes:
+                    most_bytes = 0
+                    break
+            self._physical_shortages[key] = most_bytes
+        return self._physical_shortages[key]
 
     def is_feasible_on(self, name: str, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Return whether the named node could run such a task if it were empty."""
@@ -374,9 +400,11 @@ class ClusterView:
         return (node for node in self._nodes.values() if _is_feasible_on(node, request, constraints))
 
     def _invalidate_caches(self) -> None:
-        full = len(self._feasible_cache) > FEASIBLE_MAX or len(self._values) > FEASIBLE_MAX // 10
+        requests = max(len(self._feasible_cache), len(self._physical_shortages))
+        full = requests > FEASIBLE_MAX or len(self._values) > FEASIBLE_MAX // 10
         if full or self._cache_version != self.capacity_version:
             self._feasible_cache = {}
+            self._physical_shortages = {}
             self._values = {}
             self._cache_version = self.capacity_version
 

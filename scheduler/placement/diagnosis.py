@@ -15,7 +15,8 @@ from scheduler.model.formatting import pluralize
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources, format_amount
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.fit import Shortage, first_unmet, shortages
+from scheduler.placement.fit import Shortage, first_unmet, fits, shortages
+from scheduler.placement.memory_need import peak_in, required_free
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import FAILOVER_LABEL, describe_missing
 from scheduler.placement.topology import rule_in
@@ -100,6 +101,8 @@ class Diagnosis:
         self.excluded: dict[str, int] = {}
         self.largest: dict[str, int] = {}
         """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
+        self.short_headrooms: list[int] = []
+        """The memory headroom in bytes of each node that has too little for an evicted task."""
         self.too_small: dict[str, list[Shortage]] = {}
         """For each resource, the shortages of the cordoned and reserved nodes that lack it even when empty."""
 
@@ -139,7 +142,7 @@ class Diagnosis:
 
     def _check_capacity(self, node: Node) -> None:
         node_shortages = list(shortages(self._request, node.free))
-        if not node_shortages:
+        if not node_shortages and self._check_headroom(node):
             self.fitting += 1
         is_large_enough = True
         for shortage in node_shortages:
@@ -152,6 +155,26 @@ class Diagnosis:
         if is_large_enough:
             self.able += 1
             self.large_enough += 1
+
+    def _check_headroom(self, node: Node) -> bool:
+        """Return whether a node has the headroom that an evicted task requires, and record the shortage otherwise."""
+        peak_bytes = peak_in(self._constraints)
+        if not peak_bytes or fits(required_free(self._request, peak_bytes, node), node.free):
+            return True
+        self.short_headrooms.append(node.headroom.memory_bytes)
+        return False
+
+    def describe_headroom(self) -> str:
+        """Describe the nodes that lack only the headroom for an evicted task, or return "" if there are none."""
+        if not self.short_headrooms:
+            return ""
+        peak = format_amount("memory", peak_in(self._constraints))
+        requested = format_amount("memory", self._request.memory_bytes)
+        most = format_amount("memory", max(0, *self.short_headrooms))
+        return (
+            f"insufficient memory headroom on {len(self.short_headrooms)} of {self.nodes} nodes "
+            f"(requested {requested}, evicted at a peak of {peak} and may grow, at most {most} available)"
+        )
 
     def _disable(self, node: Node, reason: str, detail: str) -> None:
         if reason in (CORDONED, RESERVED):

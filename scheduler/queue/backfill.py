@@ -28,6 +28,7 @@ from scheduler.placement.affinity import requires_other_tasks
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import first_unmet, fits, free_beside, needed_beside
+from scheduler.placement.memory_need import peak_in, required_free
 from scheduler.placement.node import Node
 from scheduler.placement.topology import rule_in
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
@@ -244,11 +245,15 @@ class BackfillPlan:
         self._update_times(now, reservation)
         due_s, names = reservation.shadow_window()
         window = self._pins.get(queued.key) or (max(now, due_s), names)
-        if window == reservation.held_window:
+        peak_bytes = peak_in(queued.eq_class.constraints)
+        if window == reservation.held_window and not peak_bytes:
             return
         shadow_s, names = reservation.held_window = window
         end_s = inf if self._is_conservative else shadow_s + queued.eq_class.estimate_s
         amounts = queued.eq_class.amounts_on(names)
+        if peak_bytes:
+            for node in filter(None, map(self._view.get, names)):
+                amounts[node.name] = required_free(amounts[node.name], peak_bytes, node)
         holds = {
             name: NodeReservation(queued.job, queued.rank, shadow_s, amounts[name], end_s, queued.eq_class.is_deferred)
             for name in amounts
@@ -369,6 +374,7 @@ class BackfillPlan:
         constraints = queued.eq_class.constraints
         cpu_milli = amount.cpu_milli
         memory_bytes = amount.memory_bytes
+        peak_bytes = peak_in(constraints)
         usable = {}
         for node in self._free_eligible_nodes(constraints):
             free = node.free
@@ -381,6 +387,8 @@ class BackfillPlan:
                 free = self._surplus(node, overlapping, now)
                 if not fits(amount, free):
                     continue
+            if peak_bytes and not fits(required_free(amount, peak_bytes, node), free):
+                continue
             usable[node.name] = free
         return usable
 

@@ -19,6 +19,7 @@ from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment
 from scheduler.placement.fit import first_unmet, needed_beside
+from scheduler.placement.memory_need import peak_in, required_free
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
@@ -127,6 +128,7 @@ class BackfillReservation:
 
     def _free_s(self, amount: Resources, node: Node) -> float:
         """Return when the job can take `amount` on a node without delaying a better-ranked job."""
+        amount = required_free(amount, peak_in(self.queued.eq_class.constraints), node)
         time_s = max(self._releases.earliest_free_s(node, amount), self.scope.not_before_s)
         if node.name not in self._all_holds:
             return time_s

@@ -286,11 +286,11 @@ class SchedulingPass(Component):
             return 0
         reason = self._reason(entry, placements, is_backfill=is_backfill)
         if entry.queued.eq_class.nodes:
-            self._issue_gang(fx, entry, placements, reason)
+            self._issue_gang(fx, entry, placements, reason + self._view.describe_headroom(placements))
             placed = 1
         else:
             for node, count in placements.items():
-                self._issue_tasks(fx, entry, node, count, reason)
+                self._issue_tasks(fx, entry, node, count, reason + self._view.describe_headroom((node,)))
             placed = sum(placements.values())
         self._on_placed(fx, entry)
         return placed

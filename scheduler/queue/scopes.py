@@ -23,6 +23,7 @@ from scheduler.placement.affinity import RUNNING_TAGS
 from scheduler.placement.choice import static_constraints
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.memory_need import peak_in
 from scheduler.placement.node import Node
 from scheduler.placement.topology import rule_in
 from scheduler.queue.equivalence import EquivalenceClass
@@ -43,7 +44,7 @@ class Scope(NamedTuple):
     victims: tuple[str, ...] = ()
     """See `EquivalenceClass.victims`."""
     is_exact: bool = True
-    """False if affinity or topology rules, or the components of a gang, may exclude some of the nodes."""
+    """False if affinity, topology or headroom rules, or the components of a gang, may exclude some of the nodes."""
     not_before_s: float = -inf
     """See `EquivalenceClass.not_before_s`."""
 
@@ -115,7 +116,7 @@ class NodeScopes:
         matching = self._matching_nodes(static)
         attainable, largest = self._size_indexes()
         by_preemption = largest.fitting(eq_class, matching) if eq_class.victims else 0
-        is_exact = all(rule.soft or rule in static for rule in constraints)
+        is_exact = all(rule.soft or rule in static for rule in constraints) and not peak_in(constraints)
         if eq_class.nodes and (eq_class.members or rule_in(constraints).is_mandatory):
             is_exact = False
         return Scope(

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import time
 from pathlib import Path
 
 import pytest
 
+from tests.growing_arrays import SERVICES, growing_array
 from tests.hosts.images import CHECKOUT, SYSTEM_IMAGE
 from tests.hosts.machines import USER, Host
 from tests.hosts.own_state import changes, mount_home
@@ -146,6 +148,31 @@ def test_meters_count_peaks_and_shared_memory_but_no_page_cache(host: Host) -> N
         host.run(f"fofoca cancel {job}")
     line = host.wait_until(f"fofoca job {job} --json | grep -Eo '\"memory_peak_bytes\": *[1-9][0-9]*'")
     assert 50 * MIB < int(line.rpartition(":")[2]) < 85 * MIB
+
+
+def test_growing_array_kills_no_service_with_memory_overcommit(host: Host) -> None:
+    def tasks_of(job: object) -> list[dict]:
+        return json.loads(host.run(f"fofoca job {job} --json"))["tasks"]
+
+    settings = rf"memory_bytes = {400 * MIB}\nreserve_memory_bytes = 0\novercommit_memory = 2.0"
+    config = "/etc/fofoca/agent.toml"
+    host.run(f"cp {config} /root; grep -qx '.resources.' {config} || echo '[resources]' >>{config}")
+    try:
+        host.run(f"sed -i '/^.resources.$/a {settings}' {config} && systemctl restart fofoca")
+        instances = []
+        for name, arguments in SERVICES.items():
+            host.run(f"fofoca service deploy {name} {shlex.join(arguments)}")
+            instances += json.loads(host.run(f"fofoca service show {name} --json"))["instances"]
+        job = host.run(f"fofoca submit {shlex.join(growing_array(4, hold_s=15))}").strip()
+        host.run(f"fofoca wait {job}")
+        evictions = [eviction for task in tasks_of(job) for eviction in task.get("evictions", ())]
+        services = [task for instance in instances for task in tasks_of(instance["job"])]
+        print(*evictions, sep="\n")
+        assert [(task["state"], task["attempt"]) for task in services] == [("running", 1)] * len(SERVICES)
+        assert 0 < len(evictions) <= 4
+    finally:
+        host.attempt(f"fofoca service rm {shlex.join(SERVICES)}")
+        host.run(f"cp /root/agent.toml {config} && systemctl restart fofoca")
 
 
 def test_every_cgroup_limit_is_set(limited: Container) -> None:

@@ -29,7 +29,7 @@ from scheduler.model.spec.limits import cpu_limit_milli_min
 from scheduler.model.spec.networking import HOST_GATEWAY, HOST_NETWORK
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
 from scheduler.model.task import Allocation, Result
-from scheduler.overcommit.relief import kernel_score
+from scheduler.overcommit.relief import task_kernel_score
 from scheduler.services.projects import qualified_name
 
 TMPFS_SHARE_MAX = 2
@@ -201,14 +201,8 @@ def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResour
         "cpu_milli": spec.request.cpu_milli,
         "cpu_limit_milli": max(cpu_limit_milli, cpu_limit_milli_min(spec.limits.cpu_period_us)),
         "pids_max": min(spec.pids_max, _pids_max(spec, settings)),
-        "oom_score": _oom_score(spec, offered),
+        "oom_score": task_kernel_score(spec, offered.memory_bytes, overcommits=not offered.memory_once),
     }
-
-
-def _oom_score(spec: JobSpec, offered: OfferedResources) -> int:
-    requested_bytes = spec.request.memory_bytes
-    within_request = spec.limit.memory_bytes <= requested_bytes and (offered.memory_once or spec.limits.guaranteed)
-    return kernel_score(requested_bytes, offered.memory_bytes, within_request=within_request)
 
 
 def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:

@@ -149,7 +149,7 @@ class FakeRuntime:
         word, *rest = container.spec.argv
         if word == "exit":
             container.plan(now_s, Exit(exit_code=int(rest[0])))
-        elif word == "sleep":
+        elif word == "sleep" or (word == "hog" and rest):  # In the simulation, `hog S` also grows.
             container.plan(now_s + float(rest[0]), Exit(exit_code=int(rest[1]) if len(rest) > 1 else 0))
         elif word == "late":
             container.plan(now_s + float(rest[0]), Exit(exit_code=127))

@@ -1,0 +1,42 @@
+"""With real memory overcommit, growing batch tasks kill no service and do not loop through evictions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.end_to_end.command_line import CommandLine, eventually
+from tests.growing_arrays import SERVICES, growing_array
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
+
+ARRAYS = 10
+TASKS_PER_ARRAY = 6
+
+
+@pytest.fixture(scope="module", autouse=True)
+def lab(fofoca: CommandLine) -> Iterator[None]:
+    fofoca.ok("lab", "up", "--nodes", 2, "--memory", "400M", "--overcommit", 2)
+    yield
+    fofoca("lab", "down")
+
+
+def test_ten_growing_arrays_kill_no_service(fofoca: CommandLine) -> None:
+    instances = []
+    for name, arguments in SERVICES.items():
+        fofoca.ok("service", "deploy", name, "--replicas", 2, *arguments)
+        instances += fofoca.ok("service", "show", name, "--json").json["instances"]
+    jobs = [fofoca.submit(*growing_array(TASKS_PER_ARRAY, hold_s=2)) for _ in range(ARRAYS)]
+
+    evictions = []
+    for job in jobs:
+        eventually(f"job {job} succeeds", lambda job=job: fofoca("wait", job, "--timeout", "20s").code == 0, 120)
+        evictions += [len(task.get("evictions", ())) for task in fofoca.ok("job", job, "--json").json["tasks"]]
+    print(f"{sum(evictions)} evictions of {len(evictions)} tasks, and at most {max(evictions)} of one task")
+    assert len(instances) == 4
+    for instance in instances:
+        (task,) = fofoca.ok("job", instance["job"], "--json").json["tasks"]
+        assert (task["state"], task["attempt"]) == ("running", 1)
+    assert len(evictions) == ARRAYS * TASKS_PER_ARRAY
+    assert 0 < sum(evictions) <= len(evictions)
