@@ -489,7 +489,7 @@ class Scheduler(Queries):
                 fx, sender, item.id, item.endpoint, item.started_unix_s
             ),
             messages.ConditionChanged: lambda fx, sender, item: responses.on_condition_changed(
-                fx, sender, item.id, item.condition
+                fx, sender, item.id, item.condition, unix_s=item.unix_s
             ),
             messages.Ended: responses.on_ended,
             messages.Gone: responses.on_gone,

@@ -606,7 +606,8 @@ class Executor(Component):
             self.drain_state.on_adopted(fx, allocation)
 
     def _send_condition(self, fx: Effects, local: LocalAllocation) -> None:
-        fx.send(local.allocation.home, ConditionChanged(local.allocation.id, self.freezer.condition(local)))
+        unix_s = self._wall.unix_s(fx.now) if self._cluster_version.allows(8) else 0.0
+        fx.send(local.allocation.home, ConditionChanged(local.allocation.id, self.freezer.condition(local), unix_s))
 
     def _track(self, fx: Effects, local: LocalAllocation) -> None:
         """Reserve capacity for a live allocation and index it. Its expected run time counts from now."""

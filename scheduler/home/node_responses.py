@@ -146,14 +146,16 @@ class NodeResponses(HomeComponent):
             self._task_actions.advance(fx, job, id_.index, Transition.START, reason=job.tasks[id_.index].reason)
             self._handovers.task_changed(job, id_.index)
 
-    def on_condition_changed(self, fx: Effects, node: str, id_: AllocationId, condition: Condition) -> None:
+    def on_condition_changed(
+        self, fx: Effects, node: str, id_: AllocationId, condition: Condition, *, unix_s: float = 0.0
+    ) -> None:
         """Record a task's new status (setup activity, health and freezing), and publish events for the change."""
         job = self._jobs.get(id_.job)
         if job is None or not job.is_current(id_, node):
             return
         old = job.conditions.get(id_.index, NO_CONDITION)
         if job.set_condition(id_.index, condition):
-            notify_condition(fx, job, id_.index, old, condition)
+            notify_condition(fx, job, id_.index, old, condition, unix_s=unix_s)
             fx.job_changed(job.id)
             self._handovers.task_changed(job, id_.index)
         if condition.activity == AWAITING_GANG:

@@ -6,6 +6,8 @@ Some steps are not recorded in the ledger, so a restarted home repeats them. Rep
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
@@ -85,15 +87,20 @@ def notify_lost(fx: Effects, job: Job, index: int, reason: str, node: str = "") 
     _notify_task(fx, job, index, NoticeKind.TASK_LOST, format_notice_text("lost", reason), node)
 
 
-def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition) -> None:
-    """Publish the events for a change in a task's health, or for a freeze or thaw."""
+def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition, *, unix_s: float) -> None:
+    """Publish the events for a change in a task's health, or for a freeze or thaw. `unix_s` is its time, or 0."""
+
+    def notify(kind: NoticeKind, text: str) -> None:
+        notice = _task_notice(job, index, record=job.tasks[index], kind=kind, text=text)
+        fx.notify(replace(notice, unix_s=unix_s))
+
     if index in job.resumed and old == NO_CONDITION:
         return
     if new.health is not old.health:
         if new.health is HealthState.UNHEALTHY:
-            _notify_task(fx, job, index, NoticeKind.TASK_UNHEALTHY, format_notice_text("unhealthy", new.why))
+            notify(NoticeKind.TASK_UNHEALTHY, format_notice_text("unhealthy", new.why))
         elif new.health is HealthState.HEALTHY:
-            _notify_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
+            notify(NoticeKind.TASK_HEALTHY, "healthy")
     if new.frozen and not old.frozen:
         if new.frozen_for is None:
             cause = ""
@@ -103,9 +110,9 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
             cause = "suspended by an operator"
         else:
             cause = f"preempted {for_job(new.frozen_for.job)}, which has a higher tier"
-        _notify_task(fx, job, index, NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
+        notify(NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
     elif old.frozen and not new.frozen:
-        _notify_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")
+        notify(NoticeKind.TASK_THAWED, "resumed")
 
 
 def _notify_task(

@@ -145,11 +145,13 @@ class Started(Item, frozen=True, tag="started"):
     started_unix_s: float = 0.0
 
 
-class ConditionChanged(Item, frozen=True, tag="condition"):
+class ConditionChanged(Item, frozen=True, omit_defaults=True, tag="condition"):
     """Node to home: the attempt's condition changed. `AllocationStatus` repeats the condition periodically."""
 
     id: AllocationId
     condition: Condition
+    unix_s: float = 0.0
+    """The time of the change, from cluster version 8 on."""
 
 
 class Ended(Item, frozen=True, tag="ended"):

@@ -69,6 +69,8 @@ async def test_unhealthy_and_dead_instances_are_withdrawn(cluster):
 
     assert counts == {"n1": 3, "n2": 3, "n3": 3}
     assert survivor.exit is None
+    (event,) = (await cluster.request("n1", "GET", "/v1/events", params={"kind": "task.unhealthy"})).json()
+    assert abs(event["unix_s"] - unhealthy.stopped_unix_s) < 1
     assert len([run for run in cluster.runs() if run.allocation.spec.service]) == 5
 
 
