@@ -200,6 +200,11 @@ class BackupStorageBody(TypedDict):
 class BackupStorageDocument(TypedDict):
     s3_url: str
 
+class BrokenLinkDocument(TypedDict):
+    source: str
+    target: str
+    direction: Literal["both", "one_way", "unknown"]
+
 class BuildRequestBody(TypedDict):
     suite: str
     include: NotRequired[Sequence[str]]
@@ -228,6 +233,7 @@ class ClusterDocument(TypedDict):
     archived_jobs: NotRequired[int]
     archive_copies: NotRequired[int]
     overlapping_pools: NotRequired[list[list[str]]]
+    broken_links: NotRequired[list[BrokenLinkDocument]]
 
 ContainerAction: TypeAlias = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
 
@@ -468,6 +474,7 @@ class InstanceMoveBody(TypedDict):
     instance: int
     target: str
     key: str
+    reason: NotRequired[str]
 
 class InvitationDocument(TypedDict):
     token: str
