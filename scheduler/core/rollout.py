@@ -53,6 +53,8 @@ class RolloutInstance:
     """Whether other queued jobs would receive the freed capacity first."""
     must_replace: bool = False
     """Whether the instance must be replaced even if it has the desired version."""
+    may_be_running: bool = True
+    """Whether the instance has a running container, or had one when its node was last reachable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,13 +158,15 @@ def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[Rollo
     if count <= 0:
         return []
     per_node = Counter(instance.node for instance in instances if instance.node)
+
+    def expendability(instance: RolloutInstance) -> tuple[int, ...]:
+        progress = (not instance.ready, not instance.may_be_running, not instance.node)
+        return *progress, per_node[instance.node], instance.job
+
     chosen: list[RolloutInstance] = []
     remaining = list(instances)
     for _ in range(min(count, len(remaining))):
-        worst = max(
-            remaining,
-            key=lambda instance: (not instance.ready, not instance.node, per_node[instance.node], instance.job),
-        )
+        worst = max(remaining, key=expendability)
         per_node[worst.node] -= 1
         remaining.remove(worst)
         chosen.append(worst)

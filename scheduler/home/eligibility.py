@@ -261,6 +261,8 @@ class Eligibility(Component):
         if job.paused_until_s and fx.now < job.paused_until_s:
             self._recheck_times.append(job.paused_until_s)
             yield PendingReason("pause", "the job is being updated")
+        if job.is_parked:
+            yield PendingReason("pause", "its node is unreachable, and its service has not replaced it yet")
         if held == RESTORED:
             text = f"{MAY_RUN_ELSEWHERE} (run `fofoca job release {job.id}` once that host is off)"
             yield PendingReason("hold", text)

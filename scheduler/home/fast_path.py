@@ -66,7 +66,7 @@ class FastPath(HomeComponent):
         count = min(self._directly_placeable(job), BATCH_MAX)
         if job.live and job.spec.placement.depends_on_siblings:
             return  # The view may not show these tasks. The leader's directives are checked against the exact counts.
-        if not count:
+        if not count or job.missing:  # Directives are checked against the nodes of missing attempts.
             return
         self._broken_nodes.review(fx, job)
         if job.spec.gang is not None:

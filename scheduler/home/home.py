@@ -45,6 +45,7 @@ from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.meters import Meters
+from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import cancellation_text, notify_job
 from scheduler.home.partition_choice import fit_time_limit, move
@@ -132,6 +133,7 @@ class Home(Component):
         self.batch_grace = actions.batch_grace
         self.queue_client = QueueClient(shared, jobs, self.quotas)
         self.gangs = Gangs(actions)
+        self._missing = MissingAttempts(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
         self._broken_nodes = BrokenNodes(actions)
         self._restarts = RestartPolicy(
@@ -163,6 +165,7 @@ class Home(Component):
             fast_path=self._fast_path,
             queue_client=self.queue_client,
             ranges=self.ranges,
+            missing=self._missing,
         )
         self._register_timers()
 
@@ -182,6 +185,12 @@ class Home(Component):
         if job is None:
             raise UnknownJob(f"Job {job_id} was not found on this node.")
         return job
+
+    def set_parked(self, fx: Effects, job: Job, is_parked: bool) -> None:
+        """Forbid or allow new attempts of a service's instance. A missing attempt can continue in either case."""
+        if job.is_parked != is_parked:
+            job.is_parked = is_parked
+            self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         """Load the jobs from the ledger, resynchronize live attempts with their nodes, and delete the task rows of
@@ -458,6 +467,7 @@ class Home(Component):
 
     def _replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> None:
         """Replace the spec for future attempts, and queue the waiting tasks again with it."""
+        self._missing.give_up_all(fx, job)  # They run with the old spec.
         if spec.queueing.account != job.spec.queueing.account:
             self.usage.leave_account(fx, job)
         self.queue_client.remove(job.id)
@@ -674,7 +684,8 @@ class Home(Component):
 
         The remaining placements are declined.
         """
-        count = self._broken_nodes.allowed_on(fx, job, directive.node, offered)
+        self._missing.delay_successors(fx, job, directive.node)
+        count = self._broken_nodes.allowed_on(fx, job, directive.node, min(offered, job.placeable))
         self.queue_client.decline(fx, leader, directive, offered - count)
         if not job.spec.placement.depends_on_siblings:
             return count

@@ -162,7 +162,11 @@ class Job:
     awaits_rerun: bool = False
     """Whether that other job has an unfinished rerun, which can release more tasks."""
     resumed: dict[int, None] = field(default_factory=dict)
-    """The live tasks whose attempts were created before the agent's latest start."""
+    """The live tasks whose attempts were created before the agent's latest start, or were reinstated."""
+    missing: dict[int, float] | None = None
+    """The tasks whose attempts are missing (see `missing_attempts.py`), and for how long each retry was delayed."""
+    is_parked: bool = False
+    """Whether the job only waits for its missing attempt, because another node now controls its service."""
     stopping: set[int] | None = None
     """The cancelled tasks that may still be in their stop grace period. Dependent jobs wait for them."""
     last_failure: Failure | None = None
@@ -262,6 +266,11 @@ class Job:
             self.changed_tasks.add(index)
         phase = phase_of(record)
         self._counts[phase] += 1
+        if record.tries_before_loss is not msgspec.UNSET:
+            self.missing = self.missing or {}
+            self.missing.setdefault(index, 0.0)
+        elif self.missing:
+            self.missing.pop(index, None)
         if phase in LIVE:
             self.live[index] = None
         else:
@@ -333,6 +342,13 @@ class Job:
         """Return whether `id_` is its task's latest attempt and is live on `node`."""
         record = self.tasks.get(id_.index)
         return record is not None and record.attempt == id_.attempt and record.node == node and phase_of(record) in LIVE
+
+    def is_missing(self, id_: AllocationId, node: str) -> bool:
+        """Return whether an attempt was lost with the unreachable `node`, and can still be reinstated."""
+        if not self.missing or id_.index not in self.missing:
+            return False
+        record = self.tasks[id_.index]
+        return record.attempt == id_.attempt and record.previous[-1].node == node
 
     def note_failure(self, index: int, reason: str, unix_s: float, result: Result | None = None) -> None:
         """Record a failure as the job's most recent one, for explanations."""
@@ -516,6 +532,14 @@ class Job:
     def retry_later(self, index: int) -> None:
         """Delay a task until `retry_now` is called for it."""
         self._delayed[index] = None
+
+    def remove_retry(self, index: int) -> None:
+        """Cancel one task's pending retry."""
+        self._delayed.pop(index, None)
+        self._held_retries.pop(index, None)
+        if index in self._retries:
+            self._retries.remove(index)
+            heapq.heapify(self._retries)
 
     def is_delayed(self, index: int) -> bool:
         return index in self._delayed

@@ -248,8 +248,26 @@ class Meters(Component):
         self._forget(fx, id_)
         if may_have_run:
             self._awaited.setdefault(job.id, {})[id_] = meter
+            self.store_awaited(fx, id_)
+
+    def store_awaited(self, fx: Effects, id_: AllocationId) -> None:
+        """Write the meter of an attempt that was given up to the ledger."""
+        if id_ not in self._stored:
             self._stored.add(id_)
-            fx.put(META, f"{METER}{id_}", _encode(meter))
+            fx.put(META, f"{METER}{id_}", _encode(self._awaited[id_.job][id_]))
+
+    def reinstated(self, fx: Effects, job: Job, id_: AllocationId) -> None:
+        """Reopen the meter of an attempt that was given up, so that the attempt and its time are counted once."""
+        meter = self._awaited.get(job.id, {}).pop(id_, None)
+        if meter is None:
+            return
+        if not meter.is_withdrawn:
+            self._count(fx, job, id_, meter, meter.counted_s, result=None, attempts=-1)
+        if meter.started_unix_s:
+            self._set_stored(job, id_, replace(meter, is_withdrawn=False))
+            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+        else:
+            self._forget(fx, id_)
 
     def ended_late(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""

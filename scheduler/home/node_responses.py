@@ -13,6 +13,7 @@ from scheduler.home.gang_barrier import member_is_ready
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.lifecycle import Phase, Transition, phase_of
+from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.notices import notify_condition, notify_lost
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.restart_policy import RestartPolicy
@@ -48,6 +49,7 @@ class NodeResponses(HomeComponent):
         fast_path: FastPath,
         queue_client: QueueClient,
         ranges: HomeRanges,
+        missing: MissingAttempts,
     ) -> None:
         super().__init__(actions)
         self._handovers = handovers
@@ -56,6 +58,7 @@ class NodeResponses(HomeComponent):
         self._fast_path = fast_path
         self._queue_client = queue_client
         self._ranges = ranges
+        self._missing = missing
 
     def on_admitted(self, fx: Effects, node: str, response: Admitted) -> None:
         """Record that a node admitted attempts, and stop those that are outdated."""
@@ -129,6 +132,7 @@ class NodeResponses(HomeComponent):
 
         Its start time and endpoint are not in the ledger, so the node resends them.
         """
+        self._missing.on_found(fx, node, id_)
         self._ranges.on_allocation_reported(fx, node, id_)
         job = self._jobs.get(id_.job)
         if job is None or not job.is_current(id_, node):
@@ -167,6 +171,10 @@ class NodeResponses(HomeComponent):
         result = ended.result
         if not self._task_actions.has_issued(id_.job):
             return
+        if result.lost or result.stopped:
+            self._missing.on_gone(fx, node, id_)
+        else:
+            self._missing.on_found(fx, node, id_)
         self._ranges.on_allocation_reported(fx, node, id_)
         job = self._jobs.get(id_.job)
         self._attempts.on_response(node, id_)
@@ -186,6 +194,8 @@ class NodeResponses(HomeComponent):
             job = self._jobs.get(id_.job)
             if job is None:
                 continue
+            if not self._task_actions.batch_grace.is_unreachable(node):  # A failover agent has no tasks.
+                self._missing.on_gone(fx, node, id_)
             is_current = job.is_current(id_, node)
             if is_current and self._task_actions.batch_grace.protects(job, node):
                 continue
@@ -202,6 +212,8 @@ class NodeResponses(HomeComponent):
         start_times = status.started_unix_s or (0.0,) * len(status.ids)
         allocations = zip(status.ids, status.running, endpoints, conditions, start_times, strict=False)
         for id_, running, endpoint, condition, unix_s in allocations:
+            if running:  # A restarted agent also lists the containers that it has yet to find.
+                self._missing.on_found(fx, node, id_)
             self._ranges.on_allocation_reported(fx, node, id_)
             self.on_condition_changed(fx, node, id_, condition)
             job = self._jobs.get(id_.job)

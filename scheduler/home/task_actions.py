@@ -19,7 +19,7 @@ from scheduler.home.batch_grace import BatchGrace
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
-from scheduler.home.lifecycle import Transition, advance, with_late_result
+from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_result
 from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
 from scheduler.model.job import OnLost, State
@@ -223,17 +223,16 @@ class TaskActions(Component):
         )
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
             new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
+        is_missing = result is None and new.previous is not old.previous and self._may_return(job, old)
+        if is_missing:
+            new = replace(new, tries_before_loss=old.tries)
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)
         # Most refusals need not be durable, with two exceptions. A gang member or a lost attempt may have run, and its
         # result may still arrive. For a task that must not run twice, the refusal proves that it did not run.
         is_recorded = new.previous is not old.previous
-        if step is Transition.REFUSE:
-            is_durable = is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
-        else:
-            is_durable = step not in (Transition.ADMIT, Transition.START)
-        if is_durable:
+        if _is_durable(job, step, is_recorded=is_recorded):
             put_task(fx, job.id, index, new)
         notify_step(fx, job, index, old=old, new=new, step=step, result=result)
         if step is Transition.START:
@@ -248,8 +247,39 @@ class TaskActions(Component):
                 self._meters.withdrawn(fx, job, id_, may_have_run=awaits_result)
             else:
                 self._meters.ended(fx, job, id_, old.node, held_s, result)
+            if is_missing:
+                self._meters.store_awaited(fx, id_)
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)
+        self.mark_changed(fx, job)
+
+    def _may_return(self, job: Job, record: TaskRecord) -> bool:
+        """Return whether an attempt that is being given up may continue if its host returns.
+
+        A gang's other members are stopped, a lease has expired by now, and licences pass to other jobs.
+        """
+        spec = job.spec
+        if record.leaving or spec.gang is not None or spec.on_lost is OnLost.SINGLE or spec.queueing.licences:
+            return False
+        return self.batch_grace.is_unreachable(record.node)
+
+    def reinstate(self, fx: Effects, job: Job, index: int) -> None:
+        """Make a task's missing attempt live again."""
+        record = reinstated(job.tasks[index])
+        id_ = AllocationId(job.id, index, record.attempt)
+        job.remove_retry(index)
+        self._timers.cancel(("retry", (job.id, index)))
+        job.put(index, record)
+        job.resumed[index] = None
+        put_task(fx, job.id, index, record)
+        failure = job.last_failure
+        if failure is not None and (failure.index, failure.attempt) == (index, record.attempt):
+            job.last_failure = None
+            job.merge_failures(job.unpacked)
+        self._meters.reinstated(fx, job, id_)
+        self.attempts.track(fx, id_, record.node)
+        self.start_grace_if_unreachable(fx, record.node)
+        fx.notify(replace(started_notice(job, record, index), text=record.reason))
         self.mark_changed(fx, job)
 
     def resume_stops(self, fx: Effects, job: Job) -> None:
@@ -291,9 +321,12 @@ class TaskActions(Component):
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
         """Send a node a request to stop an attempt that is no longer its task's current attempt.
 
-        Nothing is sent if this ledger did not issue the job ID, or if the attempt may run until its replacement is
-        ready.
+        Nothing is sent if this ledger did not issue the job ID, if the attempt can still be reinstated, or if it may
+        run until its replacement is ready.
         """
+        job = self.jobs.get(id_.job)
+        if job is not None and job.is_missing(id_, node):
+            return
         if self._job_ids.has_issued(id_.job) and not self._may_keep_running(node, id_):
             fx.send(node, Stop(id_, "the attempt is outdated"))
 
@@ -322,6 +355,12 @@ class HomeComponent(Component):
         self._task_actions = actions
         self._jobs = actions.jobs
         self._attempts = actions.attempts
+
+
+def _is_durable(job: Job, step: Transition, *, is_recorded: bool) -> bool:
+    if step is Transition.REFUSE:
+        return is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
+    return step not in (Transition.ADMIT, Transition.START)
 
 
 def _with_own_outcome(cancelled: TaskRecord) -> TaskRecord:

@@ -10,7 +10,7 @@ controller starts more. This module decides when to act, and `rollout.py` decide
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -102,8 +102,16 @@ class ServiceProgress:
 
 
 class ServiceController(Component):
-    def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor, quotas: QuotaReporter) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        jobs: HomeJobs,
+        executor: Executor,
+        quotas: QuotaReporter,
+        set_parked: Callable[[Effects, Job, bool], None],
+    ) -> None:
         super().__init__(shared)
+        self._set_parked = set_parked
         self._jobs = jobs
         self._executor = executor
         self.quotas = quotas
@@ -315,15 +323,27 @@ class ServiceController(Component):
             self.moves.forget(key)
         if service is None:
             return
+        for job in local:
+            # Only the controller starts instances.
+            must_not_start = not is_controller and phase_of(job.task(0)) is Phase.WAITING
+            if must_not_start and not self._may_return(service, job):
+                self._jobs.cancel_unfinished(fx, job.id)
+            elif not job.finished:
+                self._set_parked(fx, job, must_not_start)
         if service.keeper != self._me:
-            # Only the controller starts instances, so cancel local jobs that are waiting for a container.
-            self._jobs.cancel_unfinished(fx, *(job.id for job in local if phase_of(job.task(0)) is Phase.WAITING))
             self.progress(key).finished.clear()
             self.definitions.schedule_failover(fx, service)
         elif service.owner in self._job_policy.suspended:
             self._stop_all(fx, service)
         elif self.table.settled and not self._config.is_failover_agent and not self._follow_node_count(fx, service):
             self._advance_rollout(fx, service)
+
+    def _may_return(self, service: Service, job: Job) -> bool:
+        """Return whether an instance may still run on an unreachable host, and no other instance has replaced it."""
+        if not job.missing or not self._view.removed.isdisjoint((self._me, job.task(0).previous[-1].node)):
+            return False
+        others = {instance.id.job for _, instance in self.table.of_service(service.key)} - {job.id}
+        return len(others) < service.replicas
 
     def _follow_node_count(self, fx: Effects, service: Service) -> bool:
         """Give a global service one replica for each eligible node. Return whether its definition changed."""

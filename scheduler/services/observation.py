@@ -156,6 +156,7 @@ class ServiceObserver(Component):
             failures=failures,
             why=reason,
             behind_others=is_behind_others,
+            may_be_running=task.state is State.RUNNING or bool(job.missing or job.resumed),
         )
 
     def _no_capacity_s(self, job: Job, now: float) -> float | None:
