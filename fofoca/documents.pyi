@@ -685,6 +685,7 @@ class NodeDocument(TypedDict):
     closed_by: str
     closed_unix_s: int
     orphans: dict[str, int]
+    headroom: AmountsDocument | None
     peak: AmountsDocument | None
     sure: float
     learns: list[str]
@@ -746,6 +747,7 @@ class PartialNodeDocument(TypedDict, total=False):
     closed_by: ReadOnly[str]
     closed_unix_s: ReadOnly[int]
     orphans: ReadOnly[dict[str, int]]
+    headroom: ReadOnly[AmountsDocument | None]
     peak: ReadOnly[AmountsDocument | None]
     sure: ReadOnly[float]
     learns: ReadOnly[list[str]]

@@ -23,6 +23,7 @@ from scheduler.model.config import CONTENDED_S
 from scheduler.model.job import Constraint
 from scheduler.model.messages import BATCH_MAX
 from scheduler.placement.image_locality import image_prefixes
+from scheduler.placement.memory_need import peak_in
 from scheduler.placement.reasons import chosen_by_policy
 
 
@@ -74,6 +75,8 @@ class FastPath(HomeComponent):
             return
         images = image_prefixes(job.spec.image_digest)
         required = next_task_constraints(job, self._job_policy.constraints(job.planning_spec, fx.now), self._view)
+        if peak_in(required):
+            return  # Only the leader has current reports, and can keep two homes from taking the same headroom.
         placements = self._view.place(job.spec.request, required, count, job.id, images)
         if count == 1 and placements:
             explanation = self._explain_choice(job, required, placements, images)
@@ -81,7 +84,8 @@ class FastPath(HomeComponent):
             explanation = ""
         all_slots = sum(placements.values())
         for node, slots in placements.items():
-            reason = f"placed on {node} by its home node{explanation}"
+            headroom = self._view.describe_headroom((node,))
+            reason = f"placed on {node} by its home node{explanation}{headroom}"
             options = self._attempts.direct_options((node,), job.spec.request * slots)
             self._ranges.fill(
                 fx, job, node, slots=min(slots, job.placeable), all_slots=all_slots, reason=reason, options=options

@@ -621,7 +621,7 @@ class Home(Component):
         job_id, index = task
         job = self._jobs.get(job_id)
         if job is not None and job.is_delayed(index):
-            job.retry_now(index)
+            self._task_actions.retry_later(fx, job, index, pause_s=0.0)
             self._changed[job_id] = None
 
     def send_charges(self, fx: Effects) -> None:

@@ -16,6 +16,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.batch_grace import BatchGrace
+from scheduler.home.job_constraints import would_block_siblings
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
@@ -332,6 +333,8 @@ class TaskActions(Component):
 
     def retry_later(self, fx: Effects, job: Job, index: int, pause_s: float) -> None:
         """Queue a task for its next attempt, immediately or after `pause_s`."""
+        if pause_s <= 0 and would_block_siblings(job, index, self._view):
+            pause_s = self._config.retry_max_s
         if pause_s > 0:
             job.retry_later(index)
             self._timers.set(("retry", (job.id, index)), fx.now + pause_s)

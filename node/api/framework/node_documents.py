@@ -180,6 +180,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         allocatable=_amounts(report.allocatable),
         committed=_amounts(report.committed),
         used=_amounts(report.used),
+        headroom=_amounts(report.headroom),
         overcommit=Ratios(
             cpu=_ratio(report.committed.cpu_milli, report.allocatable.cpu_milli),
             memory=_ratio(report.committed.memory_bytes, report.allocatable.memory_bytes),

@@ -47,6 +47,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `closed_for`: the operator's reason for cordoning or draining the node.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
     - `orphans`: the number of running tasks whose home node has lost their record, by home node.
+    - `headroom`: the CPU and memory that new tasks can really use. It is negative if a shortage is expected.
     - `peak`: the predicted worst-case combined usage of its tasks, or null if the node does not report it.
     - `sure`: the confidence of that prediction, from 0 to 1.
     - `learns`: the resources for which the node learns its overcommit ratio.
@@ -76,6 +77,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     closed_by: str = ""
     closed_unix_s: int = 0
     orphans: dict[str, int] = {}
+    headroom: Amounts | None = None
     peak: Amounts | None = None
     sure: float = 0.0
     learns: list[str] = []

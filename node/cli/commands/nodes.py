@@ -42,7 +42,7 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 @click.argument("name", required=False, type=NODE)
 @click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--labels", is_flag=True, help="Show all labels instead, including each node's capabilities.")
-@click.option("--overcommit", is_flag=True, help="Show committed, used and predicted resources, and resource pressure.")
+@click.option("--overcommit", is_flag=True, help="Show committed, used and predicted resources, pressure and headroom.")
 @wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
@@ -224,6 +224,9 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
         output.heading("CONFIDENCE", "SURE"),
         "WAITING",
     ]
+    shows_headroom = sys.stdout.isatty()  # Scripts parse the columns of redirected output.
+    if shows_headroom:
+        head.append("HEADROOM")
     alive = [node for node in nodes if node["state"] == "alive"]
     totals = [_aggregate_nodes(alive)] if len(alive) > 1 else []
     rows = []
@@ -245,6 +248,9 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
                 row += ["", ""]
             pressure = (node.get("pressure") or {}).get(name)
             row.append("-" if pressure is None else f"{pressure:.0%}")
+            if shows_headroom:
+                headroom = node.get("headroom")
+                row.append(format_amount(_at_least_zero(headroom)) if headroom else "-")
             rows.append(row)
     output.print_table(head, rows)
 
@@ -255,6 +261,7 @@ def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
     permitted_cpu = sum(node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"] for node in nodes)
     permitted_memory = sum(node["allocatable"]["memory_bytes"] * node["permitted"]["memory"] for node in nodes)
     peaks = [node.get("peak") for node in nodes]
+    headrooms = [_at_least_zero(headroom) for node in nodes if (headroom := node.get("headroom"))]
     pressure: dict[str, float] = {}
     for node in nodes:
         for name, fraction in node.get("pressure", {}).items():
@@ -264,6 +271,7 @@ def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
         "allocatable": allocatable,
         "committed": _total([node["committed"] for node in nodes]),
         "used": _total([node["used"] for node in nodes]),
+        "headroom": _total(headrooms) if headrooms else None,
         "peak": _total([peak for peak in peaks if peak]) if all(peaks) else None,
         "permitted": {
             "cpu": permitted_cpu / (allocatable["cpu_milli"] or 1),
@@ -273,6 +281,10 @@ def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
         "pressure": pressure,
         "sure": min(node.get("sure", 0) for node in nodes),
     }
+
+
+def _at_least_zero(amounts: AmountsDocument) -> AmountsDocument:
+    return {"cpu_milli": max(0, amounts["cpu_milli"]), "memory_bytes": max(0, amounts["memory_bytes"])}
 
 
 def _total(parts: list[AmountsDocument]) -> AmountsDocument:

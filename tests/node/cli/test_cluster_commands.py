@@ -6,6 +6,10 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
+from node.cli.commands.nodes import print_overcommit
+
 NODE = {
     "name": "n1", "number": 1, "state": "alive", "capacity": {"cpu_milli": 4000, "memory_bytes": 4 << 30},
     "allocatable": {"cpu_milli": 4000, "memory_bytes": 4 << 30}, "used": {"cpu_milli": 33, "memory_bytes": 64 << 20},
@@ -85,6 +89,16 @@ def test_overcommit_is_shown_per_node_and_in_total_for_live_nodes(fofoca: Callab
     assert rows[0] == ["n1", "cpu", "4", "12", "learned", "1", "33m", "500m", "100%", "20%"]
     assert rows[-2] == ["(all)", "cpu", "8", "24", "learned", "2", "66m", "1", "50%", "40%"]
     assert rows[-1] == ["(all)", "memory", "8G", "8G", "x1", "2G", "128M", "2G", "50%", "-"]
+
+
+def test_headroom_is_shown_on_a_terminal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    older = {**NODE, "permitted": {"cpu": 1.0, "memory": 2.0}}
+    short_of_cpu = {**older, "headroom": {"cpu_milli": -500, "memory_bytes": 150 << 20}}
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("NO_COLOR", "1")
+    print_overcommit([short_of_cpu, older])
+    column = [line.split()[-1] for line in capsys.readouterr().out.splitlines()]
+    assert column == ["HEADROOM", "0", "150M", "-", "-", "0", "150M"]
 
 
 def test_members_shows_address_state_and_age(fofoca: Callable[..., Any], agent: Any) -> None:
