@@ -122,10 +122,7 @@ class InstanceMoves(Component):
         elif not move.replacement:
             self._start(fx, service, move, instances)
         elif not move.is_stopping:
-            self._watch(fx, service, move, by_job.get(move.replacement))
-            if move.is_stopping:
-                text = f"moved {service.name} from {old.node} to {move.request.target} as job {move.replacement}"
-                _notify(fx, service, move, text, job=old.job, node=old.node)
+            self._watch(fx, service, move, old=old, new=by_job.get(move.replacement))
         if not move.is_stopping:
             return [instance for instance in instances if instance.job != move.replacement]
         if not old.leaving:
@@ -182,12 +179,16 @@ class InstanceMoves(Component):
         on_target = Constraint(NODE, Operator.IN, (move.request.target,), soft=True)
         return replace(spec, constraints=(on_target, *spec.constraints), priority=PRIORITY_MAX)
 
-    def _watch(self, fx: Effects, service: Service, move: _Move, new: RolloutInstance | None) -> None:
+    def _watch(
+        self, fx: Effects, service: Service, move: _Move, old: RolloutInstance, new: RolloutInstance | None
+    ) -> None:
         reason = self._lasting_problem(service, move) or _replacement_problem(move, new, fx.now)
         if reason:
             self._fail(fx, move, reason)
         elif new is not None and new.ready:
             move.is_stopping = True
+            text = f"moved {service.name} from {old.node} to {move.request.target} as job {move.replacement}"
+            _notify(fx, service, move, text, job=old.job, node=old.node)
 
     def _fail(self, fx: Effects, move: _Move, reason: str) -> None:
         move.is_finished = True

@@ -14,7 +14,7 @@ GIB = 1 << 30
 
 async def submit(cluster, node, command, **options):
     body = {"image": IMAGE, "argv": command.split(), "cpu_milli": 50, "constraints": [f"node={node}"], **options}
-    response = await cluster.request("n1", "POST", "/v1/jobs", user="ana", json=body)
+    response = await cluster.request(node, "POST", "/v1/jobs", user="ana", json=body)
     assert response.is_success, response.text
     await trio.sleep(1)
     return cluster.hosts[node].workloads.runs[-1]
@@ -22,7 +22,7 @@ async def submit(cluster, node, command, **options):
 
 @asynccontextmanager
 async def outage(cluster):
-    """Cut etcd's members off from each other. A task then exits on each node, so that each has a pending write."""
+    """Cut etcd's members off from each other. A job of each home then finishes, so that each has a pending write."""
     for node in cluster.hosts:
         await submit(cluster, node, "sleep 6", memory_bytes=16 << 20)
     cluster.network.blocks_etcd = True

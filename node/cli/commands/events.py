@@ -84,9 +84,10 @@ def _chronological(events: list[EventDocument]) -> list[EventDocument]:
     sort_keys = []
     for position, event in enumerate(events):
         unix_s = event["unix_s"]
-        if "job" in event:
-            unix_s = max(unix_s, latest_unix_s.get(event["job"], 0.0))
-            latest_unix_s[event["job"]] = unix_s
+        job = event.get("job")
+        if job:
+            unix_s = max(unix_s, latest_unix_s.get(job, 0.0))
+            latest_unix_s[job] = unix_s
         sort_keys.append((unix_s, position))
     return [events[position] for _, position in sorted(sort_keys)]
 
