@@ -31,7 +31,8 @@ class CandidateHost(msgspec.Struct, frozen=True):
     """A host that can run an etcd member."""
 
     name: str
-    rack: str = ""
+    rack: str | None = ""
+    """None if the rack is unknown. Such a host is never replaced to improve the spread."""
     alive: bool = True
     leaving: bool = False
     """Whether the host has been drained for a long time."""
@@ -88,21 +89,27 @@ def failure_tolerance(members: int, healthy: int) -> int:
 
 
 def choose_members(
-    hosts: Iterable[CandidateHost], present: Collection[str] = (), requested: Collection[str] = ()
+    hosts: Iterable[CandidateHost],
+    present: Collection[str] = (),
+    requested: Collection[str] = (),
+    absent_spares: int = 0,
 ) -> list[str]:
     """Return the hosts that should be members.
 
     Hosts that an operator `requested` come first. Spreading over racks comes next, and current membership last. Hosts
-    without a rack count as one rack.
+    without a rack count as one rack. `absent_spares` hosts may return soon, and prevent etcd from shrinking.
     """
     eligible = sorted(hosts, key=lambda host: host.name)
     threshold = LARGE_CLUSTER_HOSTS_MIN if len(present) > MEMBERS else LARGE_CLUSTER_HOSTS
-    if len(eligible) >= threshold or len(requested) >= MEMBERS_LARGE:
+    host_count = len(eligible)
+    if len(present) >= MEMBERS_LARGE:
+        host_count += absent_spares
+    if host_count >= threshold or len(requested) >= MEMBERS_LARGE:
         count = MEMBERS_LARGE
     else:
         count = MEMBERS
     chosen: list[CandidateHost] = []
-    racks = Counter[str]()
+    racks = Counter[str | None]()
     while eligible and len(chosen) < count:
         best = min(
             eligible,
@@ -114,7 +121,8 @@ def choose_members(
             ),
         )
         eligible.remove(best)
-        racks[best.rack] += 1
+        if best.rack is not None:
+            racks[best.rack] += 1
         chosen.append(best)
     return [host.name for host in chosen]
 
@@ -124,6 +132,7 @@ def next_step(
     members: Sequence[EtcdMember],
     replace_after_s: float,
     requested: Collection[str] = (),
+    absent_spares: int = 0,
 ) -> Step | None:
     """Return the next membership change, or None if none is needed or possible now.
 
@@ -145,7 +154,7 @@ def next_step(
         return host.alive
 
     eligible = [host for host in hosts if is_eligible(host)]
-    desired = choose_members(eligible, silent_s, requested)
+    desired = choose_members(eligible, silent_s, requested, absent_spares)
     voters = [member for member in members if not member.is_learner]
     outgoing = sorted((member for member in voters if member.host not in desired), key=lambda member: -member.silent_s)
     learner = next((member for member in members if member.is_learner), None)

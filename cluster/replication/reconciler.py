@@ -21,12 +21,15 @@ from cluster.replication.model import (
     describe_fault,
     version_conflict,
 )
-from cluster.replication.planner import Add, CandidateHost, EtcdMember, Promote, Remove, next_step
+from cluster.replication.planner import LOST_S, Add, CandidateHost, EtcdMember, Promote, Remove, next_step
 
 CAUGHT_UP_FRACTION = 0.9
 """Fraction of the leader's log that a learner needs before promotion. etcd uses the same threshold."""
 UNKNOWN_HOST_S = 60.0
-"""How long a member's host may be absent from gossip, for example after a power failure, before it is replaced."""
+"""How long a member's host may be absent from gossip, for example after a power failure, before it is replaced.
+
+A member that still responds gets the same time as one on an unreachable host.
+"""
 RETRY_HOST_S = 30.0
 AVOID_HOST_S = 600.0
 """After a learner has failed, its host is not tried for the first duration, and is tried last for the second."""
@@ -69,6 +72,7 @@ class Reconciler:
         self._silent = DurationTracker()
         self._drained = DurationTracker()
         self._unknown = DurationTracker()
+        self._absent = DurationTracker()
         self._learner_failed_s: dict[str, float] = {}
         self._requested: tuple[str, ...] = ()
 
@@ -83,7 +87,9 @@ class Reconciler:
             is_url_unused = host is not None and _member_at(host.peer_url, view, members) is None
             if host and host.alive and is_url_unused and _has_data(host, listed, view.location):
                 return UpdateAddress(member, host.peer_url)
-        step = next_step(self._candidates(now_s, view, members), members, self._replace_after_s, view.location.asked)
+        candidates = self._candidates(now_s, view, members)
+        absent_spares = self._count_absent_spares(now_s, view, members)
+        step = next_step(candidates, members, self._replace_after_s, view.location.asked, absent_spares)
         match step:
             case Add(name) if holder := _member_at(view.hosts[name].peer_url, view, members):
                 # etcd requires unique URLs. The old member cannot return, because another host has its address.
@@ -126,6 +132,12 @@ class Reconciler:
             )
         return members
 
+    def _count_absent_spares(self, now_s: float, view: ClusterView, members: Sequence[EtcdMember]) -> int:
+        """Return the number of hosts without a member whose agents may only be restarting."""
+        absent = {name for name, host in view.hosts.items() if not host.alive or host.status is None}
+        absent_s = self._absent.update(now_s, sorted(absent - {member.host for member in members}))
+        return sum(age_s < self._replace_after_s for age_s in absent_s.values())
+
     def _candidates(self, now_s: float, view: ClusterView, members: Sequence[EtcdMember]) -> list[CandidateHost]:
         member_hosts = {member.host for member in members}
         versions = [probe.version for probe in view.probes.values() if not probe.is_learner]
@@ -133,8 +145,18 @@ class Reconciler:
         unknown_s = self._unknown.update(now_s, sorted(member_hosts - view.hosts.keys() - {""}))
         failed_s = {name: at_s for name, at_s in self._learner_failed_s.items() if now_s < at_s + AVOID_HOST_S}
         self._learner_failed_s = failed_s
-        candidates = [CandidateHost(name, alive=False) for name, age_s in unknown_s.items() if age_s < UNKNOWN_HOST_S]
+        responding = {member.host for member in members if member.silent_s < LOST_S}
+        candidates = []
+        for name, age_s in unknown_s.items():
+            if age_s < UNKNOWN_HOST_S or (name in responding and age_s < self._replace_after_s):
+                candidates.append(CandidateHost(name, rack=None, alive=False))
         for name, host in view.hosts.items():
+            # Neither a starting agent nor a failover agent, which has no port, reports anything about the member.
+            is_starting = host.status is None and name in member_hosts
+            has_only_lost_agent = host.status is not None and not host.status.port and name in responding
+            if is_starting or has_only_lost_agent:
+                candidates.append(CandidateHost(name, rack=None, alive=False))
+                continue
             if host.status is None or host.ineligible_reason:
                 continue
             must_wait = name in failed_s and now_s < failed_s[name] + RETRY_HOST_S

@@ -76,6 +76,22 @@ def test_member_that_responds_without_a_leader_is_replaced() -> None:
     assert reconciler.step(61.0, cut_off) == Add("n4")
 
 
+@pytest.mark.parametrize("status", [None, HaNodeStatus(LOCATION, ineligible_reason="has a failover agent")])
+def test_responding_member_is_kept_without_its_agents_status(status: HaNodeStatus | None) -> None:
+    unreported = (HostView(name, status, alive=status is None) for name in ("n2", "n3"))
+    assert Reconciler(60.0).step(0.0, view(*unreported, host("n4", rack="b"))) is None
+
+
+def test_five_members_do_not_shrink_while_a_spare_host_restarts() -> None:
+    names = [f"n{number}" for number in range(1, 6)]
+    members = [ListedMember(f"id-{name}", f"peer-{name}", name, f"client-{name}") for name in names]
+    probes = {member.id: MemberProbe(member.id, "id-n1") for member in members}
+    restarting = view(host("n4"), host("n5"), host("n6"), HostView("n7", None), members=members, probes=probes)
+    reconciler = Reconciler(60.0)
+    assert reconciler.step(0.0, restarting) is None
+    assert isinstance(reconciler.step(61.0, restarting), Remove)
+
+
 def test_another_host_is_tried_after_a_learner_has_failed() -> None:
     reconciler = Reconciler(3_600.0)
     learner = ListedMember("id-n4", "peer-n4", is_learner=True)
