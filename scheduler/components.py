@@ -84,7 +84,9 @@ class Components:
             home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable
         )
         self.sites: SiteController = SiteController(shared, jobs, self.home.intake.validate_submission)
-        self.services: ServiceController = ServiceController(shared, jobs, self.executor, home.quotas, home.set_parked)
+        self.services: ServiceController = ServiceController(
+            shared, jobs, self.executor, home.quotas, home.set_parked, home.set_restart_node
+        )
         self.service_requests = ServiceRequests(shared, self.services, self.home.intake.validate_submission)
         self.schedules = ScheduleController(shared, jobs, self.executor)
         self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)

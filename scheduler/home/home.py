@@ -192,6 +192,14 @@ class Home(Component):
             job.is_parked = is_parked
             self._on_reviewed(fx, self.eligibility.review(fx, job))
 
+    def set_restart_node(self, job: Job, node: str) -> None:
+        """Prefer a node for a job's next attempt. "" removes the preference."""
+        if job.restart_node != node:
+            job.restart_node = node
+            if job.waiting:
+                job.resend_to_leader()
+                self._changed[job.id] = None
+
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         """Load the jobs from the ledger, resynchronize live attempts with their nodes, and delete the task rows of
         dropped jobs.

@@ -165,6 +165,8 @@ class Job:
     """The live tasks whose attempts were created before the agent's latest start, or were reinstated."""
     missing: dict[int, float] | None = None
     """The tasks whose attempts are missing (see `missing_attempts.py`), and for how long each retry was delayed."""
+    restart_node: str = ""
+    """The node that a service's controller prefers for this instance's next attempt."""
     is_parked: bool = False
     """Whether the job only waits for its missing attempt, because another node now controls its service."""
     stopping: set[int] | None = None

@@ -56,6 +56,7 @@ from scheduler.services.instance_spec import (
 from scheduler.services.instances import InstanceTable
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
+from scheduler.services.restart_spread import choose_restart_nodes, has_lost_its_node
 from scheduler.services.shared_volumes import rolled_back
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
@@ -109,9 +110,11 @@ class ServiceController(Component):
         executor: Executor,
         quotas: QuotaReporter,
         set_parked: Callable[[Effects, Job, bool], None],
+        set_restart_node: Callable[[Job, str], None],
     ) -> None:
         super().__init__(shared)
         self._set_parked = set_parked
+        self._set_restart_node = set_restart_node
         self._jobs = jobs
         self._executor = executor
         self.quotas = quotas
@@ -330,6 +333,8 @@ class ServiceController(Component):
                 self._jobs.cancel_unfinished(fx, job.id)
             elif not job.finished:
                 self._set_parked(fx, job, must_not_start)
+        if is_controller:
+            self._spread_restarts(fx.now, service, local)
         if service.keeper != self._me:
             self.progress(key).finished.clear()
             self.definitions.schedule_failover(fx, service)
@@ -337,6 +342,18 @@ class ServiceController(Component):
             self._stop_all(fx, service)
         elif self.table.settled and not self._config.is_failover_agent and not self._follow_node_count(fx, service):
             self._advance_rollout(fx, service)
+
+    def _spread_restarts(self, now: float, service: Service, local: list[Job]) -> None:
+        lost = [job for job in local if has_lost_its_node(job)]
+        chosen = {}
+        if lost:
+            instances = self.observer.instances(service, local, now)
+            occupied = [instance.node for instance in instances if instance.node and not instance.leaving]
+            chosen = choose_restart_nodes(
+                service, lost, occupied, self._view, constraints_of=lambda spec: self._job_policy.constraints(spec, now)
+            )
+        for job in local:
+            self._set_restart_node(job, chosen.get(job.id, ""))
 
     def _may_return(self, service: Service, job: Job) -> bool:
         """Return whether an instance may still run on an unreachable host, and no other instance has replaced it."""
