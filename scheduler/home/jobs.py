@@ -268,7 +268,7 @@ class Job:
             self.changed_tasks.add(index)
         phase = phase_of(record)
         self._counts[phase] += 1
-        if record.tries_before_loss is not msgspec.UNSET:
+        if record.tries_before_loss is not None:
             self.missing = self.missing or {}
             self.missing.setdefault(index, 0.0)
         elif self.missing:

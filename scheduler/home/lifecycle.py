@@ -119,13 +119,13 @@ def advance(
         again=record.again and not finished,
         previous=_extend_history(record, reason, result) if is_recorded else record.previous,
         preempted_unix_s=0.0 if phase is Phase.WAITING else record.preempted_unix_s,
-        tries_before_loss=msgspec.UNSET,
+        tries_before_loss=None,
     )
 
 
 def reinstated(record: TaskRecord) -> TaskRecord:
     """Undo the loss of a missing attempt. It is REQUESTED again, so that its node's report advances it as usual."""
-    if record.tries_before_loss is msgspec.UNSET:
+    if record.tries_before_loss is None:
         raise IllegalTransition("Cannot reinstate an attempt that is not missing.")
     node = record.previous[-1].node
     return msgspec.structs.replace(
@@ -134,7 +134,7 @@ def reinstated(record: TaskRecord) -> TaskRecord:
         reason=f"continues on {node}, which is reachable again",
         tries=record.tries_before_loss,
         previous=record.previous[:-1],
-        tries_before_loss=msgspec.UNSET,
+        tries_before_loss=None,
     )
 
 

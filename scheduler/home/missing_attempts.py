@@ -7,7 +7,6 @@ attempt is still the task's latest one, and can be reinstated without accepting 
 
 from __future__ import annotations
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
@@ -69,7 +68,7 @@ class MissingAttempts(HomeComponent):
         return not is_throttled and not job.queue_status.quota
 
     def _give_up(self, fx: Effects, job: Job, index: int) -> None:
-        job.put(index, replace(job.tasks[index], tries_before_loss=UNSET))
+        job.put(index, replace(job.tasks[index], tries_before_loss=None))
         put_task(fx, job.id, index, job.tasks[index])
         if job.is_delayed(index):
             self._timers.set(("retry", (job.id, index)), fx.now)

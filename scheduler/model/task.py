@@ -269,5 +269,5 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The time at which the latest attempt was preempted, or 0."""
     requeued_attempt: int | None = None
     """An attempt that a user requeued while it was already leaving. Not even its success finishes the task."""
-    tries_before_loss: int | msgspec.UnsetType = msgspec.UNSET
+    tries_before_loss: int | None = None
     """Set while the latest attempt is missing: it was lost with an unreachable host, and continues if that returns."""
