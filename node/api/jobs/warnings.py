@@ -32,6 +32,7 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
     Raises WouldWait if there are warnings and the request is strict.
     """
     warnings: list[str] = []
+    advice: list[str] = []
     specs = [work] if isinstance(work, JobSpec) else work
     for index, spec in enumerate(specs):
         job_warnings = [
@@ -40,14 +41,18 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
         ]
         job_warnings.append(context.services.admission.notify_warning(spec))
         for warning in filter(None, job_warnings):
-            if isinstance(work, JobSpec):
-                warnings.append(warning)
+            code = warning_code(warning)
+            if not isinstance(work, JobSpec):
+                warning = JobWarning(f"[{index}]: {warning}", code, warning_subject(warning))
+            if code == WarningCode.BEYOND_MEMORY:  # Such a job does start, so a strict request accepts it.
+                advice.append(warning)
             else:
-                warnings.append(JobWarning(f"[{index}]: {warning}", warning_code(warning), warning_subject(warning)))
+                warnings.append(warning)
         if len(warnings) >= WARNINGS_MAX:
             break
     if warnings and context.declares("strict") and context.flag("strict"):
         raise WouldWait(warnings[:WARNINGS_MAX])
+    warnings += advice
     return warnings[:WARNINGS_MAX]
 
 

@@ -112,7 +112,7 @@ def test_evicted_task_whose_request_exceeds_all_headroom_runs_alone(shell: Shell
 def test_request_above_physical_memory_gets_a_warning_and_one_attempt_per_task(shell: Shell, tasks: int) -> None:
     shell.start_cluster([HOST])
     array = ("--array", f"1-{tasks}") if tasks > 1 else ()
-    submitted = shell.ok("submit", *SMALL, *array, "--memory", "500M", "--", "hog")
+    submitted = shell.ok("submit", *SMALL, *array, "--strict", "--memory", "500M", "--", "hog")
     job = int(submitted.out)
     shell.advance(100)
     assert [run.attempt for run in runs_of(shell, job)] == [1] * tasks
