@@ -38,3 +38,11 @@ def new_tasks_reach_their_services(evidence: Evidence) -> Iterator[Verdict]:
             paths = [path for path in opened if path.client is run and path.service_address]
             services = {path.service_address for path in paths if opened[path] < run.started_unix_s + 1}
             yield verdict(len(services) == 2, run.started_unix_s, f"{run} reached only {services}")
+
+
+@check_of("connections")
+def instance_that_cannot_move_keeps_running(evidence: Evidence) -> Iterator[Verdict]:
+    for run in evidence.runs:
+        if run.allocation.spec.name == "db":
+            holds = run.stopped_unix_s >= evidence.history.plan_end_unix_s
+            yield verdict(holds, run.stopped_unix_s, f"{run} was stopped")
