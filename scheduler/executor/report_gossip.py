@@ -146,4 +146,5 @@ def _non_load_fields(report: Report) -> tuple[object, ...]:
 
     Fields that only the queue leader needs are omitted, because the leader receives them directly.
     """
-    return *_urgent_fields(report), report.runs, report.orphans, report.clock_off_s, report.gpu_reserve
+    tags = report.runs, report.runs_digest
+    return *_urgent_fields(report), tags, report.orphans, report.clock_off_s, report.gpu_reserve

@@ -14,6 +14,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.gossip import REPORT_BYTES_MAX, Labels, encode_gossip
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
+from scheduler.placement.affinity import digest_tags
 from scheduler.placement.requirements import (
     is_capability_label,
 )
@@ -36,7 +37,8 @@ def split_labels(report: Report) -> LabelSplit:
     """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
-    bare = msgspec.structs.replace(idle, ends=(), runs="", tiers=(), trouble="", failing=None)
+    bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None)
+    bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None)
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
     remaining_bytes = OVERFLOW_BYTES_MAX
@@ -58,9 +60,20 @@ def split_labels(report: Report) -> LabelSplit:
 
 def encode_bounded(report: Report) -> bytes:
     """Encode a report, dropping optional fields if it is too large to gossip."""
+    no_tags: dict[str, object] = {}
+    if report.runs:
+        no_tags = {"runs": "", "runs_digest": digest_tags(report.all_runs or report.runs)}
+    report = msgspec.structs.replace(report, all_runs="")
     value = encode_gossip(report)
     # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
-    for cleared_fields in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": "", "failing": None}, {"spare": None}):
+    reductions: tuple[dict[str, object], ...] = (
+        {"ends": (), "tiers": ()},
+        no_tags,
+        {"trouble": "", "failing": None},
+        {"spare": None},
+        {"runs_digest": None},
+    )
+    for cleared_fields in reductions:
         if len(value) > REPORT_BYTES_MAX:
             report = msgspec.structs.replace(report, **cleared_fields)
             value = encode_gossip(report)

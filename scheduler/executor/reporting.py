@@ -151,7 +151,6 @@ class NodeReporter(Component):
             labels=measured.labels,
             draining=self.draining,
             ends=self._expected_releases(),
-            runs=self.running_tags.for_report(),
             tiers=self.tiers,
             trouble=(disabled_reason or self._hooks.drain_blockers() or self._recent_shortage)[:FAULT_CHARS_MAX],
             clock_off_s=self.clock_check.offset_s,
@@ -162,6 +161,7 @@ class NodeReporter(Component):
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
         )
+        report = self.running_tags.add_to(report)
         if not self._capacity.exclusive:
             return report
         return msgspec.structs.replace(report, committed=report.permitted)

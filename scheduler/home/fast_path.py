@@ -20,11 +20,18 @@ from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.config import CONTENDED_S
-from scheduler.model.job import Constraint
+from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.messages import BATCH_MAX
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.memory_need import peak_in
 from scheduler.placement.reasons import chosen_by_policy
+
+
+def _has_affinity_preference(spec: JobSpec) -> bool:
+    """Return whether a job prefers nodes by their tasks. A service's own instances are spread by its controller."""
+    placement = spec.placement
+    avoids_others = any(not selector.startswith("label:service=") for selector in placement.prefer_apart)
+    return bool(placement.prefer_near) or avoids_others
 
 
 class FastPath(HomeComponent):
@@ -69,6 +76,8 @@ class FastPath(HomeComponent):
             return  # The view may not show these tasks. The leader's directives are checked against the exact counts.
         if not count or job.missing:  # Directives are checked against the nodes of missing attempts.
             return
+        if _has_affinity_preference(job.spec):
+            return  # Only the leader has all current tags, and no node would refuse a poor choice.
         self._broken_nodes.review(fx, job)
         if job.spec.gang is not None:
             self._gangs.place_now(fx, job)

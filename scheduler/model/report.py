@@ -108,6 +108,15 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The millicores and bytes of `headroom`. Nodes report them from cluster version 7 on."""
     gpu_reserve: Resources | None = None
     """The CPU and memory that jobs without GPUs should leave for each free GPU."""
+    runs_digest: int | None = None
+    """The checksum of all tags, if `runs` omits some."""
+    all_runs: str = ""
+    """All tags, if `runs` omits some. Only direct messages have space for them, and gossip has not."""
+
+    @property
+    def lacks_tags(self) -> bool:
+        """Whether the node runs tasks whose tags are not in this report."""
+        return self.runs_digest is not None and not self.all_runs
 
     @property
     def headroom(self) -> Resources:

@@ -3,8 +3,8 @@
 A job's ID, name and labels are each published as a tag, which is a 30-bit hash with a count of tasks. A node's tags
 form the label `RUNNING_TAGS`, so that the home, the leader and the node evaluate affinity like any other constraint.
 
-A report has space for only a few tags, and prefers those of jobs with a `placement`. Other nodes may therefore miss
-some tags, but the executing node checks all of them.
+A gossiped report has space for only a few tags, and prefers those of jobs with a `placement`. The queue leader receives
+all tags directly, and places every job that its home could not. The executing node checks all of them again.
 """
 
 from __future__ import annotations
@@ -13,8 +13,12 @@ from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from functools import lru_cache
 from hashlib import blake2b
+from zlib import crc32
+
+from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.report import Report
 from scheduler.model.spec.networking import SHARED
 from scheduler.model.spec.placement import Placement
 from scheduler.placement import addresses
@@ -22,7 +26,7 @@ from scheduler.placement import addresses
 RUNNING_TAGS = "~runs"
 """The label that holds a node's tags. Operators cannot create a label with this name."""
 TAGS_MAX = 24
-"""The maximum number of tags in a report."""
+"""The maximum number of tags in a gossiped report."""
 _LETTERS = "abcdefghijklmnopqrstuvwxyz234567"
 _PLAIN = Placement()
 
@@ -156,10 +160,7 @@ class RunningTags:
 
         Jobs with `placement` options are preferred, and then the most recent jobs.
         """
-        if self.addresses.scarcity:
-            scarcity = {tag(addresses.SELECTOR): self.addresses.scarcity}
-        else:
-            scarcity = {}
+        scarcity = self._scarcity()
         remaining = TAGS_MAX - len(scarcity)
         preferred_tags = list(self._named)[-remaining:]
         remaining -= len(preferred_tags)
@@ -168,6 +169,34 @@ class RunningTags:
             task_tag: self._named[task_tag] + self._plain[task_tag] for task_tag in (*preferred_tags, *further_tags)
         }
         return format_tags(counts | scarcity)
+
+    def add_to(self, report: Report) -> Report:
+        """Return a report with these tags."""
+        scarcity = self._scarcity()
+        if len(self._named) + len(self._plain) + len(scarcity) <= TAGS_MAX:
+            return replace(report, runs=self.for_report())
+        counts = {**self._plain, **self._named, **scarcity}
+        for task_tag in self._named.keys() & self._plain.keys():
+            counts[task_tag] += self._plain[task_tag]
+        all_runs = format_tags(counts)
+        return replace(report, runs=self.for_report(), all_runs=all_runs, runs_digest=digest_tags(all_runs))
+
+    def _scarcity(self) -> dict[str, int]:
+        if not self.addresses.scarcity:
+            return {}
+        return {tag(addresses.SELECTOR): self.addresses.scarcity}
+
+
+def digest_tags(runs: str) -> int:
+    return crc32(runs.encode())
+
+
+def with_tags_from(report: Report, other: Report) -> Report:
+    """Complete a gossiped report with the tags from another report of its node, if they are the same tags."""
+    runs = other.all_runs or other.runs
+    if report.lacks_tags and digest_tags(runs) == report.runs_digest:
+        return replace(report, all_runs=runs)
+    return report
 
 
 def format_tags(counts: Mapping[str, int]) -> str:

@@ -19,7 +19,7 @@ from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.timeline import HomeIndex, Timeline
-from scheduler.placement.affinity import has_few_addresses
+from scheduler.placement.affinity import has_few_addresses, with_tags_from
 from scheduler.placement.choice import NodeChoice, static_constraints
 from scheduler.placement.engine import NO_NODES
 from scheduler.placement.fit import first_unmet, fits
@@ -206,14 +206,18 @@ class ClusterView:
         old = node.report
         old_largest = node.largest
         old_number = node.number
-        if old and not _supersedes(report, old):
-            return False
+        if old and _supersedes(report, old):
+            report = with_tags_from(report, old)
+        elif old:
+            report = with_tags_from(old, report)  # Gossip can overtake the direct message.
+            if report is old:
+                return False
         could_lead = old is None or not old.clock_off_s
         affects_election = node.alive and (node.number, could_lead) != (report.number, not report.clock_off_s)
         if affects_election:
             self._alive.discard((node.number, node.name))
         node.set_report(report)
-        if has_few_addresses(report.runs):
+        if has_few_addresses(report.all_runs or report.runs):
             self._short_of_addresses.add(node.name)
         else:
             self._short_of_addresses.discard(node.name)

@@ -97,7 +97,10 @@ class Node:
         self.is_limited = size_bytes > 0 or self.unbacked_milli > 0
 
     def update_tags(self) -> None:
-        runs = merge_tags(self.report.runs if self.report is not None else "", self.claimed_tags)
+        reported = ""
+        if self.report is not None:
+            reported = self.report.all_runs or self.report.runs
+        runs = merge_tags(reported, self.claimed_tags)
         if runs or RUNNING_TAGS in self.labels:
             self.labels[RUNNING_TAGS] = runs
 

@@ -138,6 +138,8 @@ class ServiceObserver(Component):
             is_behind_others = explained.position > 0 and not job.queue_status.is_uncontested
             reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
+            if unschedulable and job.spec.placement.near:
+                unschedulable = not any(node.report.lacks_tags for node in self._view.nodes() if node.report)
         elif not is_ready:
             waits_s = self._no_capacity_s(job, now)
             # Omit the remaining seconds, which would count as a change each time.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 import trio
 
 from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -54,3 +55,20 @@ async def test_replicas_of_a_failed_host_are_spread(cluster):
         assert sorted(counts.values()) == [3, 3, 3]
         cluster.hosts[name].start()
         await trio.sleep(10)
+
+
+@pytest.mark.parametrize(("rule", "is_near"), [("near", True), ("prefer_near", True), ("apart", False)])
+@simulated
+async def test_affinity_finds_an_old_job_on_a_busy_node(cluster, rule, is_near):
+    # The placement policy alone would make the opposite choice.
+    await cluster.start([HostSpec(config={"scheduler": {"policy": "spread" if is_near else "best-fit"}})] * 3)
+    for name in ("db", *(f"other{number}" for number in range(15))):
+        await send(cluster, "POST", "jobs", TINY | {"name": name, "constraints": ["node=n3"]}, node="n3")
+
+    for pause_s in (1, 40):
+        await trio.sleep(pause_s)
+        before = Counter(running_hosts(cluster))
+        await send(cluster, "POST", "jobs", TINY | {"placement": {rule: ["name:db"]}}, node="n2")
+        await trio.sleep(2)
+        started = Counter(running_hosts(cluster)) - before
+        assert [host == "n3" for host in started] == [is_near]
