@@ -106,9 +106,8 @@ class Operations:
 
     def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
         response = yield from self._change(Request(method, path, body), repeatable=method in ("GET", "PUT"))
-        if "json" in response.headers.get("content-type", ""):
-            return response.json()
-        return response.body
+        is_json = "json" in response.headers.get("content-type", "")
+        return response.json() if is_json else response.body
 
     def fetch(self, request: Request[Decoded]) -> Operation[Decoded]:
         """Send a request, and return its decoded response."""

@@ -48,7 +48,7 @@ from scheduler.home.meters import Meters
 from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import cancellation_text, notify_job
-from scheduler.home.partition_choice import fit_time_limit, move
+from scheduler.home.partition_choice import move
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
@@ -60,10 +60,11 @@ from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.topology_waits import TopologyWaits
 from scheduler.home.unfit_nodes import UnfitNodes
-from scheduler.home.updates import JobUpdates, is_longer
+from scheduler.home.update_policy import permitted_update
+from scheduler.home.updates import JobUpdates
 from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
-from scheduler.model.errors import JobBusy, OperationNotAllowed, UnknownJob
+from scheduler.model.errors import JobBusy, UnknownJob
 from scheduler.model.events import (
     BeginTimeline,
     CancelJob,
@@ -442,26 +443,8 @@ class Home(Component):
         if event.spec.service is not None and event.spec.time_limit_s != job.spec.time_limit_s:
             check_no_time_limit(event.spec)
         self.eligibility.check_change(job, event.spec)
-        if (event.spec.queueing.account, event.spec.queueing.qos) != (job.spec.queueing.account, job.spec.queueing.qos):
-            if job.slots:
-                raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")
-            spec = self._job_policy.change_account(job.record.owner, event.spec, job.spec)
-            event = msgspec.structs.replace(event, spec=spec)
-        if not event.operator and (event.spec.request, event.spec.gang) != (job.spec.request, job.spec.gang):
-            self._job_policy.check_resized(job.record.owner, event.spec)
-        if event.spec.queueing.partition != job.spec.queueing.partition:
-            spec = self._job_policy.change_partition(job.record.owner, event.spec, job.spec.queueing.partition)
-            event = msgspec.structs.replace(event, spec=spec)
-        if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
-            if not event.tasks:
-                event = msgspec.structs.replace(event, spec=fit_time_limit(self._job_policy, job, event.spec))
-            self._job_policy.check_time_limit(event.spec)
-        if not event.operator:
-            spec = self._job_policy.bound_time_limit(job.record.owner, job.spec, event.spec)
-            event = msgspec.structs.replace(event, spec=spec)
-            self._job_policy.check_update(job.record.owner, job.spec, event.spec)
-            self.quotas.check_growth(job, event.spec)
-            self.quotas.check_unfinished(self.quotas.move_growth(job, event.spec))
+        spec = permitted_update(self._job_policy, self.quotas, job, event)
+        event = msgspec.structs.replace(event, spec=spec)
         try:
             revision = self.updates.on_update_job(fx, job, event)
         except JobBusy:

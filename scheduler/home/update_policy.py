@@ -1,0 +1,38 @@
+"""Apply the cluster's settings and quotas to an update of a job. `updates.py` then carries the update out."""
+
+from __future__ import annotations
+
+from scheduler.home.jobs import Job
+from scheduler.home.partition_choice import fit_time_limit
+from scheduler.home.quota_reporter import QuotaReporter
+from scheduler.home.updates import is_longer
+from scheduler.model.errors import OperationNotAllowed
+from scheduler.model.events import UpdateJob
+from scheduler.model.job import JobSpec
+from scheduler.settings.job_policy import JobPolicy
+
+
+def permitted_update(policy: JobPolicy, quotas: QuotaReporter, job: Job, event: UpdateJob) -> JobSpec:
+    """Return the job's new spec. Raises a SchedulerError if the settings or a quota forbid it."""
+    owner = job.record.owner
+    old = job.spec
+    new = event.spec
+    if (new.queueing.account, new.queueing.qos) != (old.queueing.account, old.queueing.qos):
+        if job.slots:
+            raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")
+        new = policy.change_account(owner, new, old)
+    if not event.operator and (new.request, new.gang) != (old.request, old.gang):
+        policy.check_resized(owner, new)
+    if new.queueing.partition != old.queueing.partition:
+        new = policy.change_partition(owner, new, old.queueing.partition)
+    if event.operator:
+        return new
+    if is_longer(new.time_limit_s, old.time_limit_s):
+        if not event.tasks:
+            new = fit_time_limit(policy, job, new)
+        policy.check_time_limit(new)
+    new = policy.bound_time_limit(owner, old, new)
+    policy.check_update(owner, old, new)
+    quotas.check_growth(job, new)
+    quotas.check_unfinished(quotas.move_growth(job, new))
+    return new
