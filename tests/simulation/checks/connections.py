@@ -42,7 +42,7 @@ def new_tasks_reach_their_services(evidence: Evidence) -> Iterator[Verdict]:
 
 @check_of("connections")
 def instance_that_cannot_move_keeps_running(evidence: Evidence) -> Iterator[Verdict]:
-    for run in evidence.runs:
-        if run.allocation.spec.name == "db":
-            holds = run.stopped_unix_s >= evidence.history.plan_end_unix_s
-            yield verdict(holds, run.stopped_unix_s, f"{run} was stopped")
+    """Judge only the first instance. A new controller may start a successor, and stop it when the host reports."""
+    run = next(run for run in evidence.runs if run.allocation.spec.name == "db")
+    holds = run.stopped_unix_s >= evidence.history.plan_end_unix_s
+    yield verdict(holds, run.stopped_unix_s, f"{run} was stopped")
