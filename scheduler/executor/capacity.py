@@ -29,7 +29,8 @@ class NodeCapacity:
     current state.
     """
 
-    def __init__(self, overcommit: NodeOvercommit) -> None:
+    def __init__(self, overcommit: NodeOvercommit, *, protect_evicted: bool = False) -> None:
+        self._protect_evicted = protect_evicted
         self.overcommit = overcommit
         self.allocatable = Resources()
         self.load = HeadroomEstimator()
@@ -104,7 +105,7 @@ class NodeCapacity:
         self.overcommit.reserve(str(key), claim)
         self._committed = self._committed + request
         self.load.add(key, request, peak_bytes)
-        if peak_bytes and end_s < inf:
+        if self._protect_evicted and peak_bytes and end_s < inf:
             self._evicted_before.add(key)
         self.containers += 1
         self._exclusive += request.get(WHOLE_NODE)

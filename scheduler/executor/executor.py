@@ -116,7 +116,8 @@ class Executor(Component):
         self._results = self._retransmitter("ends", self._send_results, follows_load=True)
         self._homes_to_notify: dict[str, None] = {}
         """Home nodes of tasks that finished during this event. Each gets one report ahead of the results."""
-        self.capacity = NodeCapacity(NodeOvercommit(permission_of(shared.config)))
+        overcommit = NodeOvercommit(permission_of(shared.config))
+        self.capacity = NodeCapacity(overcommit, protect_evicted=shared.config.protect_evicted)
         self.learning = UsageLearning(shared, self.capacity)
         self.orphans = Orphans(shared, self._allocations)
         # The lambdas refer to components that need the reporter, and are therefore constructed after it.

@@ -52,7 +52,14 @@ def eviction_candidate(
     spec = local.allocation.spec
     ran_s = max(0.0, job_policy.wall.unix_s(now) - local.started_unix_s)
     lost_core_s = ran_s * spec.request.cpu_milli / 1000
-    return EvictionCandidate(allocation.id, excess_bytes, job_policy.tier(spec), lost_core_s, is_evictable(spec))
+    return EvictionCandidate(
+        allocation.id,
+        excess_bytes,
+        tier=job_policy.tier(spec),
+        lost_core_s=lost_core_s,
+        movable=is_evictable(spec),
+        was_evicted=allocation.memory_peak_bytes > 0,
+    )
 
 
 def describe_lost_work(candidate: EvictionCandidate) -> str:

@@ -61,6 +61,8 @@ class SchedulerConfig:
 
     Values above 1000 risk OOM kills.
     """
+    protect_evicted: bool = False
+    """Whether memory is overcommitted only within the headroom while an evicted batch task runs again."""
     gpu_reserve_cpu_milli: int = 0
     """The CPU that jobs without GPUs should leave on this node for each free GPU."""
     gpu_reserve_memory_bytes: int = 0

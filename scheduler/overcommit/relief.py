@@ -35,6 +35,8 @@ class EvictionCandidate(NamedTuple):
     """The work that the task would have to repeat, in core-seconds."""
     movable: bool = True
     """Whether the task may be restarted elsewhere even though it is within its request."""
+    was_evicted: bool = False
+    """Whether an earlier attempt was evicted. The other tasks of its tier go first, so that it does not starve."""
 
 
 def is_evictable(spec: JobSpec) -> bool:
@@ -51,7 +53,7 @@ def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate 
         return greediest
     return min(
         (candidate for candidate in tasks if candidate.movable),
-        key=lambda candidate: (candidate.tier, candidate.lost_core_s),
+        key=lambda candidate: (candidate.tier, candidate.was_evicted, candidate.lost_core_s),
         default=None,
     )
 

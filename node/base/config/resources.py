@@ -89,6 +89,12 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         low=1.0,
         high=10.0,
     )
+    protect_evicted: bool = setting(
+        False,
+        "Whether the node overcommits memory only within its headroom while a batch task runs again after an eviction, "
+        "for up to an hour.",
+        trade_off="New tasks cannot cause another eviction, but they and restarting services may have to wait.",
+    )
     overcommit_risk: float = setting(
         0.001,
         "For learned overcommit, the acceptable fraction of time in which CPU demand exceeds the capacity.",
@@ -142,6 +148,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
             "memory_ratio_permille": round((self.overcommit_memory or 1.0) * 1000),
             "learn_cpu": is_auto and self.overcommit_cpu is None,
             "learn_memory": is_auto and self.overcommit_memory is None,
+            "protect_evicted": self.protect_evicted,
             "overcommit_risk": self.overcommit_risk,
             "cpu_ratio_permille_max": round(self.overcommit_cpu_max * 1000),
             "memory_ratio_permille_max": round(self.overcommit_memory_max * 1000),

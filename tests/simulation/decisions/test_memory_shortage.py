@@ -15,6 +15,9 @@ SMALL = ("--image", IMAGE, "--cpu", "100m", "--stop-grace", "0")
 MIB = 1 << 20
 NODE_BYTES = 400 * MIB
 HOST = HostSpec(memory_bytes=NODE_BYTES, config={"resources": {"overcommit_memory": 2.0}})
+PROTECTING_HOST = HostSpec(
+    memory_bytes=NODE_BYTES, config={"resources": {"overcommit_memory": 2.0, "protect_evicted": True}}
+)
 
 
 def runs_of(shell: Shell, job: int) -> list:
@@ -85,13 +88,27 @@ def test_evicted_task_waits_with_a_reason_until_a_node_has_headroom(shell: Shell
 @pytest.mark.parametrize("memory", ["300M", "380M"])
 @with_shell
 def test_later_jobs_neither_starve_nor_evict_an_evicted_task(shell: Shell, memory: str) -> None:
-    shell.start_cluster([HOST])
+    shell.start_cluster([PROTECTING_HOST])
     shell.submit(*SMALL, "--memory", "200M", "--", "hog", 40)
     shell.advance(5)
     job = shell.submit(*SMALL, "--memory", memory, "--", "hog", 25)
     for _ in range(9):
         shell.advance(12)
         shell.submit(*SMALL, "--memory", "120M", "--on-lost", "fail", "--", "hog", 25)
+    assert shell.job(job)["state"] == "succeeded"
+    assert len(runs_of(shell, job)) == 2
+
+
+@with_shell
+def test_evicted_task_outlasts_later_jobs_and_does_not_lower_the_ratio(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    shell.submit(*SMALL, "--memory", "200M", "--", "hog", 40)
+    shell.advance(5)
+    job = shell.submit(*SMALL, "--memory", "300M", "--", "hog", 25)
+    for _ in range(9):
+        shell.advance(12)
+        assert shell.nodes()["n1"]["permitted"]["memory"] == 2
+        shell.submit(*SMALL, "--cpu", "1", "--memory", "120M", "--", "hog", 25)
     assert shell.job(job)["state"] == "succeeded"
     assert len(runs_of(shell, job)) == 2
 
