@@ -49,6 +49,7 @@ async def test_node_list_has_all_fields(cluster):
         "closed_unix_s": 0,
         "trouble": "",
         "orphans": {},
+        "headroom": {"cpu_milli": 1500, "memory_bytes": 1 << 30},
         "peak": None,
         "sure": 0.0,
         "learns": [],
