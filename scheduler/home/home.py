@@ -550,7 +550,13 @@ class Home(Component):
             job = self._jobs[id_.job]
             if self.batch_grace.protects(job, node):
                 continue
-            if job.is_current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
+            if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
+                continue
+            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE and job.spec.gang is None
+            if may_continue and self.batch_grace.is_unreachable(node):
+                # The request only repeats one from before this agent's restart, so the attempt is probably running.
+                self._restarts.attempt_lost(fx, job, id_.index, "the node did not respond")
+            else:
                 self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
                 self.attempts.stop(node, id_)
 
