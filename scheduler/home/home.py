@@ -171,7 +171,7 @@ class Home(Component):
         self._register_timers()
 
     def _register_timers(self) -> None:
-        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
+        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.responses.on_timeout)
         self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
         self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
@@ -543,22 +543,6 @@ class Home(Component):
             job = self._jobs[id_.job]
             if not self.batch_grace.protects(job, node):
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} failed")
-
-    def on_response_timeout(self, fx: Effects, node: str) -> None:
-        """Retry overdue admission requests on other nodes, unless the job must not be started twice."""
-        for id_ in self.attempts.overdue_requests(fx, node):
-            job = self._jobs[id_.job]
-            if self.batch_grace.protects(job, node):
-                continue
-            if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
-                continue
-            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE and job.spec.gang is None
-            if may_continue and self.batch_grace.is_unreachable(node):
-                # The request only repeats one from before this agent's restart, so the attempt is probably running.
-                self._restarts.attempt_lost(fx, job, id_.index, "the node did not respond")
-            else:
-                self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
-                self.attempts.stop(node, id_)
 
     def on_unfit_nodes_timer(self, fx: Effects, job_id: int) -> None:
         """Allow nodes that failed to run a job's tasks again, once their backoff has expired."""

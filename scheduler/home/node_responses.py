@@ -21,6 +21,7 @@ from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model import released_reasons
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
+from scheduler.model.job import OnLost
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.messages import (
     ANSWERED_BEFORE,
@@ -124,6 +125,23 @@ class NodeResponses(HomeComponent):
             self._queue_client.resend(job)
         if job is not None and refused_members:
             self._gangs.refused(fx, job, refused_members, reason, may_have_run=response.cause in MAY_HAVE_RUN)
+
+    def on_timeout(self, fx: Effects, node: str) -> None:
+        """Retry overdue admission requests on other nodes, unless the job must not be started twice."""
+        batch_grace = self._task_actions.batch_grace
+        for id_ in self._attempts.overdue_requests(fx, node):
+            job = self._jobs[id_.job]
+            if batch_grace.protects(job, node):
+                continue
+            if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
+                continue
+            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE and job.spec.gang is None
+            if may_continue and batch_grace.is_unreachable(node):
+                # The request only repeats one from before this agent's restart, so the attempt is probably running.
+                self._restarts.attempt_lost(fx, job, id_.index, "the node did not respond")
+            else:
+                self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
+                self._attempts.stop(node, id_)
 
     def on_started(
         self, fx: Effects, node: str, id_: AllocationId, endpoint: Endpoint = NO_ENDPOINT, unix_s: float = 0.0
