@@ -171,7 +171,7 @@ class Home(Component):
         self._register_timers()
 
     def _register_timers(self) -> None:
-        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.responses.on_timeout)
+        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.node_responses.on_timeout)
         self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
         self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
