@@ -107,8 +107,7 @@ class NodeDns:
         with ExitStack() as cleanup:
             for bound in sockets:
                 cleanup.enter_context(bound)
-            async with trio.open_nursery() as nursery:
-                resolver.serve(sockets, nursery, nursery)
+            async with resolver.serving(sockets), trio.open_nursery() as nursery:
                 start_supervised(nursery, self._keep_snapshot)
                 await self._keep_standby(sockets)
 

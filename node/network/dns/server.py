@@ -14,8 +14,8 @@ from __future__ import annotations
 import errno
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from ipaddress import ip_address
 
 import trio
@@ -57,6 +57,8 @@ STREAM_TIMEOUT_S = 10.0
 PIPELINED_MAX = 4
 """How many queries of one TCP connection are processed concurrently."""
 STREAM_BYTES_MAX = 65_535
+DRAIN_S = 1.0
+"""How long the queries in progress may take when a server stops."""
 
 
 class DnsServer(ABC):
@@ -65,6 +67,32 @@ class DnsServer(ABC):
     @abstractmethod
     async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
         """Return the response to a query, or None to drop it."""
+
+    @asynccontextmanager
+    async def serving(self, sockets: Iterable[socket.socket]) -> AsyncIterator[None]:
+        """Serve during the block, and then finish the queries in progress, even after an error or a cancellation.
+
+        The next server on these sockets receives only the queries that this one has not read.
+        """
+        stopped = trio.Event()
+
+        async def shield_queries(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+            async with trio.open_nursery() as shielded:
+                shielded.cancel_scope.shield = True
+                task_status.started(shielded)
+                await stopped.wait()
+                shielded.cancel_scope.deadline = trio.current_time() + DRAIN_S
+
+        async with trio.open_nursery() as nursery:
+            with trio.CancelScope(shield=True):  # A cancelled `start` would wait for the shielded task forever.
+                queries = await nursery.start(shield_queries)
+            try:
+                async with trio.open_nursery() as listeners:
+                    self.serve(sockets, listeners, queries)
+                    yield
+                    listeners.cancel_scope.cancel()
+            finally:
+                stopped.set()
 
     def serve(self, sockets: Iterable[socket.socket], listeners: trio.Nursery, queries: trio.Nursery) -> None:
         """Receive queries in the nursery `listeners`, and process them in `queries`. The caller closes the sockets."""

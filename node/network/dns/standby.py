@@ -31,8 +31,6 @@ HANDOVER_TIMEOUT_S = 15.0
 """This includes the start of the standby's interpreter on a busy host."""
 SOCKETS_MAX = 253
 """The kernel's limit for one message."""
-DRAIN_S = 1.0
-"""How long the queries in progress may take after the handover."""
 POLL_S = 0.5
 HEARTBEAT_INTERVAL_S = 0.5
 UNTIL_HEARTBEAT = "--until-heartbeat"
@@ -133,19 +131,15 @@ async def _serve(arguments: Sequence[str]) -> None:
     snapshot = read_snapshot(Path())
     upstream = HostNameservers(bound.getsockname()[0] for bound in sockets)
     resolver = Resolver(snapshot.requesters.get, snapshot.tasks_of, upstream, snapshot.service_names())
-    async with trio.open_nursery() as queries:
-        async with trio.open_nursery() as listeners:
-            resolver.serve(sockets, listeners, queries)
-            agent = None
-            if UNTIL_HEARTBEAT in arguments:
-                await trio.lowlevel.wait_readable(sys.stdin)
-            else:
-                agent = await _wait_for_agent(handover, snapshot.bridges)
-            listeners.cancel_scope.cancel()
-        if agent is not None:
-            with suppress(ConnectionError):  # The agent has stopped waiting, and uses another port.
-                socket.send_fds(agent, [b"\0"], [bound.fileno() for bound in sockets])
-        queries.cancel_scope.deadline = trio.current_time() + DRAIN_S
+    agent = None
+    async with resolver.serving(sockets):
+        if UNTIL_HEARTBEAT in arguments:
+            await trio.lowlevel.wait_readable(sys.stdin)
+        else:
+            agent = await _wait_for_agent(handover, snapshot.bridges)
+    if agent is not None:
+        with suppress(ConnectionError):  # The agent has stopped waiting, and uses another port.
+            socket.send_fds(agent, [b"\0"], [bound.fileno() for bound in sockets])
     # An agent may bind the port as soon as its connection closes.
     for bound in sockets:
         bound.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import struct
 
 import dns.message
@@ -172,3 +173,21 @@ def test_srv_target_is_not_compressed_and_an_invalid_target_gives_servfail() -> 
 def test_arbitrary_query_is_rejected_or_answered(flags: int, body: bytes) -> None:
     question = parse(HEADER.pack(1, flags, 1, 0, 0, 0) + body)
     assert question is None or build_response(question, NO_NAME).startswith(b"\0\1")
+
+
+async def test_cancelled_resolver_answers_the_query_that_it_has_read(mock_clock: trio.testing.MockClock) -> None:
+    agent = trio.CancelScope()
+
+    def cancel_agent(_address: str) -> Requester:
+        agent.cancel()
+        return Requester("ann", 7)
+
+    resolver = Resolver(cancel_agent, lambda _: ANN, list, NO_SERVICES)
+    with socket.socket(type=socket.SOCK_DGRAM) as server, socket.socket(type=socket.SOCK_DGRAM) as client:
+        server.bind(("127.0.0.1", 0))
+        client.settimeout(5)
+        client.sendto(query("task-1.job-7.fofoca"), server.getsockname())
+        with agent:
+            async with resolver.serving([server]):
+                await trio.sleep_forever()
+        assert dns.message.from_wire(client.recv(512)).answer
