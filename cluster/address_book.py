@@ -14,6 +14,9 @@ A new task must reach a service whose agent cannot admit it. Every listing there
 instances, and the peer *guards* them: it lets only their owner's containers send to them. Once the peer has
 acknowledged an instance, the check is *delegated*, and the instance accepts the peer's whole pool until it exits.
 
+Published ports and the gateway connect from the peer's host address, which every container trusts. The fence of a
+former instance's address therefore applies to that host too.
+
 After each event, the caller must apply `take_changes` and store the affected peer before it sends a listing or starts
 a container.
 """
@@ -98,7 +101,14 @@ class Delegated(msgspec.Struct, frozen=True, gc=False):
     address: str
 
 
-Entry = Admitted | Cleared | Fenced | Guarded | Retired | Delegated
+class Misrouted(msgspec.Struct, frozen=True, gc=False):
+    """A peer's host may not connect to a local address, because it may still route another owner's service there."""
+
+    host: str
+    address: str
+
+
+Entry = Admitted | Cleared | Fenced | Guarded | Retired | Delegated | Misrouted
 
 
 class Peer(msgspec.Struct):
@@ -121,9 +131,11 @@ class Peer(msgspec.Struct):
     services: tuple[TaskAddresses, ...] | None = None
     """The `services` of that listing."""
     disclosed_services: dict[str, int] = {}
-    """The local addresses that the peer may guard, with the version of the latest listing."""
+    """The local addresses that the peer may guard or route to, with the version of the latest listing."""
     delegated: frozenset[TaskAddresses] = frozenset()
     """The local instances that are in a listing that the peer has acknowledged, and in all later ones."""
+    host: str = ""
+    """The address of the peer's host, if it is known."""
 
     @property
     def mark(self) -> int:
@@ -147,6 +159,10 @@ class AddressBook:
         self.peers = dict(saved)
         self.revision = 0
         """Counts the changes of local and remote tasks."""
+        self.can_guard = True
+        """Without a packet queue, this node receives no listings and cannot guard the peers' instances."""
+        self._may_delegate = False
+        self._misrouting_peers: set[str] = set()
         self._pools = pools
         self._version = max([version, *map(_latest_local_version, saved.values())])
         self._local: dict[str, _Local] = {}
@@ -182,6 +198,8 @@ class AddressBook:
             for node, peer in self.peers.items():
                 if address in peer.disclosed and self._is_misattributed(peer, address):
                     self._set_entries(node, self._entries[node] | _fence(peer, address))
+                    if address in peer.disclosed_services:
+                        self._misrouting_peers.add(node)
         if self._marks.get(owner) != mark:
             self._assign_mark(owner, mark)
 
@@ -199,6 +217,36 @@ class AddressBook:
         """Have the peers guard an attached container. No other owner may have a right to connect to it."""
         self._services.update(self._local[name].tasks)
         self._local[name] = self._local[name]._replace(version=self._next_version(), since_s=-inf)
+
+    def retire_service(self, name: str) -> list[str]:
+        """Record that all peers may route to an instance that is about to be detached. Return the changed peers.
+
+        Routes come from the scheduler's announcements, so a peer can have one without any listing.
+        """
+        task = self._local[name].tasks[0]
+        version = self._next_version()
+        changed = []
+        for node, peer in self.peers.items():
+            if peer.is_polled or task in peer.delegated:
+                continue
+            changed.append(node)
+            for address in task.addresses:
+                peer.disclosed.setdefault(address, {})[task.owner] = version
+                peer.disclosed_services[address] = version
+        return changed
+
+    def take_misrouting_peers(self) -> list[str]:
+        """Return the peers whose hosts were fenced since the last call. Their packets cause no exchange."""
+        nodes = sorted(self._misrouting_peers)
+        self._misrouting_peers.clear()
+        return nodes
+
+    def enable_delegation(self) -> None:
+        """Begin to delegate. Call this once no peer can be rolled back to release 0.7, which guards nothing."""
+        self._may_delegate = True
+        for peer in self.peers.values():
+            if not self._services <= peer.delegated:
+                peer.introduced = 0
 
     def _update_delegations(self, tasks: tuple[TaskAddresses, ...]) -> None:
         for node, peer in self.peers.items():
@@ -232,6 +280,10 @@ class AddressBook:
         self._update_entries(node)
         return [*replaced, node]
 
+    def set_host(self, node: str, host: str) -> None:
+        self.peers[node].host = host
+        self._update_entries(node)
+
     def forget(self, node: str) -> None:
         if node in self.peers:
             self._set_tasks(node, ())
@@ -261,6 +313,7 @@ class AddressBook:
     def on_polled(self, node: str, tasks: tuple[TaskAddresses, ...]) -> None:
         if node in self.peers and self.peers[node].is_polled:
             self.peers[node].services = None
+            self.peers[node].is_cleared = True  # A peer withdraws its delegations when it is polled.
             self._set_tasks(node, tasks)
             self._update_entries(node)
 
@@ -296,7 +349,7 @@ class AddressBook:
             return False
         stored_owners = {task.owner for task in (*response.tasks, *(request.services or ()))}
         _drop_replaced_disclosures(peer, request.version, stored_owners)
-        if response.services is not None:
+        if self._may_delegate and response.services is not None:
             for local in self._local.values():
                 if local.version < request.version and local.tasks[0] in self._services:
                     peer.delegated = peer.delegated.union(local.tasks)
@@ -431,7 +484,7 @@ class AddressBook:
         for task in peer.delegated & self._local_tasks:
             routed_addresses = (address for address in task.addresses if is_within(address, self._pools))
             entries.update(Delegated(peer.mark, address) for address in routed_addresses)
-        if peer.is_cleared or peer.is_polled:
+        if peer.is_cleared or (peer.is_polled and self.can_guard):
             entries.update(Cleared(peer.mark, pool) for pool in peer.pools)
         misattributed = (address for address in peer.disclosed if self._is_misattributed(peer, address))
         for address in misattributed:
@@ -451,9 +504,12 @@ class AddressBook:
 
 
 def _fence(peer: Peer, address: str) -> set[Entry]:
+    entries: set[Entry] = {Fenced(peer.mark, address)}
     if address in peer.disclosed_services:
-        return {Fenced(peer.mark, address), Retired(peer.mark, address)}
-    return {Fenced(peer.mark, address)}
+        entries.add(Retired(peer.mark, address))
+        if peer.host and (":" in peer.host) == (":" in address):
+            entries.add(Misrouted(peer.host, address))
+    return entries
 
 
 def _drop_replaced_disclosures(peer: Peer, acknowledged: int, common_owners: set[str]) -> None:

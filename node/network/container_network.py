@@ -81,6 +81,7 @@ class ContainerNetwork:
         keys = [port.key for attachment in attachments for port in attachment.ports]
         self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
         self._exited: set[str] = set()
+        self._service_instances: set[str] = set()
         self._saved_peers = SavedPeers(directory / "peers")
         self.book = AddressBook(tuple(self.local_pools), time.time_ns(), self._saved_peers.load())
         for attachment in attachments:
@@ -300,6 +301,7 @@ class ContainerNetwork:
                 "install the kernel modules nfnetlink_queue and nft_queue, and restart the agent",
                 why=str(error),
             )
+            self.book.can_guard = False
             self._firewall.close_packet_queue()
 
     def take_gang_nodes(self) -> list[str]:
@@ -424,6 +426,7 @@ class ContainerNetwork:
 
     def mark_service(self, attachment: Attachment) -> None:
         """Let the owner's future tasks on other nodes connect to an instance without this agent's help."""
+        self._service_instances.add(attachment.name)
         if not attachment.open:  # A guard would shut out the other users.
             self.book.mark_service(attachment.name)
 
@@ -460,7 +463,16 @@ class ContainerNetwork:
             raise NetworkError(f"The MAC address {mac} is already in use on this node.")
         return Interface(network, host_interface, address, pool.range.address6(address), mac)
 
+    def _retire_service(self, name: str) -> None:
+        self._service_instances.remove(name)
+        try:
+            self.commit_peers(self.book.retire_service(name))
+        except (NetworkError, OSError) as error:
+            log.warning("cannot save a stopped instance's address for the next agent", container=name, why=str(error))
+
     def _forget(self, name: str) -> None:
+        if name in self._service_instances:
+            self._retire_service(name)
         for pool in self._pools.values():
             pool.release(name, time.time())
         attachment = self._records.attachments.get(name)

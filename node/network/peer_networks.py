@@ -79,6 +79,9 @@ class PeerNetworks:
         self._network.open_packet_queue()
         if self._network.packet_queue is not None:
             self._exchanges.start(self._network.packet_queue)
+            # After a reboot the book is empty, but silent peers still route to the former instances.
+            for name in sorted(self._statuses.by_node):
+                self._update_peer(name)
         self._wake.set()
 
     async def restore(self) -> None:
@@ -142,6 +145,9 @@ class PeerNetworks:
         if status is not None and status.routed and self._routed and book.accepts_pools(status.pools):
             is_polled = not status.can_exchange or self._network.packet_queue is None
             changed = book.set_peer(name, status.pools, is_polled=is_polled)
+            if book.peers[name].host != status.address:
+                book.set_host(name, status.address)
+                changed = changed or [name]
             if is_polled:
                 if name not in self._polling.statuses:
                     self._version += 1  # Changes may not have been counted.

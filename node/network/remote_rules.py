@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Retired
+from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Misrouted, Retired
 from node.network.nftables import Script
 from node.network.set_elements import Element, ElementChange, Value
 
@@ -26,6 +26,8 @@ SETS = """
   set delegated6 { type mark . ipv6_addr; }
   set retired4 { type mark . ipv4_addr; }
   set retired6 { type mark . ipv6_addr; }
+  set misrouted4 { type ipv4_addr . ipv4_addr; }
+  set misrouted6 { type ipv6_addr . ipv6_addr; }
   set fenced4 { type mark . ipv4_addr; }
   set fenced6 { type mark . ipv6_addr; }"""
 _SET_NAMES = {Admitted: "peers", Fenced: "fenced", Retired: "retired", Delegated: "delegated"}
@@ -98,6 +100,9 @@ def entries_changed(table: str, removed: Collection[Entry], added: Collection[En
 def _element(entry: Entry) -> Element:
     if isinstance(entry, Guarded):
         return Element("inet", _set_for("guarded", entry.address), Value.address(entry.address))
+    if isinstance(entry, Misrouted):
+        pair = Value.address(entry.host).concatenate(Value.address(entry.address))
+        return Element("inet", _set_for("misrouted", entry.address), pair)
     mark = Value.mark(entry.mark)
     if isinstance(entry, Cleared):
         return Element("inet", _set_for("cleared", entry.pool), Value(entry.pool, b""), mark)

@@ -278,6 +278,8 @@ INET = """
     type filter hook prerouting priority -110; policy accept;
     ct state new ip saddr . ip daddr @separated4 drop
     ct state new ip6 saddr . ip6 daddr @separated6 drop
+    ct direction original ip saddr . ip daddr @misrouted4 drop
+    ct direction original ip6 saddr . ip6 daddr @misrouted6 drop
   }
   chain arrive {
     type nat hook prerouting priority -100; policy accept;

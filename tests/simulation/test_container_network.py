@@ -12,7 +12,7 @@ import trio
 from node.images.exchange import HAS, SOURCES_MAX
 from node.network import container_network
 from node.peers.rpc import Peers
-from tests.simulation.cluster import HostSpec, simulate, simulated
+from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges.firewall import Queue, send_packet
 from tests.simulation.edges.process import Unreachable, current_host
 from tests.simulation.support.networked_jobs import start, submit
@@ -134,6 +134,81 @@ async def test_node_without_a_packet_queue_is_polled(cluster):
     assert cluster.hosts["n1"].base.network.book.peers["n2"].is_polled
     for one, other in remote_pairs(cluster):
         assert await reaches(cluster, one, other) == (one.allocation.owner == other.allocation.owner)
+
+
+async def start_service(cluster, node, **options):
+    body = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 50, "constraints": [f"node={node}"], **options}
+    response = await cluster.request(node, "PUT", "/v1/services/db", user="ana", json=body)
+    assert response.is_success, response.text
+    await trio.sleep(10)
+    return cluster.runs()[0]
+
+
+@pytest.mark.parametrize(("is_open", "reboots"), [(False, False), (True, False), (False, True)])
+@simulated
+async def test_retained_route_does_not_reach_the_next_owner_of_its_address(cluster, is_open, reboots):
+    await cluster.start(with_five_addresses(3))
+    server = cluster.hosts["n1"]
+    router = cluster.hosts["n3"]
+    router_address = router.base.gossip.address[0]
+    reused = address(await start_service(cluster, "n1", networking={"open": is_open}))
+    client = await start(cluster, "ana", "n3")
+    await trio.sleep(40)
+    cluster.network.partition(["n3"], ["n1", "n2"])
+    if reboots:
+        server.power_cut()
+        server.start()
+    await trio.sleep(60)
+    response = await cluster.request("n1", "DELETE", "/v1/services/db", user="ana")
+    assert response.is_success, response.text
+    await trio.sleep(30)
+    strangers = [await start(cluster, "ben", "n1") for _ in range(5)]
+    [successor] = [run for run in strangers if address(run) == reused]
+    await trio.sleep(0.2)
+    assert [reused] in router.firewall.backends.values()
+    assert server.firewall.lets_host_in(cluster.hosts["n2"].base.gossip.address[0], reused)
+    assert not await reaches(cluster, client, successor)
+    assert not server.firewall.lets_host_in(router_address, reused)
+    cluster.heal()
+    await trio.sleep(40)
+    assert server.firewall.lets_host_in(router_address, reused)
+
+
+@pytest.mark.parametrize("has_queue", [True, False])
+@pytest.mark.parametrize("fault", ["crash", "power_cut"])
+@simulated
+async def test_delegated_service_stays_isolated_after_its_guard_restarts(cluster, fault, has_queue):
+    def open_queue():
+        cluster.hosts["n1"].freeze()  # n2 has received n1's status, but has not published its own.
+        if not has_queue:
+            raise OSError("The kernel has no queue.")
+        return Queue()
+
+    await cluster.start([HostSpec()] * 3)
+    instance = await start_service(cluster, "n1")
+    getattr(cluster.hosts["n2"], fault)()
+    with patch.object(container_network, "PacketQueue", open_queue):
+        cluster.hosts["n2"].start()
+        await trio.sleep(15)
+    stranger = await start(cluster, "ben", "n2", home="n2")
+    assert not await reaches(cluster, stranger, instance)
+    cluster.heal()
+    owner = await start(cluster, "ana", "n2", home="n2")
+    await trio.sleep(15)
+    assert await reaches(cluster, owner, instance)
+    assert not await reaches(cluster, stranger, instance)
+
+
+@simulated
+async def test_isolated_service_stays_separated_while_its_agent_is_down(cluster):
+    await cluster.start([HostSpec()] * 3)
+    instance = await start_service(cluster, "n1", project="shop", networking={"isolated": True})
+    cluster.hosts["n1"].crash()
+    cluster.hosts["n2"].crash()
+    cluster.hosts["n2"].start()
+    await trio.sleep(15)
+    outsider = await start(cluster, "ana", "n2", home="n2")
+    assert cluster.hosts["n2"].firewall.separates(address(outsider), address(instance))
 
 
 def test_calls_per_job_do_not_grow_with_the_cluster(monkeypatch):

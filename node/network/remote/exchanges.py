@@ -1,7 +1,7 @@
 """Perform the address book's exchanges with other nodes.
 
 An exchange has one of these causes: a packet that the firewall does not allow yet, a DNS query, the start of a gang,
-the paced introduction of long-running containers, or the agent's shutdown.
+the reuse of an instance's address, the paced introduction of long-running containers, or the agent's shutdown.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Exchanges:
 
     def _on_containers_changed(self) -> None:
         self._containers_changed.set()
-        for node in self.partners(self._network.take_gang_nodes()):
+        for node in self.partners([*self._network.take_gang_nodes(), *self._book.take_misrouting_peers()]):
             self._schedule(node)
 
     async def _introduce(self) -> None:

@@ -64,8 +64,9 @@ class Polling:
         return not failed
 
     async def _fetch(self, node: str, version: int, owners: frozenset[str], failed: list[str]) -> None:
+        must_end_delegation = not self._book.can_guard and node not in self._fetched
         try:
-            tasks = await self._peers.call(node, TASKS, owners, CALL_TIMEOUT_S) if owners else []
+            tasks = await self._peers.call(node, TASKS, owners, CALL_TIMEOUT_S) if owners or must_end_delegation else []
             if node in self.statuses:
                 self._book.on_polled(node, tuple(tasks))
                 self._network.commit_peers([])

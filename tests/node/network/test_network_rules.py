@@ -104,6 +104,35 @@ SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24
 """
 
 
+MISROUTED = """
+import socket, subprocess
+from cluster.address_book import Misrouted
+from node.network.nftables import Nftables
+from node.network.remote_rules import entries_changed
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+tables = Nftables()
+tables.run(all_rules(SETTING, [], []))
+host = socket.socket(type=socket.SOCK_DGRAM)
+host.bind(("127.0.0.2", 0))
+container = socket.socket(type=socket.SOCK_DGRAM)
+container.bind(("127.0.0.3", 0))
+fences = [Misrouted("127.0.0.2", "127.0.0.3"), Misrouted("fd78::2", "fd77::2")]
+tables.run(entries_changed("fofoca_test", (), fences))
+host.sendto(b"fenced", container.getsockname())
+tables.run(entries_changed("fofoca_test", fences, ()))
+host.sendto(b"lifted", container.getsockname())
+print(container.recv(10).decode())
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_kernel_drops_packets_from_a_host_with_an_outdated_route() -> None:
+    command = ["unshare", "--net", sys.executable, "-c", SOURCE + MISROUTED]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.stdout == "lifted\n", done.stderr
+
+
 DIRECT = """
 import msgspec
 from node.network.bridges import RulesRefused

@@ -25,7 +25,7 @@ from tests.simulation.edges.process import current_host, current_process
 if TYPE_CHECKING:
     from tests.simulation.host import Host
 
-SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4")
+SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4", "misrouted4")
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
 _SERVICE_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ addresses_(\w+)(.*)$", re.MULTILINE)
 
@@ -81,6 +81,10 @@ class Firewall:
 
     def separates(self, source: str, destination: str) -> bool:
         return f"{source} . {destination}" in self._sets["separated4"]
+
+    def lets_host_in(self, host: str, destination: str) -> bool:
+        """Return whether another host can connect, as it does for published ports and the gateway."""
+        return f"{host} . {destination}" not in self._sets["misrouted4"]
 
     def lets_out(self, source: str, destination: str) -> bool:
         if self._has_fences and destination in self._sets["guarded4"]:
