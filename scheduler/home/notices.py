@@ -56,9 +56,9 @@ def notify_step(
             _task_notice(job, index, record=new, kind=NoticeKind.TASK_ENDED, text=text, node=old.node, result=result)
         )
     elif old.leaving:
-        _notify_task(
-            fx, job, index, NoticeKind.TASK_MOVED, format_notice_text(f"moving off {old.node}", new.reason), old.node
-        )
+        action = "evicted from" if result is not None and result.evicted else "moving off"
+        text = format_notice_text(f"{action} {old.node}", new.reason)
+        _notify_task(fx, job, index, NoticeKind.TASK_MOVED, text, old.node)
     elif result is None:
         notify_lost(fx, job, index, new.reason, old.node)
     else:

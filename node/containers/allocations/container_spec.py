@@ -20,7 +20,7 @@ from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.label_form import in_label_form
 from scheduler.model.migrations import upgrade
 from scheduler.model.resources import Resources
@@ -330,7 +330,9 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     The result has no exit code if the lease expired, or if the task was killed because other tasks used up the memory.
     The latter is the node's fault, and home nodes of the first release recognize it only by the missing exit code.
     """
-    oom_victim = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
+    # A script can exit with 0 although a killed child left its work undone. A service may have recovered long ago.
+    has_recovered = spec.kind is JobKind.SERVICE and exit_.exit_code == 0
+    oom_victim = exit_.killed_for_others and not has_recovered and not exit_.timed_out
     killed_within_request = oom_victim and not _exceeded_request(exit_, spec)
     has_exit_code = not exit_.lease_expired and not killed_within_request
     error = exit_.error

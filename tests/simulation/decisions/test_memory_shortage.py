@@ -157,3 +157,19 @@ def test_service_that_outgrew_physical_memory_waits(shell: Shell) -> None:
     shell.advance(60)
     assert len(shell.cluster.runs()) == 1
     assert "memory headroom" in shell.ok("job", "explain", run.job).out
+
+
+@pytest.mark.parametrize("path", START_PATHS, ids=lambda path: path.name)
+@with_shell
+def test_task_that_lost_a_child_to_the_kernel_is_retried_despite_exit_code_0(shell: Shell, path) -> None:
+    shell.start_cluster([HOST])
+    body = {"image": IMAGE, "argv": ["sleep", str(path.run_s)], "memory_bytes": 24 * MIB}
+    job = shell.api().submit_job(body | path.fields).json()["id"]
+    while not runs_of(shell, job):
+        shell.advance(0.05)
+    container, *_ = shell.cluster.hosts["n1"].workloads.running()
+    container.plan(container.started_s + 0.9 * path.run_s, Exit(exit_code=0, killed_for_others=True))
+    shell.ok("wait", job)
+    assert len(runs_of(shell, job)) > path.tasks
+    assert "its node ran out of memory" in shell.ok("job", "explain", job).out
+    assert "evicted from n1" in shell.ok("events", job).out

@@ -140,6 +140,7 @@ def _describe(ending: Exit) -> str:
     fields = {
         "exit_code": ending.exit_code,
         "oom_killed": ending.oom_killed,
+        "killed_for_others": ending.killed_for_others,
         "timed_out": ending.timed_out,
         "memory_peak_bytes": ending.memory_peak_bytes,
         "cpu_ns": ending.cpu_ns,

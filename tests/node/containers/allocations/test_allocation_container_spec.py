@@ -29,7 +29,7 @@ from node.gateway.proxy import site_builder
 from node.images.config import ImageConfig
 from node.images.stack import ImageStack
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.site import APPLICATION_VARIABLE, HOST_VARIABLE, PORT_VARIABLE
 from scheduler.model.spec.gang import Gang
@@ -213,7 +213,9 @@ def test_every_valid_job_yields_valid_container_spec(request_: Resources, limite
         (Exit(exit_code=0, started_unix_s=1.0), Result(exit_code=0, started_unix_s=1.0)),
         (Exit(exit_code=137, signal=9, oom_killed=True), Result(exit_code=137, signal=9, oom_killed=True)),
         (Exit(exit_code=143, signal=15, timed_out=True), Result(exit_code=143, signal=15, timed_out=True)),
-        (Exit(exit_code=0, killed_for_others=True), Result(exit_code=0)),
+        (Exit(exit_code=0, killed_for_others=True), Result(error=NO_MEMORY, unfit=True)),
+        (Exit(exit_code=0, killed_for_others=True, memory_peak_bytes=GREEDY),
+         Result(exit_code=0, oom_killed=True, memory_peak_bytes=GREEDY, unhealthy=OVER_REQUEST)),
         (Exit(exit_code=1, killed_for_others=True), Result(error=NO_MEMORY, unfit=True)),
         (Exit(exit_code=137, signal=9, killed_for_others=True, memory_peak_bytes=GREEDY),
          Result(exit_code=137, signal=9, oom_killed=True, memory_peak_bytes=GREEDY, unhealthy=OVER_REQUEST)),
@@ -223,6 +225,11 @@ def test_every_valid_job_yields_valid_container_spec(request_: Resources, limite
 def test_exit_is_converted_to_matching_result(ending: Exit, expected: Result) -> None:
     job = JobSpec(name="job", argv=("true",), request=Resources(10, 64 * MIB), limit=Resources(0, 256 * MIB))
     assert result(ending, job) == expected
+
+
+def test_service_that_survived_a_node_wide_oom_kill_can_exit_successfully() -> None:
+    service = JobSpec(name="web", argv=("true",), request=Resources(10, 64 * MIB), kind=JobKind.SERVICE)
+    assert result(Exit(exit_code=0, killed_for_others=True), service).success
 
 
 @pytest.mark.parametrize("removed", [1, 4])

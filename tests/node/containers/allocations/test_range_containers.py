@@ -209,6 +209,17 @@ async def test_exit_code_oom_kill_and_output_belong_to_one_task(node: Node) -> N
     assert "err" in results[2].last_lines
 
 
+@pytest.mark.parametrize("reuse", [False, True])
+async def test_node_wide_oom_kill_of_a_child_evicts_only_its_task(node: Node, reuse: bool) -> None:
+    assert node.runtime.throttler is not None
+    node.runtime.throttler.set_total_limit(96 * MIB)
+    line = "[ $I = 0 ] && dd if=/dev/zero of=/dev/null bs=200M count=1; exit 0"
+    job = node.job(line, request=Resources(500, 256 * MIB), reuse=reuse)
+    results = await node.run_array(job, 2)
+    results += [await node.run_single(job, index) for index in range(2)]
+    assert [(result.evicted, result.success) for result in results] == [(True, False), (False, True)] * 2
+
+
 async def test_slot_starts_no_task_after_too_many_failures(node: Node) -> None:
     work = TaskRange(RangeId(JOB, 1, 1), "n1", "ann", node.job("exit 7"), ((0, 9),), 1, extended=True, failures_max=1)
     node.runner.ranges.start(work)
