@@ -153,15 +153,21 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
-    baseline = _Forecast(live, Changes(), horizon_s)
-    changed = _Forecast(live, changes, horizon_s)
-    baseline_complete = baseline.run(watch)
-    changed_complete = changed.run(watch)
-    until_s = max(baseline.kernel.now, changed.kernel.now)
-    if baseline_complete and changed_complete:
-        baseline.kernel.run_until(until_s)
-        changed.kernel.run_until(until_s)
-    return Comparison(baseline.future(baseline_complete), changed.future(changed_complete))
+    baseline = _Forecast(live, Changes())
+    changed = _Forecast(live, changes)
+    baseline.begin()
+    changed.begin()
+    # The forecasts advance together, so that an interrupted comparison also covers one period.
+    unsettled = [forecast for forecast in (baseline, changed) if not forecast.is_settled()]
+    now_s = SETTLED_S
+    while unsettled and now_s < horizon_s:
+        now_s = min(now_s + STEP_S, horizon_s)
+        baseline.kernel.run_until(now_s)
+        changed.kernel.run_until(now_s)
+        if watch is not None and requests_stop(watch(now_s, horizon_s)):
+            return Comparison(baseline.future(baseline not in unsettled), changed.future(changed not in unsettled))
+        unsettled = [forecast for forecast in unsettled if not forecast.is_settled()]
+    return Comparison(baseline.future(complete=True), changed.future(complete=True))
 
 
 def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
@@ -234,11 +240,10 @@ def added_nodes(live: Live, changes: Changes) -> Iterator[NodeSnapshot]:
 
 
 class _Forecast(Machines):
-    def __init__(self, live: Live, changes: Changes, horizon_s: float) -> None:
+    def __init__(self, live: Live, changes: Changes) -> None:
         self.unix_began_s = live.taken_unix_s
         self._live = live
         self._changes = changes
-        self._horizon_s = horizon_s
         self._nodes = {node.node: node for node in live.nodes}
         self._jobs = {job.record.id: (home, job) for home, job in live.jobs()}
         self._placed: dict[tuple[int, int], list[tuple[float, str]]] = {}
@@ -354,8 +359,8 @@ class _Forecast(Machines):
 
     # --- Running the forecast
 
-    def run(self, watch: Watch | None) -> bool:
-        """Run until no task is pending or the horizon is reached. Return False if `watch` stopped the run."""
+    def begin(self) -> None:
+        """Start the agents, apply the changes, and run until `SETTLED_S`."""
         self.start_all()
         for id_, left_s in self._remaining.items():
             if left_s < inf:
@@ -368,11 +373,6 @@ class _Forecast(Machines):
         self.kernel.run_until(SETTLED_S)
         for loads in self._loads.values():
             loads.settle(self.kernel.now)
-        while self.kernel.now < self._horizon_s and not self._is_settled():
-            self.kernel.run_until(min(self.kernel.now + STEP_S, self._horizon_s))
-            if watch is not None and requests_stop(watch(self.kernel.now, self._horizon_s)):
-                return False
-        return True
 
     def _notify_removed_nodes(self) -> None:
         """Notify each removed node that its own tasks on itself are gone.
@@ -405,7 +405,7 @@ class _Forecast(Machines):
         if isinstance(event, SubmitJob) and isinstance(response, int):
             self._new.append((response, event.spec))
 
-    def _is_settled(self) -> bool:
+    def is_settled(self) -> bool:
         """Return whether no task is pending, or no running task will ever release resources."""
         has_pending_tasks = any(host.agent is not None and any(_waits(host)) for host in self.hosts.values())
         if not has_pending_tasks:

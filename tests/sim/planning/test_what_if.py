@@ -60,6 +60,16 @@ def test_both_forecasts_cover_same_period_and_horizon_is_respected(full: Cluster
     assert by_name(soon.waits)["first"].first_s is None
 
 
+def test_interrupted_forecasts_cover_same_period(full: Cluster) -> None:
+    live = full.snapshot()
+    changes = Changes(remove=["n2"])
+    responses = iter([True])
+    interrupted = what_if(live, changes, watch=lambda _now_s, _horizon_s: next(responses, False))
+    assert not interrupted.then.complete
+    assert interrupted.now.until_s == interrupted.then.until_s
+    assert interrupted.now.loads == what_if(live, changes, horizon_s=interrupted.then.until_s).now.loads
+
+
 def test_pending_jobs_start_in_queue_order_as_time_limits_expire(full: Cluster) -> None:
     now = what_if(full.snapshot(), Changes()).now
     waits = by_name(now.waits)
