@@ -193,6 +193,29 @@ def describe_fault_tolerance(status: ClusterDocument) -> str:
     return f"{count or 'no'} more {hosts} can fail without losing a job"
 
 
+def _no_quorum_summary(status: ClusterDocument) -> list[str]:
+    member_names = ", ".join(member["node"] for member in status["members"])
+    unreachable = ", ".join(member["node"] for member in status["members"] if member["away"])
+    if unreachable:
+        cause = f"Unreachable: {unreachable}."
+        advice = [
+            "The cluster resumes automatically when these hosts return.",
+            "If they are permanently gone, run: fofoca cluster recover",
+        ]
+    else:
+        cause = "These hosts are up, but too few of their etcd members respond."
+        advice = [
+            "The cluster resumes automatically when a majority of the members responds.",
+            "On each host, check the etcd process, its connections to the others, and etcd/log in the data directory.",
+        ]
+    return [
+        f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
+        f"Job records are stored on {member_names}. {cause}",
+        *_member_problems(status),
+        *advice,
+    ]
+
+
 def _ha_summary(status: ClusterDocument) -> list[str]:
     members = status["members"]
     member_names = ", ".join(member["node"] for member in members)
@@ -200,13 +223,7 @@ def _ha_summary(status: ClusterDocument) -> list[str]:
     unhealthy = [member["node"] for member in members if not member["well"]]
     quorum = len(members) // 2 + 1
     if not _has_leader(status):
-        return [
-            f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
-            f"Job records are stored on {member_names}. Unreachable: {unreachable or 'none'}.",
-            *_member_problems(status),
-            "The cluster resumes automatically when these hosts return.",
-            "If they are permanently gone, run: fofoca cluster recover",
-        ]
+        return _no_quorum_summary(status)
     if not _is_majority_healthy(status):
         return [
             f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",

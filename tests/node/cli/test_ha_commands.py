@@ -60,6 +60,12 @@ def test_cluster_status_summarizes_fault_tolerance_in_five_lines(agent, fofoca, 
     assert json.loads(fofoca("cluster", "--json").out) == answer
 
 
+def test_lost_quorum_on_reachable_hosts_does_not_suggest_recovery():
+    summary = protection.summary(cluster_status(False, False, False, to_lose=0))
+    assert "These hosts are up, but too few of their etcd members respond." in summary
+    assert "recover" not in summary
+
+
 def test_cluster_protect_waits_until_all_ledgers_have_migrated(agent, fofoca, monkeypatch):
     monkeypatch.setattr(high_availability, "POLL_INTERVAL_S", 0.0)
     agent.prepare("POST", "/v1/cluster/protection", HEALTHY)
