@@ -15,6 +15,7 @@ from pathlib import Path
 from node.base import logs
 from node.base.errors import DiskFull, LedgerUnreachable, NodeError
 from node.ledger.sqlite.space_reserve import SpaceReserve
+from scheduler.model.report import LEDGER_UNREACHABLE
 
 INODES_MIN = 4096
 """Minimum number of free inodes. Millions of empty files can fill a disk that still has free bytes."""
@@ -115,7 +116,7 @@ class NewWorkCheck:
         if isinstance(ledger_error, DiskFull):
             return DISK_FULL
         if isinstance(ledger_error, LedgerUnreachable):
-            return "its ledger is unreachable"
+            return LEDGER_UNREACHABLE
         return str(ledger_error or "")
 
     def require_disk(self) -> None:

@@ -44,6 +44,8 @@ from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Component, Shared
 
 RECHECK_S = 60.0
+AWAITS_REPLACEMENT = "its node is unreachable, and its service has not replaced it yet"
+AWAITS_LEDGER = "waiting for nodes to reconnect to etcd, so that its service's instances stay spread"
 MAY_RUN_ELSEWHERE = "its home node's ledger was restored, possibly from another host that still runs the job"
 
 
@@ -262,7 +264,7 @@ class Eligibility(Component):
             self._recheck_times.append(job.paused_until_s)
             yield PendingReason("pause", "the job is being updated")
         if job.is_parked:
-            yield PendingReason("pause", "its node is unreachable, and its service has not replaced it yet")
+            yield PendingReason("pause", AWAITS_REPLACEMENT if job.ledger_wait is None else AWAITS_LEDGER)
         if held == RESTORED:
             text = f"{MAY_RUN_ELSEWHERE} (run `fofoca job release {job.id}` once that host is off)"
             yield PendingReason("hold", text)

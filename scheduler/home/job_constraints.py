@@ -24,6 +24,8 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
     """Return all constraints on a job's next task, given those of its spec. Earlier preferences take precedence."""
     exclusions = exclude_unfit_nodes(job)
     constraints = (*of_spec, *exclusions)
+    if job.restart_node:
+        constraints = (Constraint("node", Operator.IN, (job.restart_node,), soft=True), *constraints)
     if view.are_addresses_scarce():
         constraints += address_constraints(job.spec)
     handled = {node for exclusion in exclusions for node in exclusion.values}

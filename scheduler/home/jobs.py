@@ -77,6 +77,14 @@ class QueueStatus(msgspec.Struct, gc=False):
 
 
 @dataclass(slots=True)
+class LedgerWait:
+    """The delay of an instance's restart after an etcd outage. `until_s` can be extended up to `deadline_s`."""
+
+    until_s: float
+    deadline_s: float
+
+
+@dataclass(slots=True)
 class UnfitNode:
     """A node that failed to run a task of the job and is avoided until `until_s`.
 
@@ -167,6 +175,7 @@ class Job:
     """The tasks whose attempts are missing (see `missing_attempts.py`), and for how long each retry was delayed."""
     restart_node: str = ""
     """The node that a service's controller prefers for this instance's next attempt."""
+    ledger_wait: LedgerWait | None = None
     is_parked: bool = False
     """Whether the job only waits for its missing attempt, because another node now controls its service."""
     stopping: set[int] | None = None

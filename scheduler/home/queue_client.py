@@ -19,7 +19,7 @@ from scheduler.home.partition_choice import can_move, move, other_specs
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
-from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.messages import (
     DirectiveDeclined,
     PartitionOption,
@@ -267,8 +267,6 @@ class QueueClient(Component):
         unix_s = self._not_before_unix_s(job, spec)
         start_s = just_after_s(self._job_policy, unix_s) if unix_s else now
         constraints = self._job_policy.constraints(spec, start_s)
-        if job.restart_node:
-            constraints = (Constraint("node", Operator.IN, (job.restart_node,), soft=True), *constraints)
         return next_task_constraints(job, constraints, self._view)
 
     # --- Helpers

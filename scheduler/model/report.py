@@ -8,6 +8,8 @@ import msgspec
 
 from scheduler.model.resources import Resources
 
+LEDGER_UNREACHABLE = "its ledger is unreachable"
+"""The fault of a node that cannot write to etcd. Other nodes compare this text."""
 RANGES = "ranges"
 """The label of nodes that support task ranges. See `task_range.py` for its values."""
 

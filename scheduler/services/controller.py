@@ -56,7 +56,7 @@ from scheduler.services.instance_spec import (
 from scheduler.services.instances import InstanceTable
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
-from scheduler.services.restart_spread import choose_restart_nodes, has_lost_its_node
+from scheduler.services.restart_spread import choose_restart_nodes, needs_restart_node, update_ledger_wait
 from scheduler.services.shared_volumes import rolled_back
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
@@ -332,7 +332,10 @@ class ServiceController(Component):
             if must_not_start and not self._may_return(service, job):
                 self._jobs.cancel_unfinished(fx, job.id)
             elif not job.finished:
-                self._set_parked(fx, job, must_not_start)
+                awaits_ledger = update_ledger_wait(service, job, self._view, fx.now)
+                self._set_parked(fx, job, must_not_start or awaits_ledger)
+                if awaits_ledger:
+                    self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
         if is_controller:
             self._spread_restarts(fx.now, service, local)
         if service.keeper != self._me:
@@ -344,7 +347,7 @@ class ServiceController(Component):
             self._advance_rollout(fx, service)
 
     def _spread_restarts(self, now: float, service: Service, local: list[Job]) -> None:
-        lost = [job for job in local if has_lost_its_node(job)]
+        lost = [job for job in local if needs_restart_node(service, job)]
         chosen = {}
         if lost:
             instances = self.observer.instances(service, local, now)

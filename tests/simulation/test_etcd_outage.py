@@ -110,3 +110,24 @@ async def test_events_carry_the_time_at_which_they_happened(cluster):
     assert ended == pytest.approx({run.job: run.ended_unix_s for run in cluster.runs()}, abs=1, rel=0)
     unfit = [event["unix_s"] for event in events if event["kind"] == "node.unfit"]
     assert max(unfit) < recovered_unix_s - 30
+
+
+@pytest.mark.parametrize(("controller", "outage_s"), [("n1", 15), ("n1", 35), ("n3", 35)])
+@simulated
+async def test_instances_that_exited_are_spread_afterwards(cluster, controller, outage_s):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    body = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 50, "replicas": 3}
+    response = await cluster.request(controller, "PUT", "/v1/services/web", user="ana", json=body)
+    assert response.is_success, response.text
+    await trio.sleep(15)
+
+    cluster.network.blocks_etcd = True
+    for run in cluster.runs():
+        if run.host != "n3":
+            host = cluster.hosts[run.host]
+            await host.call(host.base.runtime.stop, run.name, 0.0)
+    await trio.sleep(outage_s)
+    cluster.network.heal()
+    await trio.sleep(10)
+
+    assert sorted(run.host for run in cluster.runs() if run.exit is None) == ["n1", "n2", "n3"]
