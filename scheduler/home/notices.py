@@ -67,7 +67,7 @@ def notify_step(
             job,
             index,
             kind=NoticeKind.TASK_RESTARTED,
-            text=format_notice_text(f"restarted{where}", new.reason),
+            text=format_notice_text(f"attempt ended{where}", new.reason),
             node=old.node,
             result=result,
         )

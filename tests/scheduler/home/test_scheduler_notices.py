@@ -59,6 +59,8 @@ def test_unhealthy_service_emits_check_output_and_restart(told: RecordedNotices)
         "task.healthy", "task.unhealthy", "task.restarted", "task.placed", "task.started",
     ]  # fmt: skip
     assert [notice.text for _, notice in told if notice.kind == "task.unhealthy"] == ["unhealthy: connection refused"]
+    (restart,) = [notice for _, notice in told if notice.kind == "task.restarted"]
+    assert restart.text.startswith(f"attempt ended on {restart.node}: ")
 
 
 def test_restarted_home_does_not_repeat_notices_for_running_tasks(told: RecordedNotices) -> None:
