@@ -49,6 +49,8 @@ class NodeResponseMachine(RuleBasedStateMachine):
         self.job = self.home.submit(array=ArrayRange(0, 4), attempts_max=1000)
         self.truth: dict[AllocationId, Result] = {}
         self.finals: dict[int, tuple[State, int]] = {}
+        self.missing: set[tuple[str, AllocationId]] = set()
+        """The attempts that were lost with their nodes, and have not been reported since."""
 
     def draw(self, data: st.DataObject) -> tuple[str, AllocationId]:
         """Draw a requested attempt and its node."""
@@ -68,6 +70,7 @@ class NodeResponseMachine(RuleBasedStateMachine):
     def started(self, data):
         node, id_ = self.draw(data)
         self.home.receive(node, Started(id_))
+        self.missing.discard((node, id_))
 
     @rule(data=st.data(), code=st.sampled_from([0, 0, 1, None]))
     def ended(self, data, code):
@@ -76,19 +79,24 @@ class NodeResponseMachine(RuleBasedStateMachine):
         result = self.truth.setdefault(id_, Result(exit_code=code, error=error))
         sent = self.home.receive(node, Ended(id_, result))
         assert (node, EndedAck((id_,))) in sent
+        self.missing.discard((node, id_))
 
     @rule(data=st.data(), running=st.booleans())
     def holding(self, data, running):
         node, id_ = self.draw(data)
         task = self.home.machine.job(self.job).tasks[id_.index]
         sent = self.home.receive(node, AllocationStatus((id_,), (running,)))
-        outdated = task.attempt != id_.attempt or task.state.final or task.node != node
+        is_expected = task.node == node or (node, id_) in self.missing
+        outdated = task.attempt != id_.attempt or task.state.final or not is_expected
+        if running:
+            self.missing.discard((node, id_))
         assert any(isinstance(item, Stop) for _, item in sent) == outdated
 
     @rule(data=st.data())
     def gone(self, data):
         node, id_ = self.draw(data)
         self.home.receive(node, Gone((id_,)))
+        self.missing.discard((node, id_))
 
     @rule(node=st.sampled_from(NODES), count=st.integers(1, 3), go=st.integers(1, 9))
     def go(self, node, count, go):
@@ -96,8 +104,17 @@ class NodeResponseMachine(RuleBasedStateMachine):
 
     @rule(node=st.sampled_from(NODES), seconds=st.floats(1, 40))
     def failed(self, node, seconds):
+        placed = [task for task in self.home.machine.job(self.job).tasks if task.node == node]
         self.home.handle(MemberFailed(node))
         self.home.wait(seconds)
+        tasks = self.home.machine.job(self.job).tasks
+        for task in placed:
+            if tasks[task.index].node == node:
+                continue
+            # A request that was never answered may have been withdrawn instead, which only the ledger shows.
+            row = self.home.disk["tasks"][f"{self.job}.{task.index}"]
+            if task.state is State.RUNNING or b"tries_before_loss" in row:
+                self.missing.add((node, AllocationId(self.job, task.index, task.attempt)))
         self.home.up(node)
 
     @rule(seconds=st.floats(0.1, 20))
