@@ -60,7 +60,7 @@ class NodeCapacity:
     def memory_permille_max(self) -> int | None:
         """The memory ratio that the headroom covers while an evicted batch task grows again, or else None.
 
-        Without this bound, new tasks could cause the eviction of the same task over and over.
+        The bound applies only with `protect_evicted`. It keeps new tasks from causing another eviction.
         """
         if not any(map(self.load.is_new, self._evicted_before)):
             return None

@@ -177,7 +177,7 @@ class Job:
     """The node that a service's controller prefers for this instance's next attempt."""
     ledger_wait: LedgerWait | None = None
     is_parked: bool = False
-    """Whether the job only waits for its missing attempt, because another node now controls its service."""
+    """Whether an instance may not start, because another node controls its service or during `ledger_wait`."""
     stopping: set[int] | None = None
     """The cancelled tasks that may still be in their stop grace period. Dependent jobs wait for them."""
     last_failure: Failure | None = None
