@@ -855,6 +855,7 @@ class PolicyDocument(TypedDict):
     strict_resize: bool
     inherit_sandbox: bool
     rerun_new_ids: bool
+    slurm_compatible: bool
 
 class PortDocument(TypedDict):
     protocol: str

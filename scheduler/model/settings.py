@@ -317,6 +317,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether the jobs and schedules that a sandboxed job submits get the sandbox too."""
     rerun_new_ids: bool = False
     """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
+    slurm_compatible: bool = False
+    """Whether the Slurm commands behave as Slurm's do wherever earlier releases differed."""
 
 
 AnySetting = (
@@ -345,6 +347,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
         "strict_resize",
         "inherit_sandbox",
         "rerun_new_ids",
+        "slurm_compatible",
     ),
     Safety: ("final_removal",),
 }
@@ -545,6 +548,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Preemption, "warn_signal"): 7,
     (Preemption, "by_qos"): 7,
     (Policy, "rerun_new_ids"): 8,
+    (Policy, "slurm_compatible"): 8,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

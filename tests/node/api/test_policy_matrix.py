@@ -78,6 +78,7 @@ OTHER_FIELDS = {
     # Defaults and exceptions forbid nothing.
     "rebalance_moves_per_hour",
     "rerun_new_ids",
+    "slurm_compatible",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),
     # These depend on other home nodes or on the calling process.
