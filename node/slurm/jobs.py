@@ -1,14 +1,10 @@
-"""Present jobs as the rows that Slurm's commands list, with Slurm's names for states and reasons.
-
-A plain job or a gang has one row. An array has one row per started element, plus summary rows for elements that have
-never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
-"""
+"""One row of a job listing, with Slurm's names for states and reasons. `job_listing.py` builds the rows."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from operator import mul
 from typing import Any, NotRequired, cast
@@ -19,15 +15,14 @@ from fofoca.documents import (
     JobSummaryDocument,
     PartialResultDocument,
     PartialTaskDocument,
-    PreviousAttemptDocument,
     TaskDocument,
 )
 from node.base.notation.host_lists import compress_hosts
-from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, format_ranges, parse_ranges
+from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model import released_reasons
 from scheduler.model.job_id import element_id
-from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, sequence_of, subtract_ranges, union_ranges
+from scheduler.model.ranges import Ranges, intersect_ranges, sequence_of
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -45,10 +40,6 @@ COMPACT = {
 """Slurm's states and their abbreviations, in Slurm's sort order."""
 UNFINISHED = ("PENDING", "RUNNING", "SUSPENDED", "COMPLETING", "CONFIGURING")
 
-_STATES = {
-    "pending": "PENDING", "running": "RUNNING", "succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED",
-    "lost": "NODE_FAIL",
-}  # fmt: skip
 _REASONS = {
     "hold": "JobHeldUser", "begin": "BeginTime", "dependency": "Dependency", "partition": "PartitionDown",
     "reservation": "Reservation", "limit": "AssocGrpLimit", "priority": "Priority", "resources": "Resources",
@@ -150,7 +141,7 @@ class JobRow:
 
     def only_element(self, index: int) -> JobRow:
         """Return a separate row, with its own ID, for one of the elements that have never run."""
-        return self.replace(waiting="", index=index, element_id=_untried_id(self.job, index))
+        return self.replace(waiting="", index=index, element_id=untried_id(self.job, index))
 
     @property
     def elements(self) -> Ranges:
@@ -312,7 +303,7 @@ class JobRow:
         if code == "operator-hold":
             return "JobHeldAdmin"
         if self.held:
-            holds = _parse_indices(self.job.get("operator_holds", ""))
+            holds = parse_indices(self.job.get("operator_holds", ""))
             if holds and intersect_ranges(holds, self.elements):
                 return "JobHeldAdmin"
             return _REASONS["hold"]
@@ -504,13 +495,6 @@ class JobRow:
         )
 
 
-def _result_or_empty(attempt: TaskDocument | PreviousAttemptDocument) -> PartialResultDocument:
-    result = attempt.get("result")
-    if result is None:
-        return {}
-    return result
-
-
 def held_s(result: PartialResultDocument) -> float:
     """Return the time for which an attempt is charged, or 0 if it never ran."""
     if not result.get("started_unix_s"):
@@ -518,59 +502,13 @@ def held_s(result: PartialResultDocument) -> float:
     return max(0.0, float(result["ended_unix_s"] - result["started_unix_s"] - result.get("frozen_s", 0)))
 
 
-def lines(job: ListedJob) -> Iterator[JobRow]:
-    """Yield a job's rows: one per array element, or a single row for a gang."""
-    listed = job.get("listed") or []
-    if not job["asked"].get("array"):
-        yield _job_row(job, listed)
-        return
-    _, percent, at_once = job["asked"]["array"].partition("%")
-    untried = job.get("untried") or {}
-    if "waiting" in untried:
-        yield from _untried_rows(job, untried["waiting"], percent + at_once, held=False)
-    if "held" in untried:
-        for indices in _split_by_holder(untried["held"], job.get("operator_holds", "")):
-            yield from _untried_rows(job, indices, percent + at_once, held=True)
-    if "cancelled" in untried:
-        yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
-    for task in listed:
-        yield _element_row(job, task)
-
-
 @lru_cache(maxsize=8)  # every held row of an array needs the same list
-def _parse_indices(text: str) -> Ranges:
+def parse_indices(text: str) -> Ranges:
     """Parse a list of indices from a job summary. The list may be empty or truncated."""
     return parse_ranges(text.removesuffix(",...")) if text else ()
 
 
-def _split_by_holder(held: str, operator_holds: str) -> list[str]:
-    """Split a list of held elements into the owner's and the operators' holds, which have different reasons."""
-    if not operator_holds:
-        return [held]
-    ranges = _parse_indices(held)
-    holds = _parse_indices(operator_holds)
-    parts = subtract_ranges(ranges, holds), intersect_ranges(ranges, holds)
-    ellipsis = ",..." if held.endswith(",...") else ""
-    return [format_ranges(part) + ellipsis for part in parts if part]
-
-
-def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:
-    """Yield the rows of pending elements that have never run. An element with its own time limit gets its own row."""
-    indices = _expand_steps(indices)
-    if limits := job.get("task_time_limits_s"):
-        ranges = parse_ranges(indices.removesuffix(",..."))
-        indices_with_limit = sorted(index for index in map(int, limits) if ranges_contain(ranges, index))
-        for index in indices_with_limit:
-            yield JobRow(job, "PENDING", held=held, task={"time_limit_s": limits[str(index)]}).only_element(index)
-        rest = subtract_ranges(ranges, union_ranges((index, index) for index in indices_with_limit))
-        ellipsis = ",..." if indices.endswith(",...") else ""
-        indices = format_ranges(rest) + ellipsis
-    if indices:
-        own_id = _untried_id(job, int(indices)) if held and indices.isdecimal() else 0
-        yield JobRow(job, "PENDING", waiting=indices + throttle, held=held, element_id=own_id)
-
-
-def _untried_id(job: ListedJob, index: int) -> int:
+def untried_id(job: ListedJob, index: int) -> int:
     """Return an ID that selects only one element. The last element will have the array's ID, which selects all."""
     indices = _array_indices(job["asked"]["array"])
     is_last = len(indices) > 1 and index == indices[-1]
@@ -587,113 +525,6 @@ def _array_indices(array: str) -> Sequence[int]:
         return sequence_of(parse_ranges(listed))
     first, _, last = listed.partition("-")
     return range(int(first), int(last or first) + 1, int(step))
-
-
-def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
-    """Yield a row for each stored earlier attempt of a job or array element, oldest first."""
-    members = [line.task] if line.index is not None else line.job.get("listed") or []
-    for position, attempt in enumerate(line.task.get("previous", ())):
-        if attempt.get("unconfirmed"):
-            continue
-        result = _result_or_empty(attempt)
-        member_attempts = [
-            other for task in members for other in task.get("previous", ()) if other["attempt"] == attempt["attempt"]
-        ]
-        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *member_attempts))
-        if _was_preempted(attempt):
-            state = "PREEMPTED"
-        elif is_lost:
-            state = "NODE_FAIL"
-        else:
-            state = "REQUEUED"
-        earlier_task: PartialTaskDocument = {**line.task, "previous": line.task["previous"][:position]}
-        if "time_limit_s" in attempt:
-            earlier_task = {**earlier_task, "time_limit_s": attempt["time_limit_s"]}
-        yield line.replace(
-            state=state,
-            nodes=tuple(dict.fromkeys(other["node"] for other in member_attempts)),
-            start_unix_s=result.get("started_unix_s", 0.0),
-            end_unix_s=result.get("ended_unix_s", 0.0),
-            result=result,
-            attempt=attempt["attempt"],
-            task=earlier_task,
-        )
-
-
-def _expand_steps(text: str) -> str:
-    """Expand `0-9:3` to `0,3,6,9`, because tools that parse element lists do not support steps."""
-    return format_ranges(parse_ranges(text)) if ":" in text else text
-
-
-def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
-    """Return the row for a job that is not an array. A gang's members are reported together."""
-    if not listed:
-        return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
-    worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
-    result = _of_all_members(_result_or_empty(worst), [task.get("result") for task in listed])
-    nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
-    start_unix_s = job.get("started_unix_s", 0.0)
-    if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
-        start_unix_s = min(filter(None, (task.get("started_unix_s") for task in listed)), default=0.0)
-    return JobRow(
-        job,
-        state_of(job["state"], result, worst.get("frozen", False), _was_preempted(worst)),
-        nodes=nodes,
-        start_unix_s=start_unix_s if job["state"] != "pending" else 0.0,
-        end_unix_s=job.get("ended_unix_s", 0.0),
-        result=result,
-        attempt=worst.get("attempt", 0),
-        task=worst,
-    )
-
-
-def _of_all_members(
-    result: PartialResultDocument, members: list[PartialResultDocument | None]
-) -> PartialResultDocument:
-    """Return a job's result with the CPU time of all its tasks, their highest memory peak, and any OOM kill."""
-    results = [member for member in members if member]
-    if not result or len(results) < 2:
-        return result
-    peak_bytes = max(member.get("memory_peak_bytes", 0) for member in results)
-    cpu_ns = sum(member.get("cpu_ns", 0) for member in results)
-    oom_killed = any(member.get("oom_killed") for member in results)
-    return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
-
-
-def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
-    result = _result_or_empty(task)
-    is_finished = task["state"] not in ("pending", "running")
-    has_started = task["state"] != "pending"
-    return JobRow(
-        job,
-        state_of(task["state"], result, task.get("frozen", False), _was_preempted(task)),
-        index=task["index"],
-        nodes=(task["node"],) if task["node"] and has_started else (),
-        start_unix_s=task.get("started_unix_s", 0.0) if has_started else 0.0,
-        end_unix_s=result.get("ended_unix_s", 0.0) if is_finished else 0.0,
-        result=result if is_finished else {},
-        attempt=task.get("attempt", 0),
-        held=task.get("reason") == "held",
-        element_id=task.get("job_id") or element_number(job["id"], task["index"]),
-        task=task,
-    )
-
-
-def _was_preempted(attempt: TaskDocument | PartialTaskDocument | PreviousAttemptDocument) -> bool:
-    return bool(attempt.get("preempted_unix_s")) or released_reasons.is_preemption(attempt.get("reason", ""))
-
-
-def state_of(state: str, result: PartialResultDocument, frozen: bool, was_preempted: bool = False) -> str:
-    """Return Slurm's name for a state."""
-    if state == "lost" and was_preempted:
-        return "PREEMPTED"
-    if state == "running" and frozen:
-        return "SUSPENDED"
-    if state == "failed" and result.get("timed_out"):
-        return "TIMEOUT"
-    if state == "failed" and result.get("oom_killed"):
-        return "OUT_OF_MEMORY"
-    return _STATES[state]
 
 
 def read_states(words: list[str]) -> frozenset[str]:

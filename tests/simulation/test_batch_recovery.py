@@ -5,7 +5,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from node.slurm.jobs import lines
+from node.slurm.job_listing import lines
 from node.slurm.output.node_outages import outages
 from scheduler.model.reasons import SET_DOWN
 from tests.simulation.cluster import HostSpec, simulate, simulated

@@ -9,7 +9,7 @@ import trio
 
 from node.base.host.accounts import AccountMismatch
 from node.containers.runtime.errors import StartError
-from node.slurm.jobs import lines
+from node.slurm.job_listing import lines
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
 from tests.simulation.edges.runtime import SimulatedRuntime

@@ -15,7 +15,8 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import ELEMENTS_FROM
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
-from node.slurm.jobs import UNFINISHED, lines, read_states
+from node.slurm.job_listing import lines
+from node.slurm.jobs import UNFINISHED, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
     ResolvedIds,

@@ -17,7 +17,8 @@ from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
-from node.slurm.jobs import UNFINISHED, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import UNFINISHED
 from node.slurm.options import job_changes
 from node.slurm.options.job_selection import (
     JobSelector,

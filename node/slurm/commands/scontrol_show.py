@@ -15,7 +15,8 @@ from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
-from node.slurm.jobs import JobRow, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, matches_selector, narrowed
 from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES

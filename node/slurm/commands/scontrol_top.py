@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.jobs import ListedJob, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import ListedJob
 from node.slurm.options.job_selection import JobSelector, ResolvedIds
 from node.slurm.options.option_parser import OptionError
 from scheduler.model.ranges import subtract_ranges

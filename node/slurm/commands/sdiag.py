@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from node.slurm.agent_client import UNFINISHED, AgentClient
-from node.slurm.jobs import lines
+from node.slurm.job_listing import lines
 from node.slurm.options.option_parser import OptionError, table_of
 
 OPTIONS = table_of(flags="all/a help/h sort-by-id/i sort-by-time/t sort-by-time2/T")

@@ -10,7 +10,8 @@ from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
-from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import UNFINISHED, JobRow, ListedJob
 from node.slurm.options.job_selection import ResolvedIds, matches_selector
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.own_job import parse_current_job

@@ -16,7 +16,8 @@ from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
-from node.slurm.jobs import JobRow, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, narrowed
 from node.slurm.options.option_parser import ParsedOptions, table_of
 from node.slurm.output.columns import Column, by_letters, print_lines, sort_items, table

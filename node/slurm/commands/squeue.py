@@ -13,7 +13,8 @@ from node.base.errors import InvalidValue
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.brief_lists import fields_for
 from node.slurm.commands.heading import print_date
-from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
+from node.slurm.job_listing import lines
+from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
     ResolvedIds,

@@ -10,7 +10,8 @@ from fofoca.documents import JobAliasDocument
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.slurm.agent_client import AgentClient
-from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import UNFINISHED, JobRow, ListedJob
 from node.slurm.options.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 

@@ -17,7 +17,8 @@ from node.slurm.commands.scontrol import main as scontrol_main
 from node.slurm.commands.seff import main as seff_main
 from node.slurm.commands.sinfo import main as sinfo_main
 from node.slurm.commands.squeue import main as squeue_main
-from node.slurm.jobs import lines, read_states
+from node.slurm.job_listing import lines
+from node.slurm.jobs import read_states
 from node.slurm.options.job_selection import ResolvedIds
 from node.slurm.options.option_parser import OptionError
 from node.slurm.output import show

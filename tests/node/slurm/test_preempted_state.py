@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.slurm.jobs import lines
+from node.slurm.job_listing import lines
 
 
 @pytest.mark.parametrize("array", ["", "0"])

@@ -11,7 +11,8 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from node.api.schema import render
-from node.slurm.jobs import JobRow, lines
+from node.slurm.job_listing import lines
+from node.slurm.jobs import JobRow
 from node.slurm.output.job_columns import allocated
 from scheduler.core.effects import Effects
 from scheduler.home.history import ended_tasks

@@ -9,7 +9,7 @@ import msgspec
 
 from node.api.schema.job_schema import read_submission
 from node.slurm import settings_writer
-from node.slurm.jobs import state_of
+from node.slurm.job_listing import state_of
 from scheduler.model.events import Event, SetSetting, SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.task import AllocationId, Result
