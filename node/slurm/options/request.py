@@ -28,6 +28,7 @@ from node.slurm.options import ulimits
 from node.slurm.options.option_warnings import NETWORKS
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, TASK_LAYOUT, node_range, number, sizes
 from node.slurm.own_job import current_dependencies
+from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
@@ -94,6 +95,8 @@ def job_body(
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
     size, body["script"]["tasks"] = sizes(options)
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
+    if COMPATIBLE_OPTION in options:
+        body["env"][COMPATIBLE_VARIABLE] = "1"
     if submission.line:
         body["env"][SUBMIT_LINE] = escape_invalid_bytes(submission.line)[:SUBMIT_LINE_LENGTH_MAX]
     body["env"] |= ulimits.variables(submission.limits, options.get("propagate"))

@@ -31,7 +31,11 @@ NUMBERS = frozenset({
 })  # fmt: skip
 GRES_EXPECTED = "Use a comma-separated list of NAME[:TYPE][:COUNT], such as gpu:2 or gpu:a100:2."
 _GRES = re.compile(
-    r"(?:gres/)?([A-Za-z][\w.-]*)(?:[:/]([A-Za-z][\w.-]*))?(?:[:=](\d{1,9}))?(?:\(S:[\d,-]+\))?", re.ASCII
+    r"(?:gres[/:](?=[a-z]))?(?P<name>[a-z][\w.-]*)"
+    r"(?:[:/](?P<type>[a-z0-9][\w.-]*))??"  # A single number after the name is the count.
+    r"(?:[:=](?P<count>\d{1,15})(?P<unit>[kmgtp](?:i?b)?)?)?"
+    r"(?:\(S:[\d,-]+\))?",
+    re.ASCII | re.IGNORECASE,
 )
 
 
@@ -178,7 +182,15 @@ def _parse_gres(options: Mapping[str, str], option: str) -> Iterator[tuple[str, 
             continue
         if match is None:
             raise InvalidValue(option, word, GRES_EXPECTED)
-        yield match[1], match[2] or "", int(match[3] or 1)
+        yield match["name"], match["type"] or "", int(match["count"] or 1) * _multiplier(match["unit"] or "")
+
+
+def _multiplier(unit: str) -> int:
+    """Return the value of a count's suffix. As in Slurm, K and KiB are 1,024, and KB is 1,000."""
+    if not unit:
+        return 1
+    base = 1000 if unit[1:].lower() == "b" else 1024
+    return int(base ** ("kmgtp".index(unit[0].lower()) + 1))
 
 
 def number(options: Mapping[str, str], name: str) -> int | None:

@@ -117,6 +117,10 @@ def test_mail_is_sent_only_with_mail_type() -> None:
         ("--gres=gpu:4 --gpus-per-node=4", {"gpu": 4}, 1, 512),
         ("--gpus-per-node=4 --gpus-per-task=1 -n4", {"gpu": 4}, 4, 2048),
         ("--gpus-per-node=2 --ntasks-per-gpu=3", {"gpu": 2}, 6, 3072),
+        ("--gres=gpu:3090:1", {"gpu": 1, "gpu/3090": 1}, 1, 512),
+        ("--gpus=1g.5gb:2", {"gpu": 2, "gpu/1g.5gb": 2}, 1, 512),
+        ("--gres=gpu:1g.5gb", {"gpu": 1, "gpu/1g.5gb": 1}, 1, 512),
+        ("--gres=tmpspace:128G,gres:bandwidth:2kb", {"tmpspace": 128 << 30, "bandwidth": 2000}, 1, 512),
         ("--gres=none --mincpus=8 -c2", {}, 8, 4096),
     ],
 )

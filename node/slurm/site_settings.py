@@ -1,0 +1,41 @@
+"""The cluster settings that change how the Slurm commands behave."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any, cast
+
+from fofoca.documents import PartitionDocument
+from fofoca.routes import DocumentApi
+
+COMPATIBLE_VARIABLE = "SLURM_FOFOCA_COMPATIBLE"
+"""Set in a job that was submitted under the policy's `slurm_compatible`, so that its steps need no request."""
+COMPATIBLE_OPTION = "slurm-compatible"
+"""An internal option that is present in a submission under the policy's `slurm_compatible`."""
+
+SendRequest = Callable[[str, str, Any], Any]
+"""Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
+
+
+def is_compatible_job(variables: Mapping[str, str]) -> bool:
+    """Return whether the job with this environment was submitted under the policy's `slurm_compatible`."""
+    return COMPATIBLE_VARIABLE in variables
+
+
+class Site(DocumentApi):
+    """The API of a cluster for the duration of one command. Each kind of setting is fetched once, on first use."""
+
+    def __init__(self, send_request: SendRequest) -> None:
+        self._send_request = send_request
+
+    def request(self, method: str, path: str, body: Any = None) -> object:
+        return self._send_request(method, path, body)
+
+    @cached_property
+    def slurm_compatible(self) -> bool:
+        return any(policy.get("slurm_compatible") for policy in self.list_settings_of_kind("policy"))
+
+    @cached_property
+    def partitions(self) -> list[PartitionDocument]:
+        return cast("list[PartitionDocument]", self.list_settings_of_kind("partition"))
