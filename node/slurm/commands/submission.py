@@ -29,6 +29,7 @@ from node.slurm.options.submission_messages import (
     rejection_for,
     unschedulable_rejection,
 )
+from node.slurm.site_settings import COMPATIBLE_OPTION, Site
 from node.slurm.syntax import parse_memory
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
@@ -134,6 +135,8 @@ def on_enough_nodes(
     """
     options = with_default_memory(send_request, supported_by_nodes(send_request, options))
     options = with_default_propagate(send_request, options)
+    if Site(send_request).slurm_compatible:
+        options[COMPATIBLE_OPTION] = ""
     try:
         return send(options, False)
     except SubmissionRejected as rejected:
