@@ -38,7 +38,8 @@ STEP_OPTIONS = frozenset({
     "kill-on-bad-exit", "label", "mpi", "multi-prog", "nodelist", "nodes", "ntasks", "ntasks-per-node", "open-mode",
     "output", "overlap", "oversubscribe", "preserve-env", "prolog", "pty", "quiet", "quit-on-interrupt", "relative",
     "task-epilog", "task-prolog", "test-only", "time", "tres-per-task", "verbose", "wait", "whole", "cpu-bind",
-    "exact", "exclusive", "hint", "overcommit", "propagate", "threads-per-core",
+    "exact", "exclusive", "hint", "overcommit", "propagate", "threads-per-core", "mem", "mem-per-cpu", "bcast",
+    "disable-status",
 })  # fmt: skip
 """The srun options that apply to a step. The others apply only when srun creates a job."""
 TOO_MANY_NODES = "error: Unable to create step for job {}: Node count specification invalid"
