@@ -134,19 +134,21 @@ class ContainerNetwork:
     # --- containers
 
     def recover(self, wanted: Iterable[str]) -> None:
-        """Drop the records of containers that are not in `wanted`, and reload all rules.
+        """Drop the records of containers that are not in `wanted`, and load the rules for the others.
 
         Raises NetworkError on failure.
         """
         self._firewall.probe_kernel()
         wanted_names = set(wanted)
-        for attachment in [*self._records.attachments.values()]:
+        recorded = self._records.attachments.copy()
+        for attachment in recorded.values():
             remaining = tuple(name for name in attachment.containers if name in wanted_names)
             if not remaining:
                 self._forget(attachment.name)
             elif remaining != attachment.containers:
                 self._remove_members(attachment, set(attachment.containers) - wanted_names)
-        self.load_rules()
+        if not self.load_count or self._records.attachments != recorded:  # A reload can lose a packet.
+            self.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
         """Set up the network that a container requests, or return its existing one.

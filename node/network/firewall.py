@@ -22,6 +22,7 @@ from node.network.packet_queue import PacketQueue
 from node.network.records import Attachment, AttachmentRecords
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
+from node.network.table_reuse import emptying_script
 
 log = logs.get("network")
 
@@ -101,12 +102,21 @@ class Firewall:
             routes = self.routes
             text = rules.all_rules(self._context, containers, self._book.entries(), routes, self._addresses)
             text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
-            self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
+            self._replace_tables(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
             self._book.take_changes()
             self._needs_reload = False
             if self.packet_queue is not None:
                 self._add_queue_rule(self.packet_queue)
         self._redirect_udp(udp_backends(routes) | _udp_ports(containers))
+
+    def _replace_tables(self, definitions: str) -> None:
+        try:
+            if emptying := emptying_script(self.table, definitions):
+                self._rule_loader.run(f"{emptying}\n{definitions}")
+                return
+        except (NetworkError, OSError) as error:  # Another release may have defined an object differently.
+            log.info("cannot reuse the firewall's tables, recreating them", why=str(error))
+        self._rule_loader.run(f"{rules.remove_all(self.table)}\n{definitions}")
 
     def remove_table(self) -> None:
         self._rule_loader.run(rules.remove_all(self._context.table))
@@ -188,6 +198,9 @@ class Firewall:
         """Enforce fences with this packet queue. Raises NetworkError on failure."""
         self.packet_queue = queue
         with self._rules_lock:
+            if self._context.has_fences and self.load_count:
+                self._add_queue_rule(queue)
+                return
             self._context = replace(self._context, has_fences=True)
         self.load_rules()
 

@@ -109,7 +109,7 @@ def all_rules(
         remote_rules.entries_changed(context.table, (), remotes),
         services_changed(context, before=({}, {}), after=(routes or {}, addresses or {})),
     ]
-    return "\n".join([remove_all(context.table), _bridge(context), _inet(context), *map(str, contents)])
+    return "\n".join([_bridge(context), _inet(context), *map(str, contents)])
 
 
 def probe(table: str, part: str) -> str:

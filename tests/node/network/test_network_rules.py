@@ -54,6 +54,7 @@ full = listing()
 tables.run(entries_changed("fofoca_test", remote, ()))
 tables.run(remove_attachments("fofoca_test", [ANN]))
 assert listing() == empty, listing()
+tables.run(remove_all("fofoca_test"))
 tables.run(all_rules(SETTING, [ANN], remote))
 assert listing() == full, listing()
 tables.run(remove_all("fofoca_test"))
@@ -131,6 +132,40 @@ def test_kernel_drops_packets_from_a_host_with_an_outdated_route() -> None:
     command = ["unshare", "--net", sys.executable, "-c", SOURCE + MISROUTED]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout == "lifted\n", done.stderr
+
+
+RELOAD = """
+import pathlib, subprocess, sys
+from node.network.container_network import ContainerNetwork
+from node.network.local_networks import NetworkSettings
+from node.network.netlink import table_handle
+from node.network.nftables import Nftables
+from node.network.rules import remove_all
+listing = lambda: subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
+settings = NetworkSettings({"": ("br0", SETTING.ranges[0])}, "fofoca", range(1024, 2048), range(2000, 2002))
+tables = Nftables()
+network = ContainerNetwork(settings, pathlib.Path(sys.argv[1]), tables)
+network.recover(())
+table = network.table
+before = listing(), table_handle(1, table), table_handle(7, table)
+tables.run(add_attachments(table, [ANN]))
+tables.run(f"table inet {table} {{ set old {{ type mark; }}; chain older {{ meta mark @old drop; }}; }}")
+network.load_rules()
+assert (listing(), table_handle(1, table), table_handle(7, table)) == before, listing()
+tables.run(remove_all(table))
+for family in ("inet", "bridge"):
+    tables.run(f"table {family} {table} {{ set open4 {{ type ifname; }}; chain older {{ }}; }}")
+network.load_rules()
+assert listing() == before[0], listing()
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_reload_removes_stale_objects_and_recreates_only_incompatible_tables(tmp_path) -> None:
+    command = ["unshare", "--net", sys.executable, "-c", SOURCE + RELOAD, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 DIRECT = """
