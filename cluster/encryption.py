@@ -305,7 +305,8 @@ class BodyCipher:
             raise BadPacket(
                 "expired",
                 f"the sender's timestamp is {abs(age_s):.1f} s {'behind' if age_s > 0 else 'ahead of'} the receiver's "
-                f"clock, and the limit is {self._lifetime_s:.0f} s; synchronize the clocks of the nodes",
+                f"clock, and the limit is {self._lifetime_s:.0f} s; unless an agent was paused, "
+                "synchronize the clocks of the nodes",
             )
         name_end = _NAME_START + data[_TIMESTAMP_BYTES]
         try:
