@@ -24,6 +24,7 @@ from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
+from scheduler.model.shape import Layout
 from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Resize, Result, TaskRecord
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
@@ -53,6 +54,7 @@ class TaskView(msgspec.Struct, frozen=True):
     evictions: tuple[Eviction, ...] = ()
     previous_limits_s: dict[int, float | None] = {}
     """The time limits of earlier attempts that differ from the task's, by attempt."""
+    layout: Layout = ()
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -433,6 +435,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
         previous_limits_s=previous_limits_s,
+        layout=record.layout,
     )
 
 

@@ -28,6 +28,8 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
         awaits_gang=request.awaits_gang,
         memory_peak_bytes=dict(request.memory_peaks).get(id_.index, 0),
         gang_cores=request.gang_cores,
+        gang_tasks=request.gang_tasks,
+        gang_gpus=request.gang_gpus,
     )
 
 

@@ -19,6 +19,7 @@ import msgspec
 
 from scheduler.model import released_reasons
 from scheduler.model.environment import EnvironmentReference
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
@@ -295,11 +296,30 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         is_script_array = self.is_batch_script and self.array is not None and not self.files.has_work_directory
         return self.reuse or (is_script_array and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
 
+    @property
+    def has_layouts(self) -> bool:
+        """Whether each attempt records its layout and creates its members, as in flexible gangs and arrays of gangs."""
+        return self.gang is not None and (self.array is not None or self.gang.is_flexible)
+
     def indices(self) -> Sequence[int]:
-        """Return the job's task indices. A plain job has only task 0, and a gang has one task per rank."""
-        if self.gang is not None:
+        """Return the indices of the tasks that exist from the start. With `has_layouts`, they all have rank 0."""
+        if self.gang is not None and not self.has_layouts:
             return range(self.gang.size)
         return self.array.indices() if self.array else range(1)
+
+    def rank_of(self, index: int) -> int:
+        """Return a task's rank in its gang, or 0 if it is in none."""
+        return index if self.array is None else index // RANK_STRIDE
+
+    def element_of(self, index: int) -> int:
+        """Return a task's array index, or 0 outside an array. This is also the index of rank 0 of its gang."""
+        return 0 if self.array is None else index % RANK_STRIDE
+
+    def member_indices(self, index: int, count: int) -> range:
+        """Return the indices of the first `count` ranks of a task's gang."""
+        first = self.element_of(index)
+        stride = 1 if self.array is None else RANK_STRIDE
+        return range(first, first + count * stride, stride)
 
 
 FORMER_TERMS_MAX = 100

@@ -82,6 +82,10 @@ class Admit(Item, frozen=True, tag="admit"):
     """
     gang_cores: tuple[int, ...] = ()
     """See `Allocation.gang_cores`."""
+    gang_tasks: tuple[int, ...] = ()
+    """See `Allocation.gang_tasks`."""
+    gang_gpus: tuple[int, ...] = ()
+    """See `Allocation.gang_gpus`."""
 
 
 class StartCommand(Item, frozen=True, tag="start command"):

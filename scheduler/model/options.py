@@ -462,6 +462,19 @@ GANG = (
            default="switch", since=4),
     Option("include-node", "gang.including", many("NODE"), "Make this node one of the gang's nodes.",
            "The scheduler chooses the others.", slurm="nodelist", since=5),
+    Option("", "gang.nodes_max", API_ONLY, "Largest number of nodes. The gang gets the fewest that have capacity.",
+           since=8),
+    Option("", "gang.prefer_most_nodes", API_ONLY, "Take as many nodes of the range as have capacity.", since=8),
+    Option("", "gang.range_is_optional", API_ONLY,
+           "Use the range only with the policy `slurm_compatible`, or if `nodes` idle nodes are too few.", since=8),
+    Option("", "gang.tasks", API_ONLY, "Total of tasks, which are spread over the nodes at the start.", since=8),
+    Option("", "gang.tasks_per_node_max", API_ONLY, "Largest number of these tasks on one node.", since=8),
+    Option("", "gang.per_task", API_ONLY,
+           "The `cpu_milli`, `memory_bytes` and `extra` of each task, if a node's tasks share one container.",
+           "The job's own request is then the minimum for each node.", since=8),
+    Option("", "gang.gpus", API_ONLY, "Total of GPUs, for a gang with `per_task`.", since=8),
+    Option("", "gang.per_gpu", API_ONLY, "Resources for each of these GPUs, including the GPU itself.", since=8),
+    Option("", "gang.tasks_per_gpu", API_ONLY, "Number of tasks for each of these GPUs.", since=8),
 )  # fmt: skip
 
 QUEUEING = (

@@ -8,6 +8,7 @@ import msgspec
 
 from scheduler.model.condition import FreezeTotals
 from scheduler.model.job import JobSpec, OnLost, State
+from scheduler.model.shape import Layout
 
 
 class AllocationId(msgspec.Struct, frozen=True, gc=False, array_like=True, order=True):
@@ -48,6 +49,10 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The memory that an earlier attempt used before its eviction, or 0. It counts against the node's headroom."""
     gang_cores: tuple[int, ...] = ()
     """The number of cores that a script has on each of `gang_nodes`. Empty if it is the same on all."""
+    gang_tasks: tuple[int, ...] = ()
+    """The number of tasks on each of `gang_nodes`. Empty unless the gang is flexible."""
+    gang_gpus: tuple[int, ...] = ()
+    """The number of GPUs on each of `gang_nodes`. Empty unless the gang is flexible and has GPUs."""
 
     @property
     def single(self) -> bool:
@@ -209,6 +214,8 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     """The time at which the attempt was preempted, if it was."""
     unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
     """True if the attempt was in a lost range, so it may never have started. It does not count as a restart."""
+    layout: Layout | msgspec.UnsetType = msgspec.UNSET
+    """See `TaskRecord.layout`."""
 
 
 def count_restarts(previous_attempts: Sequence[int]) -> int:
@@ -271,3 +278,5 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """An attempt that a user requeued while it was already leaving. Not even its success finishes the task."""
     tries_before_loss: int | None = None
     """Set while the latest attempt is missing: it was lost with an unreachable host, and continues if that returns."""
+    layout: Layout = ()
+    """The latest attempt's layout, if `JobSpec.has_layouts`. Rank 0 has all nodes, and other ranks only their own."""

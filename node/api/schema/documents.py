@@ -12,7 +12,7 @@ import msgspec
 
 from node.base.security.tokens import Role
 from scheduler.home.aliases import JobAlias
-from scheduler.model.spec.gang import GangComponent
+from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.task import Resize
 
 
@@ -171,6 +171,20 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     not_started: bool | msgspec.UnsetType = msgspec.UNSET
 
 
+class NodeShareDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks of a gang's attempt on one node, and the resources that they requested together.
+
+    `index` is the task index of the first container on the node.
+    """
+
+    node: str
+    index: int
+    tasks: int
+    cpu_milli: int
+    memory_bytes: int
+    extra: dict[str, int]
+
+
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An earlier attempt of a task. `result` is null if no node observed its exit.
 
@@ -185,6 +199,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -218,6 +233,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
     - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
     - `resize`: the current size of a running task that was resized.
+    - `layout`: for rank 0 of a flexible gang or of a gang in an array, the nodes of the attempt in rank order.
     """
 
     index: int
@@ -243,6 +259,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
     evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
 
@@ -255,6 +272,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `cpu_milli`, `memory_bytes`: the request of one task.
     - `nodes`, `tasks_per_node`: the size of a gang.
     - `components`: the sizes of a heterogeneous gang's nodes.
+    - `flexible`: the totals and ranges of a gang whose layout is chosen at its start.
     - `array`: the array expression as submitted.
     - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
     - `after`: the dependencies, such as afterok:1001.
@@ -288,6 +306,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     nodes: int = 0
     tasks_per_node: int = 0
     components: tuple[GangComponent, ...] = ()
+    flexible: Gang | None = None
     array: str = ""
     elements_have_ids: bool = False
     tasks: int = 0

@@ -16,6 +16,7 @@ from node.api.schema.documents import (
     FailureDocument,
     JobDocument,
     JobSummaryDocument,
+    NodeShareDocument,
     PortDocument,
     PreviousAttemptDocument,
     ResultDocument,
@@ -31,6 +32,7 @@ from scheduler.model.allocated import whole_node
 from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.shape import Layout
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
@@ -133,6 +135,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         nodes=gang.nodes if gang else 0,
         tasks_per_node=gang.tasks_per_node if gang else 0,
         components=gang.components if gang else (),
+        flexible=gang if gang and gang.is_flexible else None,
         array=format_array(array) if array else "",
         elements_have_ids=array is not None and array.elements_have_ids,
         tasks=script.tasks if spec.script is not None else 0,
@@ -180,12 +183,13 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
 def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
     array = spec.array if spec is not None else None
     origin = spec.origin if spec is not None else None
+    element = spec.element_of(task.index) if spec is not None else task.index
     if origin and origin.job and origin.array:
-        original_id = id_of_element(origin.job, task.index, origin.array)
+        original_id = id_of_element(origin.job, element, origin.array)
     else:
         original_id = 0
     terms = terms_at(task.former_terms, task.started_unix_s)
-    element_id = msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array)
+    element_id = msgspec.UNSET if array is None or not task.attempt else id_of_element(job, element, array)
     ports = tuple(
         PortDocument(protocol=protocol, host_port=host_port, port=port)
         for protocol, host_port, port in task.reach.ports
@@ -209,17 +213,31 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         asked=_payer_fields(terms) if terms and task.result is None else msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
+        layout=_layout(spec, task.index, task.layout),
         result=_result(task.result, task.former_terms),
         previous=tuple(
             to_document(
                 PreviousAttemptDocument,
                 attempt,
+                layout=_layout(spec, task.index, attempt.layout or ()),
                 result=_result(attempt.result, task.former_terms),
                 time_limit_s=task.previous_limits_s.get(attempt.attempt, msgspec.UNSET),
             )
             for attempt in task.previous
         ),
     )
+
+
+def _layout(spec: JobSpec | None, index: int, layout: Layout) -> tuple[NodeShareDocument, ...] | msgspec.UnsetType:
+    if not layout or spec is None or spec.rank_of(index):
+        return msgspec.UNSET
+    members = spec.member_indices(index, sum(share.containers for share in layout))
+    documents = []
+    for share in layout:
+        amounts = _request_fields(share.request * share.containers)
+        documents.append(NodeShareDocument(node=share.node, index=members[0], tasks=share.tasks, **amounts))
+        members = members[share.containers :]
+    return tuple(documents)
 
 
 def _payer_fields(terms: FormerTerms) -> TermsDocument:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.layout import Counts
+from scheduler.model.resources import EXCLUSIVE_CORES, NOTHING, WHOLE_NODE, Resources
+from scheduler.model.shape import Shape
 from scheduler.model.spec.part import Part, require
+from scheduler.model.spec.script import TASKS_MAX
 
 GANG_NODES_MAX = 999
 TASKS_PER_NODE_MAX = 1000
@@ -22,6 +25,13 @@ _WORD = r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}"
 _RESOURCE = re.compile(_WORD)
 # One label, or 2 to 64 alternatives of the form LABEL or LABEL=VALUE that are separated by "|".
 _DOMAINS = re.compile(rf"{_WORD}|{_WORD}(={_WORD})?(\|{_WORD}(={_WORD})?){{1,63}}")
+_PREREQUISITES = {
+    "prefer_most_nodes": "nodes_max",
+    "range_is_optional": "nodes_max",
+    "tasks_per_node_max": "tasks",
+    "gpus": "per_task",
+    "tasks_per_gpu": "gpus",
+}
 
 
 class GangComponent(Part, frozen=True, kw_only=True):
@@ -40,10 +50,29 @@ class GangComponent(Part, frozen=True, kw_only=True):
         return hash((self.nodes, self.request))
 
 
-class Gang(Part, frozen=True):
-    """A gang of `tasks_per_node` tasks on each of `nodes` different nodes. All tasks start together or not at all.
+class GangAmount(Part, frozen=True, kw_only=True):
+    """The resources that a gang needs for each task or for each GPU."""
 
-    The task with rank r has the index r, and runs on the gang's node number `r // tasks_per_node`.
+    cpu_milli: int = 0
+    memory_bytes: int = 0
+    extra: dict[str, int] = {}  # noqa: RUF012 (msgspec copies the default)
+
+    @property
+    def request(self) -> Resources:
+        return Resources(self.cpu_milli, self.memory_bytes, tuple(sorted(self.extra.items())))
+
+    def __hash__(self) -> int:
+        return hash(self.request)
+
+
+ONE_GPU = GangAmount(extra={"gpu": 1})
+
+
+class Gang(Part, frozen=True):
+    """A gang of at least `tasks_per_node` tasks on each of at least `nodes` nodes, which start together or not at all.
+
+    A gang with a total or a range is *flexible*: the scheduler chooses its layout for each attempt. The containers of
+    a gang are its *members*. Their ranks follow the order of the nodes.
     """
 
     nodes: int = 1
@@ -59,6 +88,24 @@ class Gang(Part, frozen=True):
     """The sizes of a heterogeneous gang's nodes, in rank order. Each is at least as large as the job's request."""
     including: tuple[str, ...] = ()
     """The names of nodes that must be among the gang's nodes."""
+    nodes_max: int = 0
+    """The largest number of nodes. 0 means exactly `nodes`."""
+    prefer_most_nodes: bool = False
+    """Whether to take as many nodes of the range as have capacity, instead of as few as possible."""
+    range_is_optional: bool = False
+    """Whether the range of nodes applies only with `Policy.slurm_compatible`, or if `nodes` idle nodes are too few."""
+    tasks: int = 0
+    """The total of tasks. 0 means `tasks_per_node` on each node."""
+    tasks_per_node_max: int = 0
+    """The most of `tasks` that one node may run. 0 means no limit."""
+    per_task: GangAmount | None = None
+    """If set, a node's tasks share one container. The job's request is then the minimum for each node."""
+    gpus: int = 0
+    """The total of GPUs, of which each node gets at least one."""
+    per_gpu: GangAmount = ONE_GPU
+    """The resources for each of `gpus`, including the GPU itself."""
+    tasks_per_gpu: int = 0
+    """If set, each node runs this many tasks for each of its `gpus`."""
 
     @property
     def reservation_factor(self) -> float:
@@ -67,7 +114,31 @@ class Gang(Part, frozen=True):
 
     @property
     def size(self) -> int:
-        return self.nodes * self.tasks_per_node
+        """The number of members. For a range of nodes, this is the minimum."""
+        if self.per_task is not None:
+            return self.nodes
+        return self.tasks or self.nodes * self.tasks_per_node
+
+    @property
+    def is_flexible(self) -> bool:
+        return bool(self.nodes_max or self.tasks) or self.per_task is not None
+
+    def shape(self, request: Resources) -> Shape:
+        """Return the layouts that the gang accepts, given its job's request."""
+        counts = Counts(
+            nodes_min=self.nodes,
+            nodes_max=self.nodes_max or self.nodes,
+            tasks=self.tasks,
+            tasks_per_node_min=self.tasks_per_node,
+            gpus=self.gpus,
+            prefer_most_nodes=self.prefer_most_nodes,
+        )
+        tasks = self.tasks or self.gpus * self.tasks_per_gpu or self.tasks_per_node
+        tasks_per_node_max = min(tasks, self.tasks_per_node_max or tasks)
+        if self.per_task is None:
+            return Shape(counts, request, request, min(tasks_per_node_max, TASKS_PER_NODE_MAX))
+        per_gpu = self.per_gpu.request if self.gpus else NOTHING
+        return Shape(counts, request, self.per_task.request, tasks_per_node_max, per_gpu, self.tasks_per_gpu)
 
 
 def check(gang: Gang, request: Resources) -> None:
@@ -101,6 +172,55 @@ def check(gang: Gang, request: Resources) -> None:
     require(not (names and has_rule), "gang.including", ",".join(names), expected)
     if gang.components:
         _check_components(gang, request)
+    _check_ranges(gang)
+    _check_amounts(gang)
+    if gang.is_flexible:
+        _check_totals(gang, gang.shape(request))
+
+
+def _check_ranges(gang: Gang) -> None:
+    is_valid = not gang.nodes_max or gang.nodes <= gang.nodes_max <= GANG_NODES_MAX
+    require(is_valid, "gang.nodes_max", gang.nodes_max, f"Use {gang.nodes} to {GANG_NODES_MAX} nodes.")
+    for field in ("tasks", "tasks_per_node_max", "gpus", "tasks_per_gpu"):
+        count = getattr(gang, field)
+        require(0 <= count <= TASKS_MAX, f"gang.{field}", count, f"Use a number from 1 to {TASKS_MAX:,}.")
+    for field, prerequisite in _PREREQUISITES.items():
+        value = getattr(gang, field)
+        require(not value or getattr(gang, prerequisite), f"gang.{field}", value, f"It requires gang.{prerequisite}.")
+    require(gang.gpus or gang.per_gpu == ONE_GPU, "gang.per_gpu", "given", "It requires gang.gpus.")
+    is_valid = not gang.tasks_per_gpu or (not gang.tasks and gang.tasks_per_node == 1)
+    require(is_valid, "gang.tasks_per_gpu", gang.tasks_per_gpu, "Omit gang.tasks and gang.tasks_per_node.")
+
+
+def _check_amounts(gang: Gang) -> None:
+    for field, amount in (("gang.per_task", gang.per_task or GangAmount()), ("gang.per_gpu", gang.per_gpu)):
+        require(len(amount.extra) <= 8, f"{field}.extra", len(amount.extra), "Request at most 8 extra resources.")
+        _check_resource_names(f"{field}.extra", amount.extra)
+        for name, count in amount.request.items():
+            maximum = AMOUNT_MAX // max(gang.tasks, gang.tasks_per_node, gang.gpus * max(1, gang.tasks_per_gpu))
+            require(0 <= count <= maximum, field, count, f"Use an amount of {name} from 0 to {maximum}.")
+    expected = 'Include the GPU itself, as in {"gpu": 1}.'
+    require(any(gang.per_gpu.extra.values()), "gang.per_gpu.extra", gang.per_gpu.extra, expected)
+
+
+def _check_totals(gang: Gang, shape: Shape) -> None:
+    require(not gang.components, "gang.components", "given", "Components cannot be combined with a total or a range.")
+    expected = f"Each of the {gang.nodes} nodes needs a GPU. Request more GPUs or fewer nodes."
+    require(not 0 < gang.gpus < gang.nodes, "gang.gpus", gang.gpus, expected)
+    fewest = gang.nodes * gang.tasks_per_node
+    most = shape.counts.most_nodes * shape.tasks_per_node_max
+    expected = f"The nodes need at least {fewest} tasks. Request more tasks or fewer nodes."
+    require(not 0 < gang.tasks < fewest, "gang.tasks", gang.tasks, expected)
+    expected = f"The nodes can run at most {most} tasks. Allow more nodes, or more tasks per node."
+    require(gang.tasks <= most, "gang.tasks", gang.tasks, expected)
+    is_valid = gang.tasks or gang.per_task is not None or most <= GANG_TASKS_MAX
+    require(is_valid, "gang.nodes_max", gang.nodes_max, f"A gang can have at most {GANG_TASKS_MAX:,} tasks in total.")
+
+
+def _check_resource_names(field: str, extra: dict[str, int]) -> None:
+    for name in extra:
+        is_valid = _RESOURCE.fullmatch(name) and name not in ("cpu", "memory", WHOLE_NODE, EXCLUSIVE_CORES)
+        require(is_valid, field, name, "Use the name of a custom resource, such as gpu.")
 
 
 def _check_components(gang: Gang, request: Resources) -> None:
@@ -112,9 +232,7 @@ def _check_components(gang: Gang, request: Resources) -> None:
     expected = "A gang with components of different sizes has one task per node, and cannot have a topology rule."
     require(gang.tasks_per_node == 1 and not (gang.within or gang.prefer_within), field, counts, expected)
     for component in gang.components:
-        for name in component.extra:
-            is_valid = _RESOURCE.fullmatch(name) and name not in ("cpu", "memory", WHOLE_NODE, EXCLUSIVE_CORES)
-            require(is_valid, f"{field}.extra", name, "Use the name of a custom resource, such as gpu.")
+        _check_resource_names(f"{field}.extra", component.extra)
         dimensions = dict((*request.items(), *component.request.items())).keys()
         for name in dimensions - {WHOLE_NODE}:
             amount = component.request.get(name)

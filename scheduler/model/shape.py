@@ -1,0 +1,94 @@
+"""Convert between a node's resources and the tasks of a flexible gang.
+
+Feasibility, placement, reservations and preemption all call `Shape.slots`, with idle, free, future or preemptible
+capacity. `layout.py` then chooses among the nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from scheduler.model.layout import NO_SLOTS, Counts, Slots
+from scheduler.model.resources import NOTHING, Resources
+
+
+class NodeShare(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The part of an attempt that is on one node."""
+
+    node: str
+    tasks: int
+    request: Resources
+    """The resources of each of the attempt's containers on the node."""
+    containers: int = 1
+
+
+Layout = tuple[NodeShare, ...]
+"""The nodes of an attempt, in rank order."""
+
+
+class Shape(NamedTuple):
+    """The layouts that a gang accepts.
+
+    In each dimension, a node provides the largest of `per_node`, the sum for its tasks and the sum for its GPUs.
+    """
+
+    counts: Counts
+    per_node: Resources
+    per_task: Resources
+    tasks_per_node_max: int
+    per_gpu: Resources = NOTHING
+    tasks_per_gpu: int = 0
+
+    def slots(self, capacity: Resources) -> Slots:
+        """Return how many of the gang's tasks and GPUs fit into a capacity, or NO_SLOTS if a node needs more."""
+        if not count_fitting(self.per_node, capacity, 1):
+            return NO_SLOTS
+        tasks = count_fitting(self.per_task, capacity, self.tasks_per_node_max)
+        gpus = 0
+        if self.counts.gpus:
+            gpus = count_fitting(self.per_gpu, capacity, self.counts.gpus)
+            if self.tasks_per_gpu:
+                gpus = min(gpus, tasks // self.tasks_per_gpu)
+            if not gpus:
+                return NO_SLOTS
+        return Slots(tasks, gpus) if tasks >= self.counts.tasks_per_node_min else NO_SLOTS
+
+    def tasks_of(self, share: Slots) -> int:
+        return share.gpus * self.tasks_per_gpu or share.tasks
+
+    def amount(self, share: Slots) -> Resources:
+        """Return the resources that a node provides for its share."""
+        return largest_of((self.per_node, self.per_task * self.tasks_of(share), self.per_gpu * share.gpus))
+
+    @property
+    def smallest_amount(self) -> Resources:
+        """The resources that each node of every layout provides."""
+        counts = self.counts
+        on_other_nodes = (counts.most_nodes - 1) * self.tasks_per_node_max
+        tasks = max(counts.tasks_per_node_min, counts.tasks - on_other_nodes)
+        return self.amount(Slots(tasks, min(1, counts.gpus)))
+
+
+def count_fitting(amount: Resources, capacity: Resources, count_max: int) -> int:
+    """Return how many times an amount fits into a capacity, up to `count_max`."""
+    count = count_max
+    if amount.cpu_milli:
+        count = min(count, capacity.cpu_milli // amount.cpu_milli)
+    if amount.memory_bytes:
+        count = min(count, capacity.memory_bytes // amount.memory_bytes)
+    for name, need in amount.extra:
+        if need:
+            count = min(count, capacity.get(name) // need)
+    return max(0, count)
+
+
+def largest_of(amounts: Sequence[Resources]) -> Resources:
+    """Return the maximum in each dimension."""
+    # The largest count of each name is sorted last, so it remains in the dict.
+    extra = dict(sorted((name, count) for amount in amounts for name, count in amount.extra if count))
+    cpu_milli = max(amount.cpu_milli for amount in amounts)
+    memory_bytes = max(amount.memory_bytes for amount in amounts)
+    return Resources(cpu_milli, memory_bytes, tuple(extra.items()))
