@@ -21,7 +21,7 @@ from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, Hea
 from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
-from scheduler.model.reasons import Limit
+from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE, Limit
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.shape import Layout
@@ -327,7 +327,9 @@ _NOT_WAITING = PendingReason("", "")
 
 
 def _waits_for(job: Job) -> PendingReason:
-    """Return the reason why a job's tasks are waiting. Its fields are empty if no task is waiting."""
+    """Return the reason why a job's tasks are waiting or have missed their deadline. It is empty otherwise."""
+    if job.record.why_cancelled == MISSED_DEADLINE and not job.waiting:
+        return PendingReason("", MISSED_DEADLINE, DEADLINE_CODE)
     if job.finished or not job.waiting:
         return _NOT_WAITING
     if job.pending_reasons:

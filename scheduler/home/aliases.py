@@ -1,7 +1,7 @@
 """Resolve the IDs that select a job although they are not its own.
 
-An array element has its own ID. A rerun that continues a script also has the IDs of the first job and of its elements,
-even after that job has left the ledger.
+An array element has its own ID. So does a component of a script, whose ID selects its first task. A rerun that
+continues a script also has the IDs of the first job and of its elements, even after that job has left the ledger.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.job_id import element_id, element_position
+from scheduler.model.spec.script_component import first_members
 
 
 class JobAlias(msgspec.Struct, frozen=True, gc=False):
@@ -26,6 +27,7 @@ class JobAlias(msgspec.Struct, frozen=True, gc=False):
 def find_aliases(job_id: int, spec: JobSpec, ids: Sequence[int]) -> tuple[JobAlias, ...]:
     """Return the aliases of a job among the ascending `ids`."""
     aliases = [JobAlias(id_, index, is_inherited=False) for id_, index in _elements(job_id, spec.array, ids)]
+    aliases += [JobAlias(id_, index, is_inherited=False) for id_, index in component_ids(spec).items() if id_ in ids]
     origin = spec.origin
     if origin is not None and origin.job:
         has_origin_id = bisect_left(ids, origin.job) < bisect_right(ids, origin.job)
@@ -35,6 +37,11 @@ def find_aliases(job_id: int, spec: JobSpec, ids: Sequence[int]) -> tuple[JobAli
             if index in spec.indices():
                 aliases.append(JobAlias(id_, index, is_inherited=True))
     return tuple(aliases)
+
+
+def component_ids(spec: JobSpec) -> dict[int, int]:
+    """Return the task index that the ID of each of a job's later components selects."""
+    return first_members(spec.script.components) if spec.script is not None else {}
 
 
 def _elements(array_id: int, array: ArrayRange | None, ids: Sequence[int]) -> Iterator[tuple[int, int]]:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, read_jobs
+from scheduler.home.aliases import component_ids
 from scheduler.home.jobs import Job
 from scheduler.model.events import Event
 from scheduler.model.job import JobRecord, JobSpec
@@ -102,9 +103,9 @@ def _finished_job(home: str, record: JobRecord, stored: _Stored) -> FinishedJob:
 
 
 def last_id(job: Job) -> int:
-    """Return the highest ID of a job or one of its array elements."""
+    """Return the highest ID of a job or one of its array elements or components."""
     if job.spec.array is None or not job.spec.array.elements_have_ids:
-        return job.id
+        return max(component_ids(job.spec), default=job.id)
     sequence, number = split_job_id(job.id)
     return make_job_id(sequence + len(job.indices) - 1, number)
 

@@ -16,7 +16,7 @@ import msgspec
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
-from scheduler.home import budget_limits
+from scheduler.home import budget_limits, deadlines
 from scheduler.home.dependencies import (
     NAMED_MAX,
     NEVER_SATISFIED,
@@ -279,6 +279,7 @@ class Eligibility(Component):
             self._recheck_times.append(self._clock.to_monotonic(queueing.begin_unix_s))
             text = f"scheduled to start at {format_time(queueing.begin_unix_s)}"
             yield PendingReason("begin", f"{text} (run `fofoca job update {job.id} --begin now` to start it sooner)")
+        yield from self._deadline_reasons(fx, job)
         safe_start_s = self.safe_start_s(job) if job.spec.on_lost is OnLost.SINGLE else -inf
         if safe_start_s > fx.now:
             self._recheck_times.append(safe_start_s)
@@ -294,6 +295,15 @@ class Eligibility(Component):
             yield from self.singletons.pending_reasons(job)
         if queueing.after:
             yield from self._dependency_reasons(fx, job)
+
+    def _deadline_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
+        if not job.spec.queueing.deadline_unix_s:
+            return
+        latest_start_s = self._clock.to_monotonic(deadlines.latest_start_unix_s(job.spec))
+        if fx.now < latest_start_s:
+            self._recheck_times.append(latest_start_s)
+        else:
+            yield deadlines.TOO_LATE
 
     def _dependency_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         if job.id not in self._trackers:

@@ -28,7 +28,7 @@ from scheduler.core.records import (
     put_task,
     read_tasks_by_job,
 )
-from scheduler.home import archived
+from scheduler.home import archived, deadlines
 from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
 from scheduler.home.attempts import AdmitOptions, Attempts
 from scheduler.home.broken_nodes import BrokenNodes
@@ -85,6 +85,7 @@ from scheduler.model.messages import (
 )
 from scheduler.model.notice import NoticeKind
 from scheduler.model.ranges import Ranges, union_ranges
+from scheduler.model.reasons import MISSED_DEADLINE
 from scheduler.model.service import check_no_time_limit
 from scheduler.model.task import AllocationId
 from scheduler.model.validate import validate
@@ -425,7 +426,10 @@ class Home(Component):
             self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
 
     def _cancel_impossible(self, fx: Effects) -> None:
-        """Cancel the jobs and tasks whose dependencies can never be satisfied."""
+        """Cancel the jobs and tasks whose deadlines or dependencies can never be met."""
+        for job in filter(None, map(self._jobs.get, list(self._changed))):
+            if job.pending_reasons and (overdue := deadlines.overdue_positions(job)) is not None:
+                self._cancel(fx, job, MISSED_DEADLINE, overdue)
         for job_id, reason in self.eligibility.pop_cancellations():
             job = self._jobs[job_id]
             if not job.waits_per_task or job.pending_reasons:
@@ -444,6 +448,8 @@ class Home(Component):
             check_no_time_limit(event.spec)
         self.eligibility.check_change(job, event.spec)
         spec = permitted_update(self._job_policy, self.quotas, job, event)
+        if job.waiting:
+            deadlines.check_deadline(spec, self._wall.unix_s(fx.now))
         event = msgspec.structs.replace(event, spec=spec)
         try:
             revision = self.updates.on_update_job(fx, job, event)

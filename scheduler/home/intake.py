@@ -15,6 +15,7 @@ from scheduler.core.equal_parts import EqualParts
 from scheduler.core.records import JOBS, Rows, put_job, read_jobs
 from scheduler.home.archived import ArchivedKeys, submission_hash
 from scheduler.home.backlog import Backlog
+from scheduler.home.deadlines import check_deadline
 from scheduler.home.eligibility import Eligibility
 from scheduler.home.environments import Environments
 from scheduler.home.fast_path import FastPath
@@ -30,7 +31,7 @@ from scheduler.model.environment import base_of
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
-from scheduler.model.spec.script import SENT_BYTES_MAX
+from scheduler.model.spec.script import SENT_BYTES_MAX, Script
 from scheduler.model.validate import validate
 from scheduler.settings.shared import Component, Shared
 
@@ -215,7 +216,9 @@ class Intake(Component):
         self._valid = event.spec if event.spec.script is None else None
         self._check_script_quota(event.spec)
         self._eligibility.check(event.owner, event.spec.queueing.after)
-        return self._job_policy.apply(event.owner, event.spec, event.unix_s)
+        spec = self._job_policy.apply(event.owner, event.spec, event.unix_s)
+        check_deadline(spec, event.unix_s)
+        return spec
 
     def _check_script_quota(self, spec: JobSpec) -> None:
         size = _large_script_size(spec)
@@ -231,6 +234,8 @@ class Intake(Component):
         job_id = self._job_ids.allocate()
         if spec.array is not None:
             spec = msgspec.structs.replace(spec, array=self._with_ids(fx, spec.array, event.unix_s))
+        elif spec.script is not None and spec.script.components:
+            spec = msgspec.structs.replace(spec, script=self._with_component_ids(fx, spec.script))
         if spec.env:
             env = self._environments.share(fx, event.owner, spec.env)
             spec = msgspec.structs.replace(spec, env=env)
@@ -261,6 +266,15 @@ class Intake(Component):
         if has_ids:
             self._job_ids.save_sequence(fx)
         return msgspec.structs.replace(array, elements_have_ids=has_ids)
+
+    def _with_component_ids(self, fx: Effects, script: Script) -> Script:
+        """Give each component of a new job its own ID, except for the first, which has the job's ID."""
+        components = tuple(
+            msgspec.structs.replace(component, id=self._job_ids.allocate() if offset else 0)
+            for offset, component in enumerate(script.components)
+        )
+        self._job_ids.save_sequence(fx)
+        return msgspec.structs.replace(script, components=components)
 
     def _register(self, job: Job, size: int) -> None:
         job.record = msgspec.structs.replace(job.record, spec=self._equal_parts.share(job.spec))

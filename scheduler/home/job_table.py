@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
-from scheduler.home.aliases import find_aliases
+from scheduler.home.aliases import component_ids, find_aliases
 from scheduler.home.archived import JobsRecalled, Spans
 from scheduler.home.jobs import Job
 from scheduler.model.job_id import element_position, home_number
@@ -22,7 +22,7 @@ class JobTable(dict[int, Job]):
     def __init__(self) -> None:
         super().__init__()
         self._arrays: defaultdict[int, list[int]] = defaultdict(list)
-        """The sorted IDs of the arrays whose elements have IDs, by node number."""
+        """The sorted IDs of the jobs whose elements or components have IDs, by node number."""
         self.by_owner: dict[str, dict[int, Job]] = {}
         self._reruns: dict[int, list[int]] = {}
         """The sorted IDs of the reruns of each first run."""
@@ -129,6 +129,8 @@ class JobTable(dict[int, Job]):
         if not earlier_count:
             return None
         array = self[ids[earlier_count - 1]]
+        if components := component_ids(array.spec):
+            return (array, components[id_]) if id_ in components else None
         position = element_position(array.id, id_, len(array.indices))
         return None if position is None else (array, array.indices[position])
 
@@ -182,4 +184,6 @@ def _may_have_default_time(job: Job) -> bool:
 
 
 def _has_elements(job: Job) -> bool:
-    return job.spec.array is not None and job.spec.array.elements_have_ids
+    if job.spec.array is None:
+        return bool(component_ids(job.spec))
+    return job.spec.array.elements_have_ids

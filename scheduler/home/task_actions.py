@@ -16,6 +16,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.batch_grace import BatchGrace
+from scheduler.home.deadlines import shorten_time_limit
 from scheduler.home.job_constraints import would_block_siblings
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
@@ -86,6 +87,8 @@ class TaskActions(Component):
         index = job.next_index()
         self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
         id_ = AllocationId(job.id, index, job.tasks[index].attempt)
+        if job.spec.queueing.deadline_unix_s:
+            shorten_time_limit(fx, job, index, self._wall.unix_s(fx.now))
         self.attempts.request_admission(fx, id_, node, options)
         self.start_grace_if_unreachable(fx, node)
         return id_

@@ -10,6 +10,10 @@ Limit = tuple[str, str]
 
 VOLUME_UNAVAILABLE_CODE = "volume-unavailable"
 MOVE_FAILED_CODE = "move-failed"
+DEADLINE_CODE = "deadline"
+
+MISSED_DEADLINE = "it can no longer finish by its deadline"
+"""The reason of a cancellation. It identifies such tasks in stored records, so it must not change."""
 
 SET_DOWN = "set down: "
 """The start of the reason of a drain that `scontrol update State=DOWN` requested.

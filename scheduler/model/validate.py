@@ -32,6 +32,7 @@ from scheduler.model.spec import (
 )
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.model.spec.part import require as _require
+from scheduler.model.spec.script_component import check_components
 from scheduler.model.spec_size import check_size
 
 MEMORY_BYTES_MIN = 1 << 20
@@ -141,11 +142,6 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
     expected = "Only batch jobs can have retries. A service follows its restart policy."
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
-    expected = "Only batch jobs that do not reuse containers can have a credential. Pass a token as a secret instead."
-    _require(not spec.security.api_access or (is_batch and not spec.reuse), "security.api_access", True, expected)
-    for port in spec.networking.publish:
-        if port.loopback and is_batch:
-            raise InvalidSpec("networking.publish", port.text, "Only a service can publish a port on loopback.")
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."
@@ -155,6 +151,12 @@ def _check_batch_options(spec: JobSpec) -> None:
     if spec.script is not None and spec.user is None and not spec.script.has_text:
         expected = "A task with uploads or artifacts starts in its own work directory. Use `cd` in the command."
         _require(not spec.script.directory, "script.directory", spec.script.directory, expected)
+
+
+def _check_script_components(spec: JobSpec) -> None:
+    if spec.script is not None and spec.script.components:
+        _require(spec.array is None, "array", "with components", "A heterogeneous job cannot be an array.")
+        check_components(spec.script.components, spec.gang.nodes if spec.gang else 1)
 
 
 def _check_parts(spec: JobSpec) -> None:
@@ -194,6 +196,7 @@ def _check_parts(spec: JobSpec) -> None:
         notify.check(spec.notify)
     if spec.queueing != defaults.queueing:
         queueing.check(spec.queueing)
+    _check_script_components(spec)
     if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:

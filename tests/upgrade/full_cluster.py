@@ -65,6 +65,8 @@ OPTION_EXAMPLES: list[Body] = [
     {"life": {"health": {"http": {"port": 80, "status_min": 201, "status_max": 204}}}},
     {"life": {"warn_signal": "USR1", "warn_s": 5}, "time_limit_s": 60},
     {"notify": {"url": "https://hooks.invalid/", "mail": "ana@mail.invalid", "on": ["begin"]}},
+    {"queueing": {"deadline_unix_s": 5e9, "time_min_s": 60}},
+    {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n", "components": [{"nodes": 1, "tasks": 1}]}},
     {"queueing": {"partitions": ["urgent", "main"]}},
     {"queueing": {"account": "physics", "qos": "high", "reservation": "course"}},
     {"files": {"artifacts": ["checkpoint"], "resume": True}},

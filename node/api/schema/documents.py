@@ -13,6 +13,7 @@ import msgspec
 from node.base.security.tokens import Role
 from scheduler.home.aliases import JobAlias
 from scheduler.model.spec.gang import Gang, GangComponent
+from scheduler.model.spec.script_component import ScriptComponent
 from scheduler.model.task import Resize
 
 
@@ -299,6 +300,8 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     reservation: str = ""
     qos: str = ""
     begin_unix_s: float = 0
+    deadline_unix_s: float = 0
+    time_min_s: float = 0
     after: tuple[str, ...] = ()
     after_any: bool = False
     licences: dict[str, int] = msgspec.field(default_factory=dict)
@@ -310,6 +313,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     array: str = ""
     elements_have_ids: bool = False
     tasks: int = 0
+    script_components: tuple[ScriptComponent, ...] = ()
     title: str = ""
     comment: str = ""
     file: str = ""

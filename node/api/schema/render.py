@@ -128,6 +128,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         reservation=queueing.reservation,
         qos=queueing.qos,
         begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
+        deadline_unix_s=queueing.deadline_unix_s or 0,
+        time_min_s=queueing.time_min_s or 0,
         after=dependencies,
         after_any=queueing.after_any,
         licences=queueing.licences,
@@ -139,6 +141,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         array=format_array(array) if array else "",
         elements_have_ids=array is not None and array.elements_have_ids,
         tasks=script.tasks if spec.script is not None else 0,
+        script_components=script.components,
         title=script.title,
         comment=script.comment,
         file=script.file,

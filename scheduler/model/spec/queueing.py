@@ -87,6 +87,9 @@ class Queueing(Part, frozen=True):
     """Whether the time limit is a default, which follows the job's `partitions` and budgets while it waits."""
     inherited: Inherited | None = None
     """The values from `partition`. It is None without a partition, and for jobs from before cluster version 7."""
+    deadline_unix_s: float = 0.0
+    time_min_s: float = 0.0
+    """The shortest time limit with which a task may start in order to meet the deadline."""
 
     @property
     def listed_partitions(self) -> tuple[str, ...]:
@@ -110,6 +113,7 @@ class Queueing(Part, frozen=True):
 def check(queueing: Queueing) -> None:
     begin = queueing.begin_unix_s
     require(0 <= begin <= UNIX_MAX_S, "queueing.begin_unix_s", begin, "Use a Unix timestamp in seconds.")
+    _check_deadline(queueing)
     _check_after(queueing)
     require(
         abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"Use a number from -{NICE_MAX} to {NICE_MAX}."
@@ -137,6 +141,14 @@ def check(queueing: Queueing) -> None:
             "Use a licence name of 1 to 63 letters, digits, '.', '_' or '-'.",
         )
         require(1 <= count <= 1 << 40, f"queueing.licences {name}", count, "The count must be at least 1.")
+
+
+def _check_deadline(queueing: Queueing) -> None:
+    deadline = queueing.deadline_unix_s
+    require(0 <= deadline <= UNIX_MAX_S, "queueing.deadline_unix_s", deadline, "Use a Unix timestamp in seconds.")
+    time_min_s = queueing.time_min_s
+    require(0 <= time_min_s <= DELAY_MAX_S, "queueing.time_min_s", time_min_s, "Use a duration of at most one year.")
+    require(deadline or not time_min_s, "queueing.time_min_s", time_min_s, "Set a deadline too.")
 
 
 def check_partitions(queueing: Queueing) -> None:

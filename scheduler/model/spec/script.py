@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from scheduler.model.spec.part import Part, require
+from scheduler.model.spec.script_component import ScriptComponent
 
 TEXT_BYTES_MAX = 4 << 20
 SENT_BYTES_MAX = 32 << 10
@@ -46,6 +47,7 @@ class Script(Part, frozen=True):
     """A free-form comment from the submitter."""
     file: str = ""
     """The path that the script was read from."""
+    components: tuple[ScriptComponent, ...] = ()
 
     @property
     def has_text(self) -> bool:
