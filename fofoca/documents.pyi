@@ -100,6 +100,8 @@ class AskedDocument(TypedDict):
     reservation: NotRequired[str]
     qos: NotRequired[str]
     begin_unix_s: NotRequired[float]
+    deadline_unix_s: NotRequired[float]
+    time_min_s: NotRequired[float]
     after: NotRequired[list[str]]
     after_any: NotRequired[bool]
     licences: NotRequired[dict[str, int]]
@@ -107,9 +109,11 @@ class AskedDocument(TypedDict):
     nodes: NotRequired[int]
     tasks_per_node: NotRequired[int]
     components: NotRequired[list[GangComponentDocument]]
+    flexible: NotRequired[GangDocument | None]
     array: NotRequired[str]
     elements_have_ids: NotRequired[bool]
     tasks: NotRequired[int]
+    script_components: NotRequired[list[ScriptComponentDocument]]
     title: NotRequired[str]
     comment: NotRequired[str]
     file: NotRequired[str]
@@ -365,11 +369,35 @@ class FrozenDocument(TypedDict):
     node: str
     frozen: bool
 
+class GangAmountDocument(TypedDict):
+    cpu_milli: NotRequired[int]
+    memory_bytes: NotRequired[int]
+    extra: NotRequired[dict[str, int]]
+
 class GangComponentDocument(TypedDict):
     nodes: NotRequired[int]
     cpu_milli: int
     memory_bytes: int
     extra: NotRequired[dict[str, int]]
+
+class GangDocument(TypedDict):
+    nodes: NotRequired[int]
+    tasks_per_node: NotRequired[int]
+    within: NotRequired[str]
+    domains_max: NotRequired[int]
+    prefer_within: NotRequired[str]
+    within_wait_s: NotRequired[float]
+    components: NotRequired[list[GangComponentDocument]]
+    including: NotRequired[list[str]]
+    nodes_max: NotRequired[int]
+    prefer_most_nodes: NotRequired[bool]
+    range_is_optional: NotRequired[bool]
+    tasks: NotRequired[int]
+    tasks_per_node_max: NotRequired[int]
+    per_task: NotRequired[GangAmountDocument | None]
+    gpus: NotRequired[int]
+    per_gpu: NotRequired[GangAmountDocument]
+    tasks_per_gpu: NotRequired[int]
 
 class HeldTaskDocument(TypedDict):
     job: int
@@ -709,6 +737,14 @@ class NodeReservationDocument(TypedDict):
     start_unix_s: float
     end_unix_s: float
 
+class NodeShareDocument(TypedDict):
+    node: str
+    index: int
+    tasks: int
+    cpu_milli: int
+    memory_bytes: int
+    extra: dict[str, int]
+
 class OperationDocument(TypedDict):
     id: str
     owner: str
@@ -798,6 +834,7 @@ class PartialTaskDocument(TypedDict, total=False):
     asked: ReadOnly[TermsDocument]
     resize: ReadOnly[ResizeDocument]
     evictions: ReadOnly[list[str]]
+    layout: ReadOnly[list[NodeShareDocument]]
     result: ReadOnly[ResultDocument | None]
     previous: ReadOnly[list[PreviousAttemptDocument]]
 
@@ -882,6 +919,7 @@ class PreviousAttemptDocument(TypedDict):
     preempted_unix_s: NotRequired[float]
     unconfirmed: NotRequired[bool]
     time_limit_s: NotRequired[float | None]
+    layout: NotRequired[list[NodeShareDocument]]
 
 class ProblemDocument(TypedDict):
     type: str
@@ -1152,6 +1190,12 @@ class ScheduleDocument(TypedDict):
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
 
+class ScriptComponentDocument(TypedDict):
+    nodes: int
+    tasks: int
+    memory_per_cpu_bytes: NotRequired[int]
+    id: NotRequired[int]
+
 class SecretDocument(TypedDict):
     name: str
     owner: str
@@ -1338,6 +1382,7 @@ class TaskDocument(TypedDict):
     asked: NotRequired[TermsDocument]
     resize: NotRequired[ResizeDocument]
     evictions: NotRequired[list[str]]
+    layout: NotRequired[list[NodeShareDocument]]
     result: ResultDocument | None
     previous: list[PreviousAttemptDocument]
 
