@@ -12,15 +12,16 @@ in freeze mode. A partition can exempt all its tasks.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.part import NodePart, NodeShared
+from scheduler.executor.reporting import RELEASES_MAX
 from scheduler.model.messages import BATCH_MAX, Preempt, PreemptDeclined, PreemptResponse, PreemptTasks
-from scheduler.model.report import PreemptibleCapacity
+from scheduler.model.report import ExpectedRelease, PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import DEFAULT_QOS, PreemptMode
 from scheduler.model.task import AllocationId
@@ -251,18 +252,40 @@ class NodePreemption(NodePart):
     def _fits(self, item: Preempt, chosen: Sequence[AllocationId]) -> bool:
         return fits(item.amount, self._free(item.tier, chosen))
 
-    def _free(self, tier: int, chosen: Sequence[AllocationId]) -> Resources:
+    def _free(self, tier: int, chosen: Sequence[AllocationId], finished: Sequence[AllocationId] = ()) -> Resources:
         """Return the capacity that would be free for a job of `tier` if the `chosen` tasks were preempted.
 
-        This includes the capacity of tasks that are already stopping, and the CPU of frozen tasks below `tier`.
+        This includes the capacity of stopping and `finished` tasks, and the CPU of frozen tasks below `tier`.
         """
-        stopping = self._stopping_ids()
+        exited = {*self._stopping_ids(), *finished}
         frozen = self._freezer.lending_below(tier)
         if self._freezes:
             frozen.extend(chosen)
         else:
-            stopping.extend(chosen)
-        return self._capacity.free_without(stopping, frozen)
+            exited.update(chosen)
+        return self._capacity.free_without(exited, set(frozen) - exited)
+
+    def _preemptible_capacity(
+        self, now: float, tier: int, qos: tuple[str, ...], victims: list[_Preemptible]
+    ) -> PreemptibleCapacity:
+        """Return the capacity that the preemption of `victims` would free now, and how it grows over time."""
+        ends_s = {id_: self._capacity.end_of(id_) for id_, local in self._allocations.items() if local.live}
+        if not self._freezes:  # A frozen task keeps its memory, so its end still matters.
+            for task in victims:
+                if task.from_s <= max(now, ends_s[task.id]):
+                    del ends_s[task.id]
+        times_s = sorted({*ends_s.values(), *(task.from_s for task in victims if task.from_s > now)} - {inf})
+        step = max(1, ceil(len(times_s) / RELEASES_MAX))
+        free_now = self._free(tier + 1, [task.id for task in victims if task.from_s <= now])
+        free_before = free_now
+        releases = []
+        for time_s in reversed(times_s[::-step]):
+            ready = [task.id for task in victims if task.from_s <= max(now, time_s)]
+            finished = [id_ for id_, end_s in ends_s.items() if end_s <= time_s]
+            free = self._free(tier + 1, ready, finished)
+            releases.append(ExpectedRelease(ceil(time_s * 1000), free - free_before))
+            free_before = free
+        return PreemptibleCapacity(tier, free_now, qos, tuple(releases))
 
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
         """Return, for each preemption tier, the capacity that would be free if all tasks up to it were preempted.
@@ -270,15 +293,15 @@ class NodePreemption(NodePart):
         Tasks that are already stopping count as having exited. With `by_qos`, the tiers are repeated for each
         combination of QOS that some job may preempt.
         """
-        ready = [candidate for candidate in self._preemptible(now) if candidate.from_s <= now]
+        preemptible = self._preemptible(now)
         live_qos = {self._qos(id_) for id_, local in self._allocations.items() if local.live}
         entries = []
         for names in victim_sets(self._settings, live_qos)[:TIERS_REPORTED_MAX]:
-            tasks = [task for task in ready if self._has_qos(task.id, names)]
+            tasks = [task for task in preemptible if self._has_qos(task.id, names)]
             tiers = {task.tier for task in tasks} | self._freezer.tiers()
             for tier in sorted(tiers)[:TIERS_REPORTED_MAX]:
-                free = self._free(tier + 1, [task.id for task in tasks if task.tier <= tier])
-                entries.append(PreemptibleCapacity(tier, free, names))
+                victims = [task for task in tasks if task.tier <= tier]
+                entries.append(self._preemptible_capacity(now, tier, names, victims))
         return tuple(sorted(entries, key=lambda entry: entry.tier))
 
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:

@@ -28,6 +28,8 @@ class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True
     free: Resources
     qos: tuple[str, ...] = ()
     """If set, only the tasks with one of these QOS are counted."""
+    ends: tuple[ExpectedRelease, ...] | None = None
+    """The additions to `free` as other tasks finish or become preemptible. Release 0.7 does not report them."""
 
 
 class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):

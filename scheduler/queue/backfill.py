@@ -72,6 +72,10 @@ class BackfillPlan:
         self._pins: dict[int, Window] = {}
         self.reservations: dict[int, BackfillReservation] = {}
         """The reservations by queue key."""
+        self.releases_by_preemption: Callable[[QueuedJob, float, float], ReleaseEstimates | None] = lambda *_: None
+        """The preemption planner replaces this with `PreemptionPlanner._releases_for`."""
+        self._by_preemption: dict[int, BackfillReservation] = {}
+        """The second plan of each job in `reservations` that may preempt. Its holds follow the earlier of the two."""
         self._estimates: dict[EquivalenceClass, BackfillReservation] = {}
         """Reservations that ignore all holds and hold nothing. They show whether a class can start at all."""
         self._used_estimates: set[EquivalenceClass] = set()
@@ -80,12 +84,14 @@ class BackfillPlan:
 
     def clear(self) -> None:
         self.reservations.clear()
+        self._by_preemption.clear()
         self._estimates.clear()
         self.holds.clear()
         self._changed_holds.clear()
 
     def drop(self, key: int) -> None:
         """Drop a job's reservation and its holds, if it has any."""
+        self._by_preemption.pop(key, None)
         reservation = self.reservations.pop(key, None)
         if reservation is not None:
             self._set_holds(reservation, {})
@@ -117,7 +123,9 @@ class BackfillPlan:
                 self._free &= ~bit
         self._opened |= nodes
         is_affected = self.scopes.take_changes()
-        for reservation in (*self.reservations.values(), *self._estimates.values()):
+        if is_affected is not None:
+            self._by_preemption.clear()
+        for reservation in (*self.reservations.values(), *self._estimates.values(), *self._by_preemption.values()):
             reservation.stale |= nodes & reservation.scope.nodes
             if is_affected is not None and is_affected(reservation.queued.eq_class.amount):
                 reservation.reset(self.scopes.scope(reservation.queued.eq_class))
@@ -243,7 +251,8 @@ class BackfillPlan:
         """Plan a job's start around the holds of better-ranked jobs, and hold the capacity that it needs then."""
         reservation = self._reservation_of(queued)
         self._update_times(now, reservation)
-        due_s, names = reservation.shadow_window()
+        earliest = self._earliest_plan(now, reservation)
+        due_s, names = earliest.shadow_window()
         window = self._pins.get(queued.key) or (max(now, due_s), names)
         peak_bytes = peak_in(queued.eq_class.constraints)
         if window == reservation.held_window and not peak_bytes:
@@ -259,6 +268,28 @@ class BackfillPlan:
             for name in amounts
         }
         self._set_holds(reservation, holds)
+
+    def _earliest_plan(self, now: float, reservation: BackfillReservation) -> BackfillReservation:
+        """Return the plan in which a job preempts if it starts sooner that way, or else `reservation`."""
+        queued = reservation.queued
+        preempting = self._by_preemption.pop(queued.key, None)
+        if not queued.eq_class.victims or queued.key in self._pins:
+            return reservation
+        releases = self.releases_by_preemption(queued, now, reservation.due_s)
+        if releases is None:
+            return reservation
+        if preempting is None or preempting.queued != queued:
+            scope = reservation.scope._replace(nodes=reservation.scope.by_preemption)
+            kind = type(reservation)
+            preempting = kind(queued, scope, self._view, releases, self.holds, uses_gaps=not self._is_conservative)
+        self._by_preemption[queued.key] = preempting
+        self._update_times(now, preempting)
+        return preempting if max(now, preempting.due_s) < reservation.due_s else reservation
+
+    def planned_start_s(self, key: int) -> float:
+        """Return when a job is expected to start or to begin a preemption, or infinity if it has no reservation."""
+        plans = filter(None, (self.reservations.get(key), self._by_preemption.get(key)))
+        return min((plan.shadow_window()[0] for plan in plans), default=inf)
 
     def pin(self, key: int, nodes: tuple[str, ...], since_s: float) -> None:
         """Pin a job's reservation to the nodes on which tasks are being preempted for it.
@@ -314,7 +345,7 @@ class BackfillPlan:
                 self._opened |= reservation.scope.nodes | self.scopes.bits[name]
         nodes = self.scopes.set_of(names)
         best_rank = min((reservation.queued.rank, *(hold.rank for hold in old_holds.values())))
-        for competitor in self.reservations.values():
+        for competitor in (*self.reservations.values(), *self._by_preemption.values()):
             if nodes & competitor.scope.nodes and competitor.queued.rank > best_rank:
                 competitor.stale |= nodes & competitor.scope.nodes
 

@@ -30,6 +30,7 @@ from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import ANY_QOS, QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
+from scheduler.queue.releases import ReleaseEstimates, ReleasesByPreemption
 from scheduler.settings.shared import Component, Shared
 
 RESPONSE_TIMEOUT_S = 10.0
@@ -80,6 +81,7 @@ class PreemptionPlanner(Component):
     def __init__(self, shared: Shared, plan: BackfillPlan, directives: PlacementDirectives) -> None:
         super().__init__(shared)
         self._plan = plan
+        plan.releases_by_preemption = self._releases_for
         self._directives = directives
         self._preemptions: dict[int, _Preemption] = {}
         self._paused: dict[str, float] = {}
@@ -125,9 +127,7 @@ class PreemptionPlanner(Component):
         if not self.is_on:
             return False
         self._timers.set_if_unset(("preemption_retry", None), fx.now + PAUSE_S)
-        patience_s = self._settings.preemption.patience_s
-        starts_soon = fx.now - patience_s < due_s <= fx.now + patience_s
-        if queued.job in self._preemptions or due_s == -inf or starts_soon or queued.key in self._failed_searches:
+        if queued.job in self._preemptions or self._starts_soon(fx.now, due_s) or queued.key in self._failed_searches:
             return False
         suitable = self._suitable_nodes(queued, fx.now)
         if suitable:
@@ -225,6 +225,21 @@ class PreemptionPlanner(Component):
         self._failed_searches = {key: search for key, search in self._failed_searches.items() if search.until_s > now}
 
     # --- Helpers
+
+    def _starts_soon(self, now: float, due_s: float) -> bool:
+        patience_s = self._settings.preemption.patience_s
+        return due_s == -inf or now - patience_s < due_s <= now + patience_s
+
+    def _releases_for(self, queued: QueuedJob, now: float, due_s: float) -> ReleaseEstimates | None:
+        """Return the releases that include a job's victims, or None if it waits for `due_s` without preempting."""
+        if not self.is_on or self._starts_soon(now, due_s):
+            return None
+        return ReleasesByPreemption(self._plan.releases, partial(self._largest_capacity, queued))
+
+    def _largest_capacity(self, queued: QueuedJob, node: Node) -> PreemptibleCapacity | None:
+        """Return the entry of a node's report that covers all tasks which a job may preempt."""
+        tiers = (capacity for capacity in self._tiers(node) if may_preempt(queued, capacity.tier, capacity.qos))
+        return max(tiers, key=lambda capacity: (len(capacity.qos), capacity.tier), default=None)
 
     def _first_chance_on_s(self, queued: QueuedJob, node: Node) -> float:
         """Return `first_chance_s` for one node. Victims also count as releases, so the result can be too early."""

@@ -1,7 +1,7 @@
 """Let jobs preempt behind a head that cannot preempt enough, if they finish before that head could start.
 
-A head's holds are not sufficient to decide this. They assume that its victims run to their time limits, but the head
-preempts them as soon as the other tasks in its way have finished.
+A head's holds are not sufficient to decide this. They ignore the grace period of the later job's victims, and a job
+that would fit beside a hold would also preempt the head's victims before the head can start.
 """
 
 from __future__ import annotations

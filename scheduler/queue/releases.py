@@ -9,10 +9,11 @@ queue without a reservation.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from scheduler.model.report import Report
+from scheduler.model.report import ExpectedRelease, PreemptibleCapacity, Report
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
@@ -54,10 +55,13 @@ class ReleaseEstimates:
 
     def releases(self, node: Node) -> list[tuple[float, Resources]]:
         """Return a node's expected releases in order of time, omitting tasks without an expected end."""
+        return self._with_in_flight(node, node.report.ends if node.report is not None else ())
+
+    def _with_in_flight(self, node: Node, ends: Sequence[ExpectedRelease]) -> list[tuple[float, Resources]]:
         releases = [(end_s, amount) for end_s, amount in node.in_flight.values() if end_s < inf]
-        if node.report is not None and node.report.ends:
+        if node.report is not None and ends:
             offset_s = self._offset_s(node.report)
-            releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in node.report.ends]
+            releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in ends]
         releases.sort(key=lambda release: release[0])
         return releases
 
@@ -87,3 +91,26 @@ class ReleaseEstimates:
             return 0.0
         clock = self._clocks.get(report.node)
         return clock.offset_s if clock is not None else 0.0
+
+
+class ReleasesByPreemption(ReleaseEstimates):
+    """The releases for one job that may preempt. Each victim counts from the time at which it can be preempted.
+
+    `capacity_on` returns the capacity that the job could free on a node, or None if it has no victims there.
+    """
+
+    def __init__(self, estimates: ReleaseEstimates, capacity_on: Callable[[Node], PreemptibleCapacity | None]) -> None:
+        super().__init__(estimates._view)
+        self._clocks = estimates._clocks
+        self._estimates = estimates
+        self._capacity_on = capacity_on
+
+    def releases(self, node: Node) -> list[tuple[float, Resources]]:
+        capacity = self._capacity_on(node)
+        if capacity is None:
+            return self._estimates.releases(node)
+        if capacity.ends is None:
+            later = self._estimates.releases(node)  # The victims count twice, so the job can be planned too early.
+        else:
+            later = self._with_in_flight(node, capacity.ends)
+        return [(-inf, capacity.free - node.claimed - node.free), *later]

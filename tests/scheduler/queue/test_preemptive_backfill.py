@@ -65,3 +65,28 @@ def test_no_task_is_preempted_for_a_job_that_would_delay_the_preemption_of_the_h
         Submission(2, job("later", 4, 500, E1, partition="owner"), 500),
     ]
     assert MixedSite(work, OWNERS, 90).stopped == set()
+
+
+@pytest.mark.parametrize("run_min_s", [0.0, 60.0])
+@pytest.mark.parametrize(("limit_s", "overtakes"), [(50, True), (500, False)])
+def test_backfill_ends_before_the_head_can_preempt(run_min_s: float, limit_s: float, overtakes: bool) -> None:
+    work = [
+        Submission(0, job("guest", 4, 900, E1), 900),
+        Submission(0, job("own", 2, 100, on_nodes("e2"), partition="owner"), 100),
+        Submission(1, job("head", 4, 100, on_nodes("e1", "e2"), nodes=2, partition="owner"), 100),
+        Submission(2, job("later", 2, limit_s, on_nodes("e2"), partition="owner"), limit_s),
+    ]
+    settings = OWNERS | {"preemption/default": Preemption(mode=PreemptMode.REQUEUE, run_min_s=run_min_s)}
+    starts_s = MixedSite(work, settings, 110).starts_s
+    assert starts_s.get("head") == pytest.approx(100, abs=3)
+    assert ("later" in starts_s) == overtakes
+
+
+def test_end_of_a_victim_does_not_advance_the_plan_of_the_head() -> None:
+    work = [
+        Submission(0, job("guest", 2, 30, E1), 30),
+        Submission(0, job("own", 1, 100, E1, partition="owner"), 100),
+        Submission(1, job("head", 4, 100, E1, partition="owner"), 100),
+        Submission(2, job("later", 1, 80, E1, partition="owner"), 80),
+    ]
+    assert "later" in MixedSite(work, OWNERS, 10).starts_s
