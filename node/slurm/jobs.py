@@ -291,6 +291,38 @@ class JobRow:
         return requested_bytes * self.cpus // self.requested_cpus
 
     @property
+    def memory_per_cpu_bytes(self) -> int:
+        """The requested memory per core under `slurm_compatible`, or 0 if the amount per node is to be shown."""
+        if not self.job.get("slurm_compatible"):
+            return 0
+        size = self.asked.get("memory_per_cpu_bytes", 0)
+        # An update, a resize or a partition's maximum can replace the submitted amount.
+        is_current = size * self.requested_cpus == self.total_memory_bytes(requested=True)
+        return size if is_current else 0
+
+    @property
+    def eligible_unix_s(self) -> float:
+        """The time from which no hold, dependency or start time delays the job, or 0 if that is unknown."""
+        if self.held and not self.attempt:
+            return 0.0
+        eligible_unix_s = self.job.get("eligible_unix_s", self.job["submitted_unix_s"])
+        return min(eligible_unix_s, self.start_unix_s or eligible_unix_s)
+
+    @property
+    def shown_state(self) -> str:
+        """The state that squeue and scontrol print. SPECIAL_EXIT is a kind of PENDING."""
+        if self.state == "PENDING" and self.job.get("why_code") == "special-exit":
+            return "SPECIAL_EXIT"
+        return self.state
+
+    def waited_s(self, since_unix_s: float) -> float:
+        """Return how long the job was pending after a timestamp, or 0 if that timestamp is unknown."""
+        if not since_unix_s:
+            return 0.0
+        until_unix_s = time.time() if self.state == "PENDING" else self.start_unix_s or self.end_unix_s
+        return max(0.0, until_unix_s - since_unix_s)
+
+    @property
     def reason(self) -> str:
         """Slurm's reason why the job is pending or has failed, or "None"."""
         if self.state == "FAILED" and self.result.get("signal") and not self.crash:

@@ -88,14 +88,31 @@ def _split_outside_brackets(text: str) -> list[str]:
 
 
 def _expand(part: str, text: str, field: str) -> list[str]:
-    prefix, bracket, rest = part.partition("[")
-    if not bracket:
-        if "]" in part or any(char.isspace() for char in part):
+    """Expand one name. As in Slurm, the last group varies fastest, followed by the others from left to right."""
+    groups = []
+    count = 1
+    rest = part
+    while "[" in rest:
+        prefix, _, rest = rest.partition("[")
+        inner, closed, rest = rest.partition("]")
+        if not closed:
             raise InvalidValue(field, text, HOSTS_EXPECTED)
-        return [part]
-    inner, closed, suffix = rest.partition("]")
-    if not closed or not inner:
+        groups.append([prefix + number for number in _numbers(inner, text, field)])
+        count *= len(groups[-1])
+        if count > HOSTS_MAX:
+            raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
+    if "]" in rest or any(char.isspace() for char in rest):
         raise InvalidValue(field, text, HOSTS_EXPECTED)
+    if not groups:
+        return [part]
+    heads = [""]
+    for group in groups[:-1]:
+        heads = [head + piece for piece in group for head in heads]
+    return [head + piece + rest for head in heads for piece in groups[-1]]
+
+
+def _numbers(inner: str, text: str, field: str) -> list[str]:
+    """Expand the text between a pair of brackets."""
     numbers: list[str] = []
     for item in inner.split(","):
         first, _, last = item.partition("-")
@@ -105,10 +122,7 @@ def _expand(part: str, text: str, field: str) -> list[str]:
         numbers += [f"{number:0{len(first)}}" for number in range(int(first), int(last) + 1)]
         if len(numbers) > HOSTS_MAX:
             raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
-    tails = _expand(suffix, text, field) if suffix else [""]
-    if len(numbers) * len(tails) > HOSTS_MAX:
-        raise InvalidValue(field, text, f"The list can have at most {HOSTS_MAX:,} hosts.")
-    return [prefix + number + tail for number in numbers for tail in tails]
+    return numbers
 
 
 def parse_repeated_counts(text: str) -> list[int]:

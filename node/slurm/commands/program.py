@@ -168,8 +168,9 @@ def _help(name: str, kind: str) -> str:
     table = tables.get(name) or module.OPTIONS
     words = USAGE_ARGUMENTS.get(name, "")
     if kind == "usage":
-        return f"Usage: {name} {table.usage_text()} {words}".rstrip()
-    return f"Usage: {name} [OPTIONS] {words}".rstrip() + f"\n\n{table.help_text()}{getattr(module, 'MORE_HELP', '')}"
+        return getattr(module, "USAGE", f"Usage: {name} {table.usage_text()} {words}".rstrip())
+    heading = getattr(module, "HELP_HEADING", f"Usage: {name} [OPTIONS] {words}".rstrip() + "\n")
+    return f"{heading}\n{table.help_text()}{getattr(module, 'MORE_HELP', '')}"
 
 
 def _command(name: str) -> Command:

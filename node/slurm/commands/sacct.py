@@ -24,15 +24,17 @@ from node.slurm.options.job_selection import (
     filters,
     is_selected,
     matches_selector,
+    named_jobs,
     narrowed,
     one_row_per_element,
     only_owner,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, fields, records
-from node.slurm.output.columns import Field, print_lines, record_table
-from node.slurm.output.job_columns import group_name
+from node.slurm.output.columns import Field, print_field_names, print_lines, record_table
+from node.slurm.output.job_columns import format_timestamp, group_name
 from node.slurm.own_job import parse_current_job
+from node.slurm.site_settings import Site
 from node.slurm.step_fetcher import StepFetcher
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
@@ -46,6 +48,7 @@ OPTIONS = table_of(
     "federation local array help/h usage",
     optional="json yaml",
 )
+HELP_HEADING = "Usage: sacct [<OPTION>]\n\nValid <OPTION> values are:"
 IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
 RECORD_FILTERS = frozenset(
     {"nnodes", "ncpus", "timelimit-min", "timelimit-max", "reason", "constraints", "group", "gid"}
@@ -65,7 +68,8 @@ def main(arguments: Sequence[str]) -> int:
     if parsed.words:
         raise OptionError(f"error: Invalid argument: {parsed.words[0]}")
     if "helpformat" in parsed:
-        return print_fields()
+        print_field_names([column.header for column, _ in COLUMNS.values()])
+        return 0
     if "timelimit-max" in parsed and "timelimit-min" not in parsed:
         print("sacct: warning: --timelimit-max has no effect without --timelimit-min", file=sys.stderr)
     for name in sorted(parsed.values.keys() & IGNORED):
@@ -99,14 +103,6 @@ def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     return fields(",".join(formats) or default_format, unit)
 
 
-def print_fields() -> int:
-    """Print the available field names (`--helpformat`)."""
-    names = [column.header for column, _ in COLUMNS.values()]
-    for start in range(0, len(names), 4):
-        print("".join(f"{name:<20}" for name in names[start : start + 4]).rstrip())
-    return 0
-
-
 def _print_scripts(jobs: Iterable[int]) -> int:
     """Print the scripts of jobs (`-B`)."""
     for job in sorted(jobs):
@@ -116,7 +112,7 @@ def _print_scripts(jobs: Iterable[int]) -> int:
 
 
 def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[AccountingRecord]:
-    selectors = [_parse_selector(word) for word in parsed.each("jobs")]
+    selectors = [_parse_selector(word) for word in named_jobs(parsed)]
     query: dict[str, QueryValue] = {"tasks": "all", "fields": job_fields}
     if selectors:
         query["ids"] = ",".join(str(job) for job, _, _ in selectors)
@@ -135,6 +131,8 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
     if since_s:
         query["active_since"] = int(since_s)
     agent = AgentClient()
+    if "endtime" in parsed and int(since_s) > until_s:
+        _report_reversed_interval(agent, since_s, until_s)
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
     steps_of = StepFetcher(agent) if needs_steps else None
     if needs_steps:
@@ -157,11 +155,36 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
     agent.warn_about_history()
 
 
+def _report_reversed_interval(agent: AgentClient, since_s: float, until_s: float) -> None:
+    """Print a warning. Raises OptionError instead under `slurm_compatible`."""
+    start = format_timestamp(since_s)
+    end = format_timestamp(until_s)
+    message = f"The start time ({start}) is after the end time ({end}). Use an earlier --starttime."
+    if Site(agent.request).slurm_compatible:
+        raise OptionError(f"error: {message}")
+    print(f"sacct: warning: {message}", file=sys.stderr)
+
+
+def _is_in_interval(line: JobRow, since_s: float, until_s: float, *, is_named: bool) -> bool:
+    """Return whether a job belongs to an interval. In Slurm, a job that is not named must have been eligible."""
+    job = line.job
+    first_unix_s = job["submitted_unix_s"]
+    if job.get("slurm_compatible"):
+        if is_named and job["ended_unix_s"] and int(job["ended_unix_s"]) < since_s:
+            return False
+        if not is_named and line.state != "CANCELLED":
+            first_unix_s = line.eligible_unix_s
+        elif not is_named:
+            first_unix_s = min(line.eligible_unix_s or inf, line.end_unix_s or first_unix_s)
+    return bool(first_unix_s) and int(first_unix_s) <= until_s
+
+
 def _apply_options(
     parsed: ParsedOptions, shown: Iterator[AccountingRecord], since_s: float, until_s: float
 ) -> Iterator[AccountingRecord]:
     """Filter, truncate and expand records. An option that is not given costs nothing per record."""
-    shown = (record for record in shown if record.line.job["submitted_unix_s"] <= until_s)
+    is_named = "jobs" in parsed
+    shown = (record for record in shown if _is_in_interval(record.line, since_s, until_s, is_named=is_named))
     if "allocations" in parsed:
         shown = (record for record in shown if not record.step)
     if parsed.values.keys() & RECORD_FILTERS:
@@ -199,9 +222,9 @@ def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: 
         states = read_states(parsed.each("state"))
     except ValueError as error:
         raise OptionError(f"fatal: unrecognized job state value: {error}") from None
-    ran = bool(line.start_unix_s) and line.start_unix_s <= until_s and (line.end_unix_s or until_s) >= since_s
-    waited = (line.start_unix_s or line.end_unix_s or until_s) >= since_s
-    finished = line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s
+    ran = _overlaps(line.start_unix_s, line.end_unix_s, since_s, until_s)
+    waited = _overlaps(line.eligible_unix_s, line.start_unix_s or line.end_unix_s, since_s, until_s)
+    finished = line.end_unix_s > 0 and since_s <= line.end_unix_s and int(line.end_unix_s) <= until_s
     if line.state == "CANCELLED" and not line.end_unix_s:
         # No time is stored for array elements that were cancelled while pending. It lies between submission and now.
         finished = ("starttime" in parsed or "jobs" in parsed) and since_s < min(until_s, time.time())
@@ -211,6 +234,13 @@ def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: 
         or ("RUNNING" in states and ran)
         or ("PENDING" in states and waited and not line.reason.startswith(NOT_ELIGIBLE))
     )
+
+
+def _overlaps(first_unix_s: float, last_unix_s: float, since_s: float, until_s: float) -> bool:
+    """Return whether a state overlaps an interval. A timestamp of 0 means that the state has not begun or ended."""
+    if not first_unix_s or int(first_unix_s) > until_s:
+        return False
+    return not last_unix_s or int(last_unix_s) > since_s
 
 
 def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> float:

@@ -17,6 +17,7 @@ OPTIONS = table_of(
     flags="force/f preserve/p verbose/v help usage version/V",
     optional="compress/C",
 )
+USAGE = "Usage: sbcast [-CfFjpstvV] [--exclude] SOURCE DEST"
 RECEIVE_SCRIPT = r"""
 to=$1
 [ -d "$to" ] && to=${to%/}/$2

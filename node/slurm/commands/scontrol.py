@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Literal
 
 from fofoca.documents import JobAction, NodeAction
@@ -15,6 +15,7 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations
+from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.job_listing import lines
@@ -26,8 +27,9 @@ from node.slurm.options.job_selection import (
     api_selector,
     current_runs,
     matches_selector,
+    split_job_list,
 )
-from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.options.option_parser import HelpRequested, OptionError, table_of
 from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
@@ -42,6 +44,7 @@ OPTIONS = table_of(
 
 
 INVALID_JOB = "Invalid job id specified"
+SPECIAL_EXIT = frozenset({"state=specialexit", "state=se"})
 NODE_FIELDS = ("State", "Reason")
 ALTERNATIVES = {
     **dict.fromkeys(
@@ -53,13 +56,29 @@ ALTERNATIVES = {
     "weight": "Nodes have no weights. Use a placement policy, or put the preferred nodes in the default partition.",
 }
 """The advice for fields that `update` cannot change."""
-MORE_HELP = (
-    "\n\nValid <COMMAND> values are:\n  show <ENTITY> [<ID>]                    job, step, node, partition, "
-    "reservation, license, config, hostnames, hostlist\n  hold, release, requeue, requeuehold, suspend, resume "
-    "<JOB_LIST>\n  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, followed by the new "
-    "values\n  create reservation <SPECIFICATIONS>\n  delete ReservationName=<NAME>\n"
-    "  top <JOB_LIST>\n  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
-)
+MORE_HELP = """
+
+Valid <COMMAND> values are:
+  completing                             Print nothing, because jobs are never COMPLETING.
+  create reservation <SPECIFICATIONS>    Reserve nodes.
+  delete ReservationName=<NAME>          Delete a reservation.
+  help                                   Print this text.
+  hold, release <JOB_LIST>               Prevent or allow the start of jobs.
+  ping                                   Print the name of the queue leader.
+  reconfigure                            Do nothing, because settings take effect immediately.
+  requeue [incomplete] <JOB_LIST>        Run jobs again. With `incomplete`, skip the finished ones.
+  requeuehold [incomplete] <JOB_LIST>    Requeue and hold jobs. State=SpecialExit marks them as SPECIAL_EXIT.
+  show <ENTITY> [<ID>]                   job, step, node, partition, reservation, license, config, hostnames, hostlist
+  suspend, resume <JOB_LIST>             Pause or continue running jobs.
+  top <JOB_LIST>                         Move jobs ahead of your other pending jobs.
+  update <SPECIFICATIONS>                JobId=, NodeName= or PartitionName=, followed by the new values
+  version                                Print the version of Slurm whose commands are provided.
+  wait_job <JOB>                         Wait until a job has started.
+  write batch_script <JOB> [<FILE>]      Save the script of a job.
+
+Without a command, scontrol reads commands until `exit` or `quit`. `!!` repeats the previous command."""
+ABBREVIATIONS = {"c": "create", "h": "hold", "p": "ping", "pi": "ping"}
+"""The abbreviations that earlier releases accepted, and that would now be ambiguous."""
 CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-low")
 """The error codes for a caller who is not an operator, and for a cluster whose upgrade is not finished."""
 
@@ -67,28 +86,30 @@ CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-lo
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
-        raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show job 1001`.")
+        return run_prompt(arguments)
     verb, *words = parsed.words
+    verb = ABBREVIATIONS.get(verb.lower(), verb)
+    as_json = "json" in parsed or "yaml" in parsed  # JSON is valid YAML.
     actions: dict[str, Callable[[list[str]], int]] = {
-        "show": lambda words: show(
-            words, one_line="oneliner" in parsed, as_json="json" in parsed, details="details" in parsed
-        ),
+        "show": lambda words: show(words, one_line="oneliner" in parsed, as_json=as_json, details="details" in parsed),
         "hold": lambda words: _change_jobs(words, "hold"),
         "uhold": lambda words: _change_jobs(words, "hold"),
         "release": lambda words: _change_jobs(words, "release"),
-        "requeue": lambda words: _each_job(words, "requeue"),
-        "requeuehold": lambda words: _each_job(words, "requeue", hold=True),
-        "suspend": lambda words: _each_job(words, "suspend"),
-        "resume": lambda words: _each_job(words, "thaw"),
+        "requeue": lambda words: _requeue_jobs(words, hold=False),
+        "requeuehold": lambda words: _requeue_jobs(words, hold=True),
+        "suspend": lambda words: _each_job(words, partial(_control_latest_run, action="suspend")),
+        "resume": lambda words: _each_job(words, partial(_control_latest_run, action="thaw")),
         "top": top,
         "reboot": _reboot,
         "wait_job": _wait,
         "update": _update,
         "create": scontrol_reservations.create,
         "delete": scontrol_reservations.delete,
-        "ping": lambda _: _ping("json" in parsed),
+        "ping": lambda _: _ping(as_json),
         "write": _write,
         "reconfigure": lambda _: 0,  # settings take effect immediately
+        "completing": lambda _: 0,
+        "help": _help,
         "version": _print_version,
     }
     if verb.lower() in actions:
@@ -98,6 +119,10 @@ def main(arguments: Sequence[str]) -> int:
         print(f"invalid keyword: {verb}", file=sys.stderr)
         return 1
     return actions[matching[0]](words)
+
+
+def _help(_words: Sequence[str]) -> int:
+    raise HelpRequested("help")
 
 
 def _print_version(_words: Sequence[str]) -> int:
@@ -112,15 +137,10 @@ def _reboot(_words: Sequence[str]) -> int:
     )
 
 
-def _split_job_list(words: Sequence[str]) -> list[str]:
-    """Split job lists such as `1001,2001_[1,3]` into individual IDs."""
-    return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
-
-
 def _parse_jobs(words: Sequence[str]) -> dict[str, JobSelector] | None:
     """Return the job for each word of a job list. Print an error and return None if a word is invalid."""
     jobs = {}
-    for word in _split_job_list(words):
+    for word in split_job_list(words):
         try:
             jobs[word] = parse_current_job(word.partition("=")[2] or word)
         except InvalidValue:
@@ -143,21 +163,39 @@ def _change_jobs(words: Sequence[str], action: Literal["hold", "release"]) -> in
     return code
 
 
-def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) -> int:
-    """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
+def _requeue_jobs(words: Sequence[str], *, hold: bool) -> int:
+    """Run `requeue` or `requeuehold`. It returns before the jobs stop, because a job may requeue itself."""
+    keywords = {"incomplete", *SPECIAL_EXIT} if hold else {"incomplete"}
+    given = keywords.intersection(map(str.lower, words))
+    job_list = [word for word in words if word.lower() not in keywords]
+
+    def requeue(agent: AgentClient, job: int, ranges: Ranges) -> None:
+        _requeue(agent, job, ranges, hold=hold, only_running="incomplete" in given)
+        if given & SPECIAL_EXIT:
+            _mark_special_exit(agent, job, ranges)
+
+    for number in REQUEUE_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    return _each_job(job_list, requeue)
+
+
+def _mark_special_exit(agent: AgentClient, job: int, ranges: Ranges) -> None:
+    run, elements = current_runs(agent, (job, ranges))[0]
+    if elements:
+        print("scontrol: warning: The array elements are held, but are shown as PENDING.", file=sys.stderr)
+    else:
+        agent.control_job(run, "hold", special_exit=1)
+
+
+def _each_job(words: Sequence[str], change: Callable[[AgentClient, int, Ranges], None]) -> int:
+    """Apply a change to each named job, and print the failures."""
     jobs = _parse_jobs(words)
     if jobs is None:
         return 1
-    if action == "requeue":  # a job that requeues itself is signalled during this call
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, signal.SIG_IGN)
     code = 0
     for word, (job, ranges) in jobs.items():
         try:
-            if action == "requeue":
-                _requeue(AgentClient(), word, job, ranges, hold=hold)
-            else:
-                _control_latest_run(AgentClient(), job, ranges, action)
+            change(AgentClient(), job, ranges)
         except ApiProblem as problem:
             _print_failure(word, problem)
             code = 1
@@ -193,8 +231,9 @@ def _control_latest_run(agent: AgentClient, job: int, ranges: Ranges, action: Jo
             raise
 
 
-def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: bool) -> None:
+def _requeue(agent: AgentClient, job: int, ranges: Ranges, *, hold: bool, only_running: bool) -> None:
     """Requeue running tasks. Results are final, so a finished job is submitted again under a new ID instead."""
+    name = f"{job}_{format_ranges(ranges)}" if ranges else str(job)
     actions: tuple[JobAction, ...] = ("hold", "requeue") if hold else ("requeue",)
     try:
         _control(agent, job, ranges, *actions)
@@ -216,9 +255,11 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: b
             ranges = subtract_ranges(ranges, elements)
             if not ranges:
                 return
+        if only_running:
+            return
         created = agent.rerun_job(job, {"tasks": format_ranges(ranges), "requeue": True, "hold": hold})
         ids = ", ".join(map(str, created["jobs"].values()))
-        print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
+        print(f"scontrol: Job {name} has finished, so it was submitted again as job {ids}", file=sys.stderr)
         for warning in created.get("warnings", ()):
             print(f"scontrol: warning: {warning}", file=sys.stderr)
         for dependent in created.get("dependents", ()):
@@ -308,7 +349,7 @@ def _update_jobs(jobs: str, assignments: dict[str, str]) -> int:
         del fields["Priority"]
         codes.append(_change_jobs([jobs], "hold"))
     if fields:
-        codes += [_update_job(AgentClient(), job, fields) for job in _split_job_list([jobs]) or [jobs]]
+        codes += [_update_job(AgentClient(), job, fields) for job in split_job_list([jobs]) or [jobs]]
     return max(codes)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,12 +13,9 @@ from fofoca.documents import LicenceDocument
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.slurm.agent_client import AgentClient
-from node.slurm.cluster_name import cluster_name
 from node.slurm.job_listing import lines
 from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, matches_selector, narrowed
-from node.slurm.options.request import KILL_WAIT_S
-from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.output import show as entries
 from node.slurm.output.nodes import partitions
 from node.slurm.own_job import parse_current_job
@@ -30,19 +26,9 @@ KINDS = {
     "configuration config": "config",
     "jobs job jobid": "job", "steps step stepid": "step", "nodes node nodename": "node",
     "partitions partition partitionname": "partition", "reservations reservation reservationname": "reservation",
-    "licenses license": "license", "daemons": "daemons", "topology": "topology",
+    "licenses license": "license", "daemons": "daemons", "topology": "topology", "federation": "federation",
 }  # fmt: skip
 """The entities that can be shown, by their accepted names. Prefixes are accepted too."""
-CONFIG = {
-    "MaxArraySize": "1000001", "MaxJobCount": "1000000", "MaxTasksPerNode": "4096", "MinJobAge": "300 sec",
-    "KillWait": f"{KILL_WAIT_S} sec", "SlurmctldPort": "8642", "SelectType": "select/cons_tres",
-    "SelectTypeParameters": "CR_CPU_MEMORY", "SchedulerType": "sched/backfill",
-    "PriorityType": "priority/multifactor", "ProctrackType": "proctrack/cgroup", "TaskPlugin": "task/cgroup",
-    "AccountingStorageType": "accounting_storage/slurmdbd", "JobAcctGatherType": "jobacct_gather/cgroup",
-    "DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20), "JobRequeue": "1",
-    "SLURM_VERSION": entries.VERSION,
-}  # fmt: skip
-"""The configuration values that client programs look up."""
 
 
 def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool = False) -> int:
@@ -54,6 +40,8 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
     kind = next((name for names, name in KINDS.items() if entity in names.split()), "")
     if not kind and len(entity) > 2:
         kind = next((name for names, name in KINDS.items() if names.startswith(entity)), "")
+    if kind == "federation":  # Slurm also prints nothing for a cluster outside a federation.
+        return 0
     if kind in _PLAIN:
         print(_PLAIN[kind](value))
         return 0
@@ -66,18 +54,10 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 
 def _config(_: str) -> str:
-    values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
-    settings = AgentClient().list_settings()
-    mode = partitions([], [setting for setting in settings if setting["kind"] == "preemption"])[0].preempt_mode
-    for setting in settings:
-        if setting["kind"] == "policy" and (timeout_s := setting.get("batch_lost_grace_s")):
-            values["SlurmdTimeout"] = f"{timeout_s:g} sec"
-        elif setting["kind"] == "partition" and setting["default"] and not setting.get("requeue", True):
-            values["JobRequeue"] = "0"
-    grace_s = next((setting.get("stop_grace_max_s") for setting in settings if setting["kind"] == "policy"), None)
-    if grace_s is not None:
-        values |= {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
-    values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}
+    from node.slurm.output.configuration import configuration
+
+    agent = AgentClient()
+    values = configuration(agent.list_settings(), agent.list_nodes())
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 
 
@@ -188,8 +168,8 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     jobs = agent.jobs(tasks="all", **query)
     agent.add_expected_starts(jobs)
     shown = [line for listed in jobs for line in lines(listed)]
-    if job:  # Clients read the first entry, so a rerun precedes the finished run.
-        selectors = ResolvedIds(jobs).current_runs((job, ranges))
+    if job:  # Clients read the first entry, so the latest run comes first.
+        selectors = ResolvedIds(jobs).all_runs((job, ranges))[::-1]
         shown = [line for selector in selectors for line in shown if matches_selector(line, *selector)]
         selectors_by_job = by_job(selectors)
         shown = [narrowed(line, selectors_by_job) for line in shown]

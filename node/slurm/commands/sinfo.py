@@ -12,7 +12,7 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
-from node.slurm.commands.heading import print_date
+from node.slurm.commands.heading import print_date, print_options
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import Field, by_letters, by_names, sort_items, table
 from node.slurm.output.job_columns import format_timestamp
@@ -50,6 +50,7 @@ def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if parsed.words:
         raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
+    print_options(parsed, OPTIONS)
     while True:
         _show(parsed)
         if not parsed.get("iterate").isdecimal():
@@ -67,7 +68,7 @@ def _show(parsed: ParsedOptions) -> None:
     shown_partitions = partitions(nodes, agent.list_settings())
     if "partition" in parsed:
         shown_partitions = [partition for partition in shown_partitions if partition.name in parsed.each("partition")]
-    if "json" in parsed:
+    if "json" in parsed or "yaml" in parsed:
         from node.slurm.output.documents import document
         from node.slurm.output.node_documents import node_document, sinfo_document
 

@@ -18,7 +18,7 @@ from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.job_listing import lines
 from node.slurm.jobs import JobRow
-from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, narrowed
+from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, named_jobs, narrowed
 from node.slurm.options.option_parser import ParsedOptions, table_of
 from node.slurm.output.columns import Column, by_letters, print_lines, sort_items, table
 
@@ -116,7 +116,7 @@ def _passes_filters(line: JobRow, parsed: ParsedOptions) -> bool:
 def main(arguments: Sequence[str]) -> int:
     """Print each pending job's priority and its factors, in the order of the queue."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
-    wanted = [parse_job(word) for word in parsed.each("jobs") + parsed.words]
+    wanted = [parse_job(word) for word in named_jobs(parsed) + parsed.words]
     if "long" in parsed:
         default_format = LONG
     else:

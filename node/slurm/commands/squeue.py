@@ -10,9 +10,10 @@ from typing import Any
 
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
+from node.base.notation.host_lists import expand_hosts
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.brief_lists import fields_for
-from node.slurm.commands.heading import print_date
+from node.slurm.commands.heading import print_date, print_options
 from node.slurm.job_listing import lines
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, read_states
 from node.slurm.options.job_selection import (
@@ -21,14 +22,16 @@ from node.slurm.options.job_selection import (
     by_job,
     filters,
     is_selected,
+    named_jobs,
     narrowed,
     one_row_per_element,
     only_owner,
 )
-from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import Option, OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import by_letters, by_names, print_lines, sort_items, table
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 from node.slurm.own_job import parse_current_job
+from node.slurm.site_settings import Site
 from node.slurm.step_fetcher import StepFetcher
 
 MIN_JOB_AGE_S = 300.0
@@ -45,6 +48,7 @@ OPTIONS = table_of(
     flags="all/a array/r array-unique hide noheader/h long/l only-job-state me priority/P start verbose/v "
     "expand-patterns federation local sibling notme noconvert help usage",
     optional="steps/s json yaml",
+    others=[Option(f"{name}s", same_as=name) for name in ("account", "partition", "user")],
 )
 VARIABLES = {
     "user": "SQUEUE_USERS", "partition": "SQUEUE_PARTITION", "name": "SQUEUE_NAMES", "account": "SQUEUE_ACCOUNT",
@@ -56,11 +60,16 @@ VARIABLES = {
 def main(arguments: Sequence[str]) -> int:
     """Print the queue once, or repeatedly with --iterate."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    if parsed.words and "steps" in parsed:
+        parsed.put("steps", parsed.words.pop(0))
     if parsed.words:
         raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
     for name, variable in VARIABLES.items():
         if not parsed.get(name) and variable in os.environ:
             parsed.put(name, os.environ[variable])
+    if "nodelist" in parsed:
+        _check_nodes(parsed)
+    print_options(parsed, OPTIONS)
     while True:
         code = _show(parsed)
         if "iterate" not in parsed or not parsed.get("iterate").isdecimal() or code:
@@ -73,7 +82,7 @@ def _show(parsed: ParsedOptions) -> int:
     agent = AgentClient()
     as_json = "json" in parsed or "yaml" in parsed
     fields = () if as_json else _fields(parsed)
-    wanted = [_job(word) for word in _words(parsed, "jobs")]
+    wanted = [_job(word) for word in named_jobs(parsed)]
     query = _query(parsed, wanted)
     if "steps" in parsed:
         query["steps"] = 1
@@ -128,21 +137,17 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
                 yield row
 
 
-def _words(parsed: ParsedOptions, name: str) -> list[str]:
-    """Split an option's values at commas outside brackets."""
-    text = ",".join(parsed.lists.get(name, ()))
-    words = []
-    depth = 0
-    start = 0
-    for position, letter in enumerate(f"{text},"):
-        if letter == "[":
-            depth += 1
-        elif letter == "]":
-            depth -= 1
-        elif letter == "," and depth <= 0:
-            words.append(text[start:position].strip())
-            start = position + 1
-    return [word for word in words if word]
+def _check_nodes(parsed: ParsedOptions) -> None:
+    """Report an unknown name in --nodelist. Raises OptionError under `slurm_compatible`."""
+    agent = AgentClient()
+    known = {node["name"] for node in agent.list_nodes()}
+    unknown = [name for name in expand_hosts(",".join(parsed.each("nodelist"))) if name not in known]
+    if not unknown:
+        return
+    message = f"Invalid node name {unknown[0]}"
+    if Site(agent.request).slurm_compatible:
+        raise OptionError(f"error: {message}")
+    print(f"squeue: warning: {message}", file=sys.stderr)
 
 
 def states(parsed: ParsedOptions) -> frozenset[str]:
@@ -188,7 +193,7 @@ def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: It
     return (
         narrowed(line, selectors)
         for line in shown
-        if line.state in in_states
+        if (line.state in in_states or line.shown_state in in_states)
         and line.job["owner"] != excluded_owner
         and is_selected(line, active_filters, selectors)
     )

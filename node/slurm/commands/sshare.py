@@ -13,7 +13,7 @@ from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.limit_words import format_tres
 from node.slurm.options.option_parser import Option, ParsedOptions, ValueMode, table_of
-from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
+from node.slurm.output.columns import Column, by_widths, normalize_name, print_field_names, record_table
 
 OPTIONS = table_of(
     values="accounts/A clusters/M format/o users/u delimiter",
@@ -42,6 +42,8 @@ class Share(NamedTuple):
     """The factor by which the queue leader ranks the user's jobs."""
     budget: str
     spent: str
+    running: str
+    """The resource minutes that running jobs can still use, if a limit counts them."""
     is_visible: bool
     """False if the queue leader withheld the usage, because only operators see other users and accounts."""
 
@@ -67,7 +69,7 @@ _TABLE: tuple[tuple[str, int, Callable[[Share], str]], ...] = (
     ("LevelFS", 10, _if_visible(lambda row: row.level)),
     ("GrpTRESMins", 30, lambda row: row.budget),
     ("GrpTRESRaw", 30, lambda row: row.spent),
-    ("TRESRunMins", 30, lambda _: ""),
+    ("TRESRunMins", 30, lambda row: row.running),
     ("Cluster", 10, lambda _: cluster_name()),
     ("Partition", 12, lambda _: ""),
 )
@@ -77,6 +79,9 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 def main(arguments: Sequence[str]) -> int:
     """Print accounts and their users, with their configured shares and their decayed usage."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    if "helpformat" in parsed:
+        print_field_names([column.header for column, _ in COLUMNS.values()])
+        return 0
     agent = AgentClient()
     default_format = LONG if "long" in parsed else DEFAULT
     tree = AccountTree(agent.list_settings())
@@ -107,8 +112,12 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
         shares_by_parent[parent] += shares[pair]
     hidden = _hidden(parents, used)
     spent: dict[str, dict[str, float]] = {}
+    running: dict[str, dict[str, float]] = {}
     for quota in view["quotas"]:
-        if quota["dimension"].endswith("-minutes") and not quota["dimension"].endswith("-run-minutes"):
+        if quota["dimension"].endswith("-run-minutes"):
+            resource = quota["dimension"].removesuffix("-run-minutes")
+            running.setdefault(quota["quota"], {})[resource] = round(quota["used"])
+        elif quota["dimension"].endswith("-minutes"):
             spent.setdefault(quota["quota"], {})[quota["dimension"].removesuffix("-minutes")] = round(quota["used"])
     has_root = tree.has("account", ROOT)  # It then represents the cluster.
     shown = pairs[1:] if has_root else pairs
@@ -133,6 +142,7 @@ def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
             factor=reported_shares[pair].get("factor") if pair in reported_shares else None,
             budget=format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
             spent=format_tres(spent.get(quota_name, {}), memory_unit=False),
+            running=format_tres(running.get(quota_name, {}), memory_unit=False),
             is_visible=pair not in hidden,
         )
 

@@ -7,11 +7,10 @@ from collections.abc import Sequence
 
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
-from node.slurm.commands.sacct import print_fields
-from node.slurm.options.job_selection import ResolvedIds, matches_selector
+from node.slurm.options.job_selection import ResolvedIds, matches_selector, named_jobs
 from node.slurm.options.option_parser import OptionError, table_of
-from node.slurm.output.accounting import fields, records
-from node.slurm.output.columns import record_table
+from node.slurm.output.accounting import COLUMNS, fields, records
+from node.slurm.output.columns import print_field_names, record_table
 from node.slurm.own_job import parse_current_job
 from node.slurm.step_fetcher import StepFetcher
 
@@ -19,14 +18,19 @@ OPTIONS = table_of(
     values="format/o jobs/j fields delimiter",
     flags="allsteps/a helpformat/e pidformat/i noheader/n parsable/p parsable2/P verbose/v noconvert help/h usage",
 )
+USAGE = "Usage: sstat [options] -j <job[.step]>\nUse --help for help"
+HELP_HEADING = "Usage: sstat [<OPTION>] -j <job[.step]>\n\nValid <OPTION> values are:"
+MORE_HELP = "\n\n-j, --jobs: A list of running jobs or steps, such as 1001,2001.0. Add -a to include the batch step."
 DEFAULT = "jobid,maxrss,averss,avecpu,ntasks"
 
 
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if "helpformat" in parsed:
-        return print_fields()
-    words = parsed.each("jobs") + parsed.words
+        # Slurm's sstat spells one name differently from its sacct.
+        print_field_names([column.header.replace("NodeList", "Nodelist") for column, _ in COLUMNS.values()])
+        return 0
+    words = named_jobs(parsed) + parsed.words
     named_steps = {word.partition(".")[2] for word in words} - {""}
     wanted = [parse_current_job(word.partition(".")[0]) for word in words]
     if not wanted:

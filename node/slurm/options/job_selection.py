@@ -51,6 +51,16 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
     return active_filters
 
 
+def split_job_list(words: Iterable[str]) -> list[str]:
+    """Split job lists such as `1001,2001_[1,3]` into individual IDs."""
+    return re.findall(r"(?:[^,\s\[]|\[[^\]]*\]?)+", " ".join(words))
+
+
+def named_jobs(parsed: ParsedOptions) -> list[str]:
+    """Return the IDs in all `--jobs` options."""
+    return split_job_list(parsed.lists.get("jobs", ()))
+
+
 def by_job(selectors: Iterable[Selector]) -> dict[int, list[Selector]]:
     """Group selectors by their job ID, so that the cost of matching a row does not grow with their number."""
     groups: dict[int, list[Selector]] = {}

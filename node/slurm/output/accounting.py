@@ -240,7 +240,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("GID", 6, _job_only(lambda line: str(line.asked.get("gid") or ""))),
     ("Group", 9, _job_only(lambda line: group_name(line.asked.get("gid") or 0))),
     ("Submit", 19, _of_line(lambda line: format_timestamp(line.job["submitted_unix_s"]))),
-    ("Eligible", 19, _of_line(lambda line: format_timestamp(line.job["submitted_unix_s"]))),
+    ("Eligible", 19, _of_line(lambda line: format_timestamp(line.eligible_unix_s, "Unknown"))),
     ("Start", 19, _of_line(lambda line: format_timestamp(line.start_unix_s, "Unknown"))),
     ("End", 19, _of_line(lambda line: format_timestamp(line.end_unix_s, "Unknown"))),
     ("Elapsed", 10, _of_line(lambda line: format_elapsed(line.run_s()))),
@@ -282,7 +282,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("Suspended", 10, _of_line(lambda line: format_elapsed(line.suspended_s()))),
     ("Restarts", 8, _job_only(lambda line: str(line.restarts))),
     ("WCKey", 10, _job_only(lambda _: "")),
-    ("Planned", 10, _job_only(lambda line: format_elapsed(max(0.0, line.start_unix_s - line.job["submitted_unix_s"])))),
+    ("Planned", 10, _job_only(lambda line: format_elapsed(line.waited_s(line.eligible_unix_s)))),
     ("ConsumedEnergy", 14, lambda _: "0"),
 )
 

@@ -206,6 +206,12 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
     return fields
 
 
+def print_field_names(names: Sequence[str]) -> None:
+    """Print the names that a format can contain (`--helpformat`)."""
+    for start in range(0, len(names), 4):
+        print(" ".join(f"{name:<19}" for name in names[start : start + 4]).rstrip())
+
+
 def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: ParsedOptions) -> Iterator[str]:
     """Yield a table's lines, honouring `--noheader`, `--parsable`, `--parsable2` and `--delimiter`."""
     header = "noheader" not in parsed

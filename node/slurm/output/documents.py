@@ -8,7 +8,7 @@ from typing import Any
 
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow
-from node.slurm.output.job_columns import allocated, file_name
+from node.slurm.output.job_columns import allocated, file_name, requested
 
 VERSION = {"data_parser": "v0.0.40"}
 
@@ -59,10 +59,12 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "exit_code": _exit_code(line),
         "derived_exit_code": _exit_code(line),
         "submit_time": number(job["submitted_unix_s"]),
+        "eligible_time": number(line.eligible_unix_s),
         "start_time": number(line.shown_start_unix_s),
         "end_time": number(line.end_unix_s),
         "time": {
             "submission": int(job["submitted_unix_s"]),
+            "eligible": int(line.eligible_unix_s),
             "start": int(line.start_unix_s),
             "end": int(line.end_unix_s),
             "elapsed": int(line.run_s()),
@@ -76,8 +78,8 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "tasks": number(line.tasks),
         "memory_per_node": number(line.memory_bytes >> 20),
         "tres_alloc_str": allocated(line) if line.nodes else "",
-        "tres_req_str": allocated(line),
-        "priority": number(spec.get("priority", 0)),
+        "tres_req_str": requested(line),
+        "priority": number(line.priority),
         "restart_cnt": line.restarts,
         "current_working_directory": spec.get("directory", ""),
         "working_directory": spec.get("directory", ""),

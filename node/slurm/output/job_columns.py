@@ -155,7 +155,12 @@ def _min_memory(line: JobRow) -> str:
     """Format the requested memory. 0 means all of a node's memory."""
     if line.asked.get("whole_node") in ("memory", "all"):
         return "0"
-    return memory(line.asked.get("memory_bytes", 0))
+    return memory(line.memory_per_cpu_bytes or line.asked.get("memory_bytes", 0))
+
+
+def _min_tmp_disk(line: JobRow) -> str:
+    size = line.asked.get("tmp_bytes")
+    return memory(size) if size else "0"
 
 
 def _shared(line: JobRow) -> str:
@@ -200,7 +205,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("b", "trespernode gres", "TRES_PER_NODE", _extra),
     ("c", "mincpus", "MIN_CPUS", lambda line: str(max(1, line.requested_cpus // line.tasks))),
     ("C", "numcpus", "CPUS", lambda line: str(line.cpus)),
-    ("d", "mintmpdisk", "MIN_TMP_DISK", lambda _: "0"),
+    ("d", "mintmpdisk", "MIN_TMP_DISK", _min_tmp_disk),
     ("D", "numnodes", "NODES", lambda line: str(line.node_count)),
     ("e", "endtime", "END_TIME", _end),
     ("E", "dependency", "DEPENDENCY", dependencies),
@@ -232,8 +237,8 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("r", "reason", "REASON", lambda line: line.reason),
     ("R", "reasonlist", "NODELIST(REASON)", _nodes_or_reason),
     ("S", "starttime", "START_TIME", lambda line: format_timestamp(line.shown_start_unix_s)),
-    ("t", "statecompact", "ST", lambda line: COMPACT[line.state]),
-    ("T", "state", "STATE", lambda line: line.state),
+    ("t", "statecompact", "ST", lambda line: COMPACT[line.shown_state]),
+    ("T", "state", "STATE", lambda line: line.shown_state),
     ("u", "username", "USER", lambda line: line.job["owner"]),
     ("U", "userid", "UID", lambda line: str(line.asked.get("uid", ""))),
     ("v", "reservation", "RESERVATION", lambda line: line.asked.get("reservation") or "(null)"),
@@ -257,19 +262,26 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "stdin", "STDIN", lambda line: file_name(line, "stdin")),
     ("", "tresalloc", "TRES_ALLOC", allocated),
     ("", "cluster", "CLUSTER", lambda _: cluster_name()),
-    ("", "eligibletime", "ELIGIBLE_TIME", lambda line: format_timestamp(line.job["submitted_unix_s"])),
+    ("", "eligibletime", "ELIGIBLE_TIME", lambda line: format_timestamp(line.eligible_unix_s)),
+    ("", "pendingtime", "PENDING_TIME", lambda line: str(int(line.waited_s(line.job["submitted_unix_s"])))),
+    ("", "ntpernode", "NTPERNODE", lambda line: str(line.asked.get("script_tasks_per_node", 0))),
+    ("", "reqswitch", "REQSWITCH", lambda line: str(line.asked.get("switches_max", 0))),
+    ("", "wait4switch", "WAIT4SWITCH", lambda line: format_time(line.asked.get("switches_wait_s", 0))),
     ("", "batchflag", "BATCH_FLAG", lambda line: str(int(bool(line.asked.get("directory"))))),
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
     ("", "maxnodes", "MAX_NODES", lambda line: str(line.node_count)),
     ("", "profile", "PROFILE", lambda _: "NotSet"),
     ("", "requeue", "REQUEUE", lambda line: "0" if line.asked.get("on_lost") == "fail" else "1"),
     *(("", name, name.upper(), lambda _: "(null)") for name in ("mcslabel", "network")),
-    *(("", name, name.upper(), lambda _: "0:00") for name in ("delayboot", "mintime", "wait4switch")),
+    *(("", name, name.upper(), lambda _: "0:00") for name in ("delayboot", "mintime")),
     *(("", name, name.upper(), lambda _: "0")
-      for name in ("derivedec", "ntperboard", "ntpernode", "reboot", "reqswitch", "sperboard")),
+      for name in ("derivedec", "ntperboard", "reboot", "sperboard")),
 )  # fmt: skip
 
-BY_LETTER = {letter: Column(header, value, is_whole=letter in "lLM") for letter, _, header, value in _TABLE if letter}
+_DURATIONS = ("l", "L", "M")
+BY_LETTER = {
+    letter: Column(header, value, is_whole=letter in _DURATIONS) for letter, _, header, value in _TABLE if letter
+}
 SORT_KEYS: dict[str, Callable[[JobRow], Any]] = {
     "i": lambda line: (line.job["id"], line.index or 0),
     "l": lambda line: line.asked.get("time_limit_s") or float("inf"),
@@ -286,7 +298,7 @@ UNSUPPORTED_COLUMNS = (
     "accruetime admin_comment allocnodes allocsid associd boardspernode burstbuffer burstbufferstate "
     "clusterfeature container containerid cpufreq cpus-per-tres deadline hetjobid hetjobidset "
     "hetjoboffset lastschedeval mem-per-tres ntpercore "
-    "ntpersocket origin originraw pendingtime prefer resizetime resvport "
+    "ntpersocket origin originraw prefer resizetime resvport "
     "siblingsactive siblingsactiveraw siblingsviable siblingsviableraw system_comment tres-bind tres-freq "
     "tres-per-job tres-per-socket tres-per-step tres-per-task "
 )
@@ -294,4 +306,8 @@ UNSUPPORTED_COLUMNS = (
 BY_NAME: dict[str, Column[JobRow]] = {
     normalize_name(name): Column(name.upper(), lambda _: NO_TIME) for name in UNSUPPORTED_COLUMNS.split()
 }
-BY_NAME |= {normalize_name(name): Column(header, value) for _, names, header, value in _TABLE for name in names.split()}
+BY_NAME |= {
+    normalize_name(name): Column(header, value, is_whole=letter in _DURATIONS)
+    for letter, names, header, value in _TABLE
+    for name in names.split()
+}

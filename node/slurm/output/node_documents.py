@@ -11,7 +11,7 @@ from fofoca.documents import NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
 from node.slurm.output.documents import number
-from node.slurm.output.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
+from node.slurm.output.nodes import Partition, cores, extras, features, megabytes, reason, state_of, tmp_disk, totals
 from node.slurm.output.show import VERSION, UsedLicence
 
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
@@ -28,7 +28,7 @@ def node_document(node: NodeDocument, partitions: Iterable[Partition]) -> dict[s
         "hostname": node["name"],
         "address": address,
         "port": int(port or 0),
-        "architecture": os.uname().machine,
+        "architecture": node["labels"].get("arch", ""),
         "operating_system": os.uname().sysname,
         "version": VERSION,
         "state": _states(node),
@@ -55,7 +55,7 @@ def node_document(node: NodeDocument, partitions: Iterable[Partition]) -> dict[s
         "gres_used": extras(node, "committed"),
         "tres": totals([node]),
         "tres_used": totals([node], "committed") if busy_cores else "",
-        "temporary_disk": 0,
+        "temporary_disk": int(tmp_disk(node)),
         "weight": 1,
         "reason": reason(node),
         "comment": "",
@@ -79,7 +79,7 @@ def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
     busy = details["alloc_cpus"]
     state = state_of(node)
     is_allocated = state in ("allocated", "mixed", "draining")
-
+    unavailable = total - busy if state in ("down", "drained", "draining") else 0
     counts = {"allocated": int(is_allocated), "idle": int(state == "idle"), "total": 1}
     return {
         "node": {"state": details["state"]},
@@ -92,8 +92,8 @@ def sinfo_document(partition: Partition, node: NodeDocument) -> dict[str, Any]:
         },
         "cpus": {
             "allocated": busy,
-            "idle": total - busy,
-            "other": 0,
+            "idle": total - busy - unavailable,
+            "other": unavailable,
             "total": total,
             "minimum": total,
             "maximum": total,
@@ -120,10 +120,17 @@ def partition_document(partition: Partition) -> dict[str, Any]:
     return {
         "name": partition.name,
         "cluster": cluster_name(),
-        "accounts": {"allowed": ",".join(partition.accounts), "deny": ""},
+        "accounts": {"allowed": ",".join(partition.accounts), "deny": partition.names("denied_accounts")},
+        "groups": {"allowed": partition.names("groups")},
+        "qos": {
+            "allowed": partition.names("allowed_qos"),
+            "deny": partition.names("denied_qos"),
+            "assigned": partition.setting.get("qos", ""),
+        },
         "cpus": {"total": sum(map(cores, partition.nodes))},
         "defaults": {"time": minutes(partition.default_time_s)},
-        "maximums": {"time": minutes(partition.time_limit_s)},
+        "maximums": {"time": minutes(partition.time_limit_s), "nodes": number(partition.nodes_max)},
+        "minimums": {"nodes": partition.nodes_min},
         "nodes": {
             "configured": compress_hosts(node["name"] for node in partition.nodes),
             "total": len(partition.nodes),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from fofoca.documents import NodeDocument, PartialNodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts
@@ -65,6 +66,27 @@ class Partition(NamedTuple):
     tier: int = 0
     preempt_mode: str = "OFF"
     grace_s: float = 0.0
+    setting: Mapping[str, Any] = {}
+    """The fields of the partition's setting. The implicit partition of all nodes has none."""
+    reservations: Mapping[str, str] = {}
+    """The name of the active reservation of each reserved node."""
+
+    def names(self, field: str) -> str:
+        """Return a list in the setting, separated by commas."""
+        return ",".join(self.setting.get(field, ()))
+
+    @property
+    def is_root_only(self) -> bool:
+        return self.names("users") == "root" and not self.accounts
+
+    @property
+    def nodes_min(self) -> int:
+        return int(self.setting.get("job_resources_min", {}).get("nodes", 0))
+
+    @property
+    def nodes_max(self) -> int | None:
+        count = self.setting.get("job_resources_max", {}).get("nodes")
+        return None if count is None else int(count)
 
 
 class NodeGroup(NamedTuple):
@@ -81,6 +103,12 @@ class NodeGroup(NamedTuple):
 
 def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument]) -> list[Partition]:
     """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
+    reservations = {
+        node: setting["name"]
+        for setting in settings
+        if setting["kind"] == "reservation" and setting["start_unix_s"] <= time.time() < setting["end_unix_s"]
+        for node in setting["nodes"]
+    }
     declared = [
         Partition(
             name=partition["name"],
@@ -92,12 +120,14 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
             accounts=tuple(partition.get("accounts", ())),
             tier=partition.get("tier", 0),
             grace_s=partition.get("preempt_notice_s", 0.0),
+            setting=partition,
+            reservations=reservations,
         )
         for partition in settings
         if partition["kind"] == "partition"
     ]
     if not any(partition.default for partition in declared):
-        declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
+        declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True, reservations=reservations))
     preemption = next((setting for setting in settings if setting["kind"] == "preemption"), None)
     if preemption is None:
         return declared
@@ -165,6 +195,18 @@ def _limit(partition: Partition) -> str:
     if partition.time_limit_s is None:
         return "infinite"
     return format_time(partition.time_limit_s)
+
+
+def _job_size(group: NodeGroup) -> str:
+    smallest = max(1, group.partition.nodes_min)
+    largest = group.partition.nodes_max
+    if largest is None:
+        return f"{smallest}-infinite"
+    return f"{smallest}-{largest}" if smallest < largest else str(largest)
+
+
+def _reservation(group: NodeGroup) -> str:
+    return group.partition.reservations.get(group.representative.get("name", ""), "")
 
 
 def cores(node: PartialNodeDocument) -> int:
@@ -251,7 +293,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("E", "reason", "REASON", lambda group: reason(group.representative) or "none"),
     ("f", "features", "AVAIL_FEATURES", lambda group: features(group.representative) or "(null)"),
     ("F", "nodeaiot", "NODES(A/I/O/T)", _counts),
-    ("g", "groups", "GROUPS", lambda _: "all"),
+    ("g", "groups", "GROUPS", lambda group: group.partition.names("groups") or "all"),
     ("G", "gres", "GRES", lambda group: extras(group.representative, "allocatable") or "(null)"),
     ("", "gresused", "GRES_USED", lambda group: extras(group.representative, "committed") or "(null)"),
     ("", "allocmem", "ALLOCMEM", lambda group: megabytes(group.representative, "committed")),
@@ -261,7 +303,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("h", "oversubscribe", "OVERSUBSCRIBE", lambda _: "NO"),
     ("H", "timestamp", "TIMESTAMP", lambda group: format_timestamp(group.representative.get("closed_unix_s", 0),
         "Unknown")),
-    ("i", "reservation", "RESERVATION", lambda _: ""),
+    ("i", "reservation", "RESERVATION", _reservation),
     ("I", "priorityjobfactor", "PRIO_JOB_FACTOR", lambda _: "1"),
     ("l", "time", "TIMELIMIT", lambda group: _limit(group.partition)),
     ("L", "defaulttime", "DEFAULTTIME",
@@ -275,9 +317,9 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
         lambda group: f"{group.representative.get('used', {}).get('cpu_milli', 0) / 1000:.2f}"),
     ("p", "prioritytier", "PRIO_TIER", lambda group: str(group.partition.tier + 1)),
     ("P", "partition", "PARTITION", lambda group: group.partition.name + "*" * group.partition.default),
-    ("r", "root", "ROOT", lambda _: "no"),
+    ("r", "root", "ROOT", lambda group: "yes" if group.partition.is_root_only else "no"),
     ("R", "partitionname", "PARTITION", lambda group: group.partition.name),
-    ("s", "size", "JOB_SIZE", lambda _: "1-infinite"),
+    ("s", "size", "JOB_SIZE", _job_size),
     ("S", "allocnodes", "ALLOCNODES", lambda _: "all"),
     ("t", "statecompact", "STATE", lambda group: _compact(group.representative) if group.nodes else "n/a"),
     ("T", "statelong", "STATE", lambda group: shown_state(group.representative) if group.nodes else "n/a"),

@@ -6,7 +6,6 @@ squeue or sinfo also show are referenced in the templates by their column names.
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Iterable, Mapping
@@ -18,6 +17,7 @@ from node.base.notation.host_lists import compress_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
 from node.slurm.jobs import JobRow
+from node.slurm.limit_words import tres_name
 from node.slurm.output import job_columns, nodes
 from node.slurm.output.columns import Column, Item
 from node.slurm.output.job_columns import allocated, expected_end, format_timestamp, memory, requested
@@ -28,6 +28,8 @@ Entry = list[str]
 """The output lines for one object."""
 VERSION = "23.11.4"
 NONE = "(null)"
+DEFAULT_MEMORY = {"DefMemPerCPU": "memory_per_cpu_bytes", "DefMemPerNode": "memory_per_node_bytes"}
+MEMORY_MAX = {"MaxMemPerCPU": "memory_per_cpu_bytes_max", "MaxMemPerNode": "memory_per_node_bytes_max"}
 
 JOB = """\
 JobId={jobid} {array}JobName={name}
@@ -40,7 +42,7 @@ SubmitTime={submittime} EligibleTime={eligible}
 AccrueTime={eligible}
 StartTime={start} EndTime={end} Deadline=N/A
 PreemptTime={preempted}
-SuspendTime=None SecsPreSuspend=0 LastSchedEval={now} Scheduler=Main
+SuspendTime={suspended} SecsPreSuspend={before_suspension} LastSchedEval={now} Scheduler=Main
 Partition={partition} AllocNode:Sid={home}:0
 ReqNodeList={wanted} ExcNodeList={unwanted}
 NodeList={nodelist}
@@ -48,10 +50,10 @@ BatchHost={first}
 NumNodes={numnodes} NumCPUs={numcpus} NumTasks={numtasks} CPUs/Task={per_task} ReqB:S:C:T=0:0:*:*
 ReqTRES={requested}
 AllocTRES={allocated}
-Socks/Node=* NtasksPerN:B:S:C=0:0:*:* CoreSpec=*
+Socks/Node=* NtasksPerN:B:S:C={ntpernode}:0:*:* CoreSpec=*
 JOB_GRES={gres_of_job}
   Nodes={here} CPU_IDs={cpu_ids} Mem={megabytes} GRES={gres_here}
-MinCPUsNode={mincpus} MinMemoryNode={memory} MinTmpDiskNode={mintmpdisk}
+MinCPUsNode={mincpus} MinMemory{memory_scope}={memory} MinTmpDiskNode={mintmpdisk}
 Features={feature} DelayBoot=00:00:00
 Reservation={reserved}
 OverSubscribe={oversubscribe} Contiguous={contiguous} Licenses={licenses} Network={network}
@@ -82,17 +84,19 @@ AllocTRES={taken}
 Reason={why}"""
 PARTITION = """\
 PartitionName={partitionname}
-AllowGroups=ALL AllowAccounts={accounts} AllowQos=ALL
-AllocNodes=ALL Default={default} QoS=N/A
+{access}
+AllocNodes=ALL Default={default} QoS={qos}
 DefaultTime={usual} DisableRootJobs=NO ExclusiveUser=NO GraceTime={grace} Hidden=NO
-MaxNodes=UNLIMITED MaxTime={limit} MinNodes=0 LLN=NO MaxCPUsPerNode={maxcpuspernode}
+MaxNodes={nodes_max} MaxTime={limit} MinNodes={nodes_min} LLN=NO MaxCPUsPerNode={maxcpuspernode}
 Nodes={names}
-PriorityJobFactor={priorityjobfactor} PriorityTier={prioritytier} RootOnly=NO ReqResv=NO OverSubscribe={oversubscribe}
+PriorityJobFactor={priorityjobfactor} PriorityTier={prioritytier} RootOnly={root} ReqResv=NO \
+OverSubscribe={oversubscribe}
 OverTimeLimit=NONE PreemptMode={preemptmode}
 State={up} TotalCPUs={cpus} TotalNodes={nodes} SelectTypeParameters=NONE
 JobDefaults=(null)
-DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED
-TRES={all}"""
+{default_memory} {memory_max}
+TRES={all}
+TRESBillingWeights={billing}"""
 RESERVATION = """\
 ReservationName={name} StartTime={start} EndTime={end} Duration={span}
 Nodes={nodes} NodeCnt={count}
@@ -153,11 +157,13 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
         code=line.exit_code,
         run=format_elapsed(line.run_s()),
         limit=_limit(spec.get("time_limit_s")),
-        eligible=format_timestamp(max(job["submitted_unix_s"], spec.get("begin_unix_s", 0.0))),
+        eligible=format_timestamp(line.eligible_unix_s, "Unknown"),
+        suspended=format_timestamp(line.task.get("frozen_unix_s", 0.0), "None"),
+        before_suspension=int(line.run_s()) if line.state == "SUSPENDED" else 0,
         start=format_timestamp(line.shown_start_unix_s, "Unknown"),
         end=format_timestamp(expected_end(line), "Unknown"),
         preempted=format_timestamp(line.task.get("preempted_unix_s", 0.0), "") or None,
-        now=format_timestamp(time.time()),
+        now=format_timestamp(line.start_unix_s or line.end_unix_s or time.time()),
         home=job["home"],
         wanted=line.requested_nodes() or NONE,
         unwanted=line.requested_nodes(excluded=True) or NONE,
@@ -165,7 +171,8 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
         per_task=max(1, line.requested_cpus // line.tasks),
         requested=requested(line),
         allocated=allocated(line) if line.start_unix_s else NONE,
-        memory=memory(line.memory_bytes),
+        memory_scope="CPU" if line.memory_per_cpu_bytes else "Node",
+        memory=memory(line.memory_per_cpu_bytes or line.memory_bytes),
         reserved=spec.get("reservation") or None,
         comment=spec.get("comment") or None,
         gres=extra or None,
@@ -200,7 +207,7 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     values = _Columns(
         nodes.BY_NAME,
         NodeGroup(Partition("", (node,)), (node,)),
-        arch=os.uname().machine,
+        arch=node["labels"].get("arch", NONE),
         used=used_cores,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
         partitions=",".join(partition.name for partition in node_partitions),
@@ -215,7 +222,14 @@ def partition_entry(partition: Partition) -> Entry:
     values = _Columns(
         nodes.BY_NAME,
         NodeGroup(partition, partition.nodes),
-        accounts=",".join(partition.accounts) or "ALL",
+        access=_access(partition),
+        qos=partition.setting.get("qos") or "N/A",
+        nodes_min=partition.nodes_min,
+        nodes_max="UNLIMITED" if partition.nodes_max is None else partition.nodes_max,
+        root="YES" if partition.is_root_only else "NO",
+        default_memory=_assignments(memory_parameters(partition, DEFAULT_MEMORY)) or "DefMemPerNode=UNLIMITED",
+        memory_max=_assignments(memory_parameters(partition, MEMORY_MAX)) or "MaxMemPerNode=UNLIMITED",
+        billing=_billing_weights(partition) or None,
         default="YES" if partition.default else "NO",
         usual="NONE" if partition.default_time_s is None else format_elapsed(partition.default_time_s),
         limit=_limit(partition.time_limit_s),
@@ -226,6 +240,36 @@ def partition_entry(partition: Partition) -> Entry:
         all=totals(partition.nodes),
     )
     return _fill_template(PARTITION, values)
+
+
+def _assignments(values: Mapping[str, str]) -> str:
+    return " ".join(f"{name}={value}" for name, value in values.items() if value)
+
+
+def _access(partition: Partition) -> str:
+    rules = {
+        "AllowGroups": partition.names("groups") or "ALL",
+        "AllowAccounts": ",".join(partition.accounts) or "ALL",
+        "DenyAccounts": partition.names("denied_accounts"),
+        "AllowQos": partition.names("allowed_qos") or "ALL",
+        "DenyQos": partition.names("denied_qos"),
+        "AllowUsers": "" if partition.is_root_only else partition.names("users"),  # Slurm has no such rule.
+    }
+    return _assignments(rules)
+
+
+def memory_parameters(partition: Partition, fields: Mapping[str, str]) -> dict[str, str]:
+    """Return the amounts in MiB that a partition sets, out of `DEFAULT_MEMORY` or `MEMORY_MAX`."""
+    setting = partition.setting
+    return {name: str(setting[field] >> 20) for name, field in fields.items() if setting.get(field)}
+
+
+def _billing_weights(partition: Partition) -> str:
+    weights = []
+    for resource, weight in partition.setting.get("billing", {}).items():
+        unit = "G" if resource == "memory" else ""
+        weights.append(f"{tres_name(resource)}={weight:.15g}{unit}")
+    return ",".join(weights)
 
 
 def reservation_entry(reservation: ReservationDocument) -> Entry:

@@ -1,0 +1,98 @@
+"""Describe the cluster's settings and fixed behaviour as the parameters of `scontrol show config`."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fofoca.documents import NodeDocument, SettingDocument
+from node.base.notation.quantities import format_elapsed
+from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
+from node.slurm.options.request import KILL_WAIT_S
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
+from node.slurm.output.nodes import Partition, partitions
+from node.slurm.output.show import DEFAULT_MEMORY, MEMORY_MAX, NONE, VERSION, memory_parameters
+from scheduler.model.settings import DEFAULT_RANKING
+
+FIXED = {
+    "AccountingStorageType": "accounting_storage/slurmdbd", "EnforcePartLimits": "ANY", "InactiveLimit": "0 sec",
+    "JobAcctGatherType": "jobacct_gather/cgroup", "JobSubmitPlugins": NONE, "KillOnBadExit": "0",
+    "MaxArraySize": "1000001", "MaxJobCount": "1000000", "MaxTasksPerNode": "4096", "MinJobAge": "300 sec",
+    "OverTimeLimit": "0 min", "PriorityType": "priority/multifactor", "ProctrackType": "proctrack/cgroup",
+    "PropagateResourceLimitsExcept": NONE, "ReturnToService": "2", "SLURM_VERSION": VERSION,
+    "SchedulerType": "sched/backfill", "SelectType": "select/cons_tres", "SelectTypeParameters": "CR_CPU_MEMORY",
+    "SlurmUser": "root(0)", "SlurmctldPort": "8642", "SlurmdUser": "root(0)", "SwitchType": "switch/none",
+    "TaskPlugin": "task/cgroup", "WaitTime": "0 sec",
+}  # fmt: skip
+"""The parameters that no setting changes."""
+AGE_WEIGHT = 7 * 86_400
+"""Weights are in seconds of waiting time, and Slurm's age factor reaches 1 after a week by default."""
+
+
+def configuration(settings: Sequence[SettingDocument], nodes: Sequence[NodeDocument]) -> dict[str, str]:
+    """Return the parameters by name. The defaults of jobs are those of the default partition."""
+    tree = AccountTree(settings)
+    default_partition = next(partition for partition in partitions([], settings) if partition.default)
+    has_switches = any("switch" in node["labels"] for node in nodes)
+    licences = [f"{setting['name']}:{setting['count']}" for setting in settings if setting["kind"] == "licence"]
+    return {
+        **FIXED,
+        **_job_defaults(default_partition),
+        **_timeouts(tree.fields("policy", "default")),
+        **_preemption(tree.fields("preemption", "default")),
+        **_priorities(tree.fields("ranking", "default")),
+        "AccountingStorageEnforce": _enforcement(tree),
+        "ClusterName": cluster_name(),
+        "Licenses": ",".join(licences) or NONE,
+        "SlurmctldHost[0]": socket.gethostname(),
+        "TopologyPlugin": "topology/tree" if has_switches else "topology/none",
+    }
+
+
+def _job_defaults(partition: Partition) -> dict[str, str]:
+    memory = memory_parameters(partition, DEFAULT_MEMORY) or {"DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20)}
+    return {
+        **memory,
+        **memory_parameters(partition, MEMORY_MAX),
+        "JobRequeue": "1" if partition.setting.get("requeue", True) else "0",
+        "PropagateResourceLimits": partition.setting.get("propagate") or "ALL",
+    }
+
+
+def _timeouts(policy: Mapping[str, Any]) -> dict[str, str]:
+    grace_s = policy.get("stop_grace_max_s")
+    kill_wait_s = KILL_WAIT_S if grace_s is None else min(grace_s, KILL_WAIT_S)
+    values = {"KillWait": f"{kill_wait_s:g} sec"}
+    if timeout_s := policy.get("batch_lost_grace_s"):
+        values["SlurmdTimeout"] = f"{timeout_s:g} sec"
+    return values
+
+
+def _preemption(preemption: Mapping[str, Any]) -> dict[str, str]:
+    mode = preemption.get("mode", "off")
+    if mode == "off":
+        return {"PreemptMode": "OFF", "PreemptType": "preempt/none"}
+    return {
+        "PreemptExemptTime": format_elapsed(preemption["run_min_s"]),
+        "PreemptMode": "SUSPEND" if mode == "freeze" else "REQUEUE",
+        "PreemptParameters": "send_user_signal" if preemption.get("warn_signal") else NONE,
+        "PreemptType": "preempt/qos" if preemption.get("by_qos") else "preempt/partition_prio",
+    }
+
+
+def _priorities(ranking: Mapping[str, Any]) -> dict[str, str]:
+    return {
+        "PriorityDecayHalfLife": format_elapsed(ranking.get("half_life_s", DEFAULT_RANKING.half_life_s)),
+        "PriorityWeightAge": str(AGE_WEIGHT),
+        "PriorityWeightFairShare": str(round(ranking.get("share_s", DEFAULT_RANKING.share_s))),
+    }
+
+
+def _enforcement(tree: AccountTree) -> str:
+    """Return AccountingStorageEnforce. Limits and QOS apply as soon as a setting defines them."""
+    if tree.fields("policy", "default").get("require_association"):
+        return "associations,limits,qos"
+    has_limits = any(kind in ("account", "user", "qos") for kind, _ in tree.settings)
+    return "limits,qos" if has_limits else "none"
