@@ -16,6 +16,7 @@ from scheduler.home.explain import describe_condition, describe_freezes, last_fa
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.unfit_nodes import describe_failed_start
+from scheduler.home.user_holds import is_blocked
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.evictions import Eviction, evictions
@@ -116,6 +117,9 @@ class JobSummary(JobFacts, frozen=True):
     """The positions of the spec's constraints that the job's partition or reservation has added."""
     aliases: tuple[JobAlias, ...] = ()
     """The IDs in the list request that select this job, other than its own."""
+    eligible_unix_s: float | None = None
+    """The time from which the job may start, if that is not its submission. 0 means that it is not eligible."""
+    slurm_compatible: bool = False
 
 
 class JobView(JobFacts, frozen=True):
@@ -239,6 +243,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
         why_limit=reason.limit,
+        eligible_unix_s=_eligible_unix_s(job),
         nodes=_nodes(job),
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
@@ -265,6 +270,16 @@ def _nodes(job: Job) -> tuple[str, ...]:
     nodes = {job.task(index).node for index in indices}
     nodes.update(task_range.node for task_range in job.ranges.values())
     return tuple(sorted(nodes - {""}))
+
+
+def _eligible_unix_s(job: Job) -> float | None:
+    record = job.record
+    queueing = record.spec.queueing
+    was_cancelled_early = job.finished and queueing.after and not (record.unblocked_unix_s or record.settled)
+    if not job.tasks and (record.held or was_cancelled_early or is_blocked(job)):
+        return 0.0
+    eligible_unix_s = max(record.unblocked_unix_s or 0.0, queueing.begin_unix_s)
+    return eligible_unix_s if eligible_unix_s > record.submitted_unix_s else None
 
 
 def _dependency_states(job: Job) -> tuple[str, ...]:

@@ -32,7 +32,14 @@ from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
 from scheduler.home.partition_choice import leave_blocked_partition
 from scheduler.home.singletons import Singletons, singleton_name
-from scheduler.home.user_holds import OPERATOR, RESTORED, fields_after_hold, fields_after_release
+from scheduler.home.user_holds import (
+    OPERATOR,
+    RESTORED,
+    SPECIAL_EXIT,
+    fields_after_hold,
+    fields_after_release,
+    is_blocked,
+)
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import HoldJob, ReleaseJob
 from scheduler.model.formatting import abbreviate_list
@@ -163,7 +170,11 @@ class Eligibility(Component):
         leave_blocked_partition(fx, self._job_policy, job)
         if job.spec.queueing.exclusive and not job.finished:
             job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
+        was_blocked = bool(job.pending_reasons) and is_blocked(job)
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
+        if was_blocked and not (is_blocked(job) or job.finished or job.tasks):
+            job.record = msgspec.structs.replace(job.record, unblocked_unix_s=self._clock.unix_s(fx.now))
+            put_job(fx, job.record)
         if self._recheck_times:
             # Also recheck periodically, because the wall clock may be adjusted in the meantime.
             self._timers.set(("eligibility", job.id), min(*self._recheck_times, fx.now + RECHECK_S))
@@ -210,7 +221,8 @@ class Eligibility(Component):
 
     def hold(self, fx: Effects, job: Job, event: HoldJob) -> Job:
         """Hold a job or some of its tasks. An operator's hold takes precedence over an owner's."""
-        fields = fields_after_hold(job, job.select_positions(event.tasks), operator=event.operator)
+        positions = job.select_positions(event.tasks)
+        fields = fields_after_hold(job, positions, operator=event.operator, special_exit=event.special_exit)
         return self._update_holds(fx, job, fields)
 
     def hold_restored(self, fx: Effects, job: Job) -> Job:
@@ -272,7 +284,8 @@ class Eligibility(Component):
             text = f"held by an operator (only an operator can run `fofoca job release {job.id}`)"
             yield PendingReason("hold", text, "operator-hold")
         elif held:
-            yield PendingReason("hold", f"held by its owner (run `fofoca job release {job.id}` to release it)")
+            text = f"held by its owner (run `fofoca job release {job.id}` to release it)"
+            yield PendingReason("hold", text, SPECIAL_EXIT if held == SPECIAL_EXIT else "")
         if job.record.owner in self._job_policy.suspended:
             yield PendingReason("hold", OWNER_SUSPENDED, "operator-hold")
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):

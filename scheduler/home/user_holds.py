@@ -13,11 +13,18 @@ from scheduler.model.ranges import Ranges, intersect_ranges, subtract_ranges, un
 
 OWNER = "owner"
 OPERATOR = "operator"
+SPECIAL_EXIT = "special-exit"
+"""An owner's hold that Slurm's commands show as SPECIAL_EXIT. Earlier releases treat it as OWNER."""
 RESTORED = "restored"
 """The hold on a `single` job whose ledger was restored from another host, which may still be running the job."""
 
 
-def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
+def is_blocked(job: Job) -> bool:
+    """Return whether a job waits for a release or a dependency."""
+    return any(reason.kind in ("hold", "dependency") for reason in job.pending_reasons)
+
+
+def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool, special_exit: bool = False) -> dict[str, Any]:
     """Return the record fields after holding the `chosen` positions, or the whole job if `chosen` is empty.
 
     Raises OperationNotAllowed if the job has finished.
@@ -26,7 +33,9 @@ def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, 
     if job.finished:
         raise OperationNotAllowed(f"Cannot hold job {job.id}: it has finished.")
     if not chosen:
-        return {"held": OPERATOR if operator or record.held == OPERATOR else OWNER}
+        if operator or record.held == OPERATOR:
+            return {"held": OPERATOR}
+        return {"held": SPECIAL_EXIT if special_exit else OWNER}
     name = "operator_holds" if operator else "owner_holds"
     return {name: check_range_count(union_ranges(getattr(record, name), chosen))}
 

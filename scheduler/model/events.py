@@ -99,6 +99,8 @@ class HoldJob(Event, frozen=True, gc=False):
     """Whether this is an operator's hold, which the owner cannot release."""
     tasks: Ranges = ()
     by: str = ""
+    special_exit: bool = False
+    """Whether an owner's hold of the whole job marks its last run as needing attention."""
 
 
 class ReleaseJob(Event, frozen=True, gc=False):

@@ -394,6 +394,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """Replaces `spec.env` in a stored row. It is never set in memory (see `records.read_jobs`)."""
     failed_dependencies: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     """The positions of the dependencies that had failed when the job was cancelled."""
+    unblocked_unix_s: float | msgspec.UnsetType = msgspec.UNSET
+    """The time when holds and dependencies last stopped delaying the job's first attempt."""
 
     @property
     def is_cancelled_by_dependency(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
@@ -129,10 +130,17 @@ async def cancel(context: RequestContext) -> JobStateDocument:
     return await _apply_event(context, job_change("cancel", context.principal, context.job, context.tasks))
 
 
-@route("POST /v1/jobs/{id}/hold", TASKS, at=at_home, status=202)
+@route(
+    "POST /v1/jobs/{id}/hold",
+    TASKS,
+    Parameter("special_exit", ("0", "1"), "show an owner's hold of the whole job as SPECIAL_EXIT in Slurm's commands"),
+    at=at_home,
+    status=202,
+)
 async def hold(context: RequestContext) -> JobStateDocument:
     """Prevent a job's pending tasks from starting."""
-    return await _apply_event(context, job_change("hold", context.principal, context.job, context.tasks))
+    event = job_change("hold", context.principal, context.job, context.tasks)
+    return await _apply_event(context, msgspec.structs.replace(event, special_exit=context.flag("special_exit")))
 
 
 @route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)

@@ -21,8 +21,8 @@ from scheduler.job_rows import LongRow, Row
 from scheduler.views import JobSummary
 
 SPLIT_ROWS = 2_000
-ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases")
-"""The fields with which a node merges and filters the lists of other nodes, and a client matches its IDs."""
+ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s", "slurm_compatible")
+"""The fields with which a node merges and filters the lists of other nodes, and a client selects its rows."""
 FIELDS = frozenset(
     (*JobSummaryDocument.__struct_fields__, *(f"asked.{name}" for name in AskedDocument.__struct_fields__))
 )
@@ -146,6 +146,8 @@ def _selecting_decoder(fields: frozenset[str]) -> msgspec.json.Decoder[Any]:
     """Return a decoder that skips all other fields, and leaves the values of these encoded."""
     # The decoder is fastest if it has the fields in the order of the row.
     selected = fields.union(ALWAYS_SENT)
+    if "asked.nodes" in selected:  # It is only a minimum then. Clients cannot name a field that older nodes reject.
+        selected |= {"asked.flexible"}
     types: dict[str, Any] = {name: msgspec.Raw for name in JobSummaryDocument.__struct_fields__ if name in selected}
     request_types = {name: msgspec.Raw for name in AskedDocument.__struct_fields__ if f"asked.{name}" in selected}
     if request_types:

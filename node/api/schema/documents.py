@@ -284,6 +284,9 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
     - `submit_line`: the Slurm command line that submitted the job, if any.
+    - `memory_per_cpu_bytes`, `script_tasks_per_node`: the submitted values of `--mem-per-cpu` and `--ntasks-per-node`.
+    - `tmp_bytes`: the free disk space that the job requires.
+    - `switches_max`, `switches_wait_s`: the number of switches that a gang may span, and how long that rule applies.
     """
 
     kind: str = "batch"
@@ -325,6 +328,11 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     gid: int | None = None
     whole_node: str = ""
     submit_line: str = ""
+    memory_per_cpu_bytes: int = 0
+    script_tasks_per_node: int = 0
+    tmp_bytes: int = 0
+    switches_max: int = 0
+    switches_wait_s: int = 0
     on_lost: str = "requeue"
     project: str = ""
     workflow: str = ""
@@ -399,7 +407,8 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job with its task counts by state. `frozen` and `unhealthy` tasks also count as running.
 
     `waits_for` is a one-word code for what prevents tasks from starting, and `why` is a short explanation.
-    `why_code` is `operator-hold`, `never-met` (a dependency), `licence`, `failed-start` or absent. `listed`
+    `why_code` is `operator-hold`, `special-exit`,
+    `never-met` (a dependency), `licence`, `failed-start` or absent. `listed`
     holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
@@ -412,6 +421,8 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
     `aliases` has the requested `ids` that select this job or one of its tasks, other than its own ID.
+    `eligible_unix_s` is present if a hold, dependency or start time has delayed the job. It is 0 while it is unknown.
+    `slurm_compatible` is present if the policy has this setting.
     `steps` is the response of GET /v1/jobs/ID/steps. It may be present if the request has `steps=1`.
     """
 
@@ -445,6 +456,8 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
     imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    eligible_unix_s: float | msgspec.UnsetType = msgspec.UNSET
+    slurm_compatible: bool | msgspec.UnsetType = msgspec.UNSET
     aliases: tuple[JobAlias, ...] | msgspec.UnsetType = msgspec.UNSET
     steps: list[TaskStepsDocument] | msgspec.UnsetType = msgspec.UNSET
 

@@ -33,6 +33,7 @@ from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_cons
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.shape import Layout
+from scheduler.model.spec.gang import SWITCH
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
@@ -97,6 +98,8 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         cancelled_by=job.cancelled_by or msgspec.UNSET,
         operator_holds=job.operator_holds or msgspec.UNSET,
         imposed_constraints=job.imposed_constraints or msgspec.UNSET,
+        eligible_unix_s=msgspec.UNSET if job.eligible_unix_s is None else job.eligible_unix_s,
+        slurm_compatible=job.slurm_compatible or msgspec.UNSET,
         aliases=job.aliases or msgspec.UNSET,
     )
 
@@ -110,9 +113,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     dependencies = tuple(map(format_dependency, queueing.after))
     if queueing.singleton:
         dependencies += ("singleton",)
-    submit_line = ""
-    if spec.script:
-        submit_line = next((line for name, line in spec.env if name == SUBMIT_LINE), "")
+    variables = dict(spec.env) if spec.script else {}
+    switch_rule = gang if gang and gang.within == SWITCH else None
     return AskedDocument(
         kind=spec.kind,
         # exactly the default, so that it is omitted
@@ -152,11 +154,22 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         uid=user.uid if user is not None else None,
         gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
-        submit_line=submit_line,
+        submit_line=variables.get(SUBMIT_LINE, ""),
+        memory_per_cpu_bytes=_count_in(variables, "SLURM_MEM_PER_CPU") << 20,
+        script_tasks_per_node=_count_in(variables, "SLURM_NTASKS_PER_NODE"),
+        tmp_bytes=spec.files.free_bytes,
+        switches_max=switch_rule.domains_max if switch_rule else 0,
+        switches_wait_s=round(switch_rule.within_wait_s) if switch_rule else 0,
         workflow=spec.workflow,
         project=spec.project,
         original_job=spec.original_job,
     )
+
+
+def _count_in(variables: dict[str, str], name: str) -> int:
+    """Return the number in one of a job's variables, or 0. A submitter can set them to any text."""
+    text = variables.get(name, "")
+    return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:
