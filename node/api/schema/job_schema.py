@@ -198,7 +198,7 @@ def _check_texts(field: str, value: object) -> None:
         for key, child in value.items():
             _check_texts(field, key)
             _check_texts(field if field == "env" else f"{field}.{key}", child)
-    elif isinstance(value, list):
+    elif isinstance(value, list | tuple):
         for child in value:
             _check_texts(field, child)
 

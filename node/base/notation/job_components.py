@@ -6,13 +6,18 @@ Each component takes the next nodes from the job's node list.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from node.base.notation.host_lists import hosts_in_order
+
+if TYPE_CHECKING:
+    from scheduler.model.spec.script_component import ScriptComponent
 
 VARIABLE = "FOFOCA_COMPONENTS"
 GPUS_VARIABLE = "FOFOCA_COMPONENT_GPUS"
 """The GPU count per node of each component. It is separate from VARIABLE, whose format earlier releases parse."""
+STEP_PREFIXES = ("SLURM_", "FOFOCA_NODES", "FOFOCA_COMPONENT")
+"""The prefixes of the variables that srun needs to start steps on components from outside their job."""
 COMPONENT_VARIABLES = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK")
 """The variables that exist for each component. Without a component number, they describe the first component."""
 
@@ -50,9 +55,23 @@ def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
         values = dict(
             zip(COMPONENT_VARIABLES, (names, component.nodes, component.tasks, component.cpus_per_task), strict=True)
         )
-        env |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in {**values, "JOB_ID": job}.items()}
+        values |= {"JOB_ID": job, "NODELIST": names, "NNODES": component.nodes, "NPROCS": component.tasks}
+        env |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in values.items()}
     env |= component_variables(env, 0)
     return {**env, "SLURM_NNODES": str(components[0].nodes), "SLURM_NPROCS": str(components[0].tasks)}
+
+
+def record_variables(components: Sequence[ScriptComponent], partition: str) -> dict[str, str]:
+    """Return the further variables of components that the Slurm commands list separately."""
+    env = {}
+    for index, component in enumerate(components):
+        values = {
+            "JOB_ID": component.id,
+            "JOB_PARTITION": partition,
+            "MEM_PER_CPU": component.memory_per_cpu_bytes >> 20,
+        }
+        env |= {f"SLURM_{name}_HET_GROUP_{index}": str(value) for name, value in values.items() if value}
+    return env
 
 
 def component_variables(env: Mapping[str, str], index: int) -> dict[str, str]:

@@ -83,6 +83,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     variables |= _rerun_variables(allocation)
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(job_id))
+        variables |= job_components.record_variables(script.components, variables["SLURM_JOB_PARTITION"])
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
             layout = job_components.parse_components(components)
             counts = [component.cpus_per_node for component in layout for _ in range(component.nodes)]

@@ -22,12 +22,11 @@ from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
 from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, print_warnings, submit, submit_line
-from node.slurm.options.host_files import expand_host_files
-from node.slurm.options.option_parser import OptionError, OptionTable, ParsedOptions, check_support
+from node.slurm.options.components import ignored_in_later_components
+from node.slurm.options.option_parser import OptionError, OptionTable, ParsedOptions
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body
-from node.slurm.options.sbatch_options import from_environment
-from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options
+from node.slurm.options.steps import PROGRAM, STEP_OPTIONS, SlurmAllocation, describe_options
 from node.slurm.options.submission_messages import SubmissionRejected
 from node.slurm.options.ulimits import current_limits
 from scheduler.model.placeholders import HOLD
@@ -68,14 +67,19 @@ class AllocationRequest(NamedTuple):
 
 
 def allocation_request(
-    program: str, parsed: ParsedOptions, table: OptionTable, name: str, text: str = HOLD
+    program: str, components: Sequence[ParsedOptions], table: OptionTable, name: str, text: str = HOLD
 ) -> AllocationRequest:
-    """Build the request for nodes from the options. Raises OptionError for an unsupported option."""
-    options = {**from_environment(program.upper(), table, os.environ), **parsed.values}
-    check_support(parsed, table)
-    print_warnings(program, ignored_options(options, table), options)
-    if "verbose" in parsed:
-        print("\n".join(f"{program}: {line}" for line in describe_options(parsed)), file=sys.stderr)
+    """Build the request for nodes from the effective options of each component, and print their warnings."""
+    options, *others = (dict(component.values) for component in components)
+    warnings = [warning for component in components for warning in ignored_options(component.values, table)]
+    if program == "srun":  # Each component's step applies its own options.
+        of_steps = STEP_OPTIONS - {"time"}
+    else:
+        of_steps = frozenset()
+    of_job = [{name: value for name, value in later.items() if name not in of_steps} for later in others]
+    print_warnings(program, [*warnings, *ignored_in_later_components(options, of_job)], options)
+    if "verbose" in options:
+        print("\n".join(f"{program}: {line}" for line in describe_options(components[0])), file=sys.stderr)
     options["output"] = "/dev/null"
     for step_option in ("error", "input", "open-mode"):
         options.pop(step_option, None)
@@ -88,7 +92,7 @@ def allocation_request(
         line=submit_line(),
         limits=current_limits(),
     )
-    return AllocationRequest(program, expand_host_files(options), submission)
+    return AllocationRequest(program, options, submission, others)
 
 
 def print_expected_start(agents: Agents, request: AllocationRequest) -> int:
@@ -144,7 +148,7 @@ class NewAllocation:
         )
         previous_handlers = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
         try:
-            self._wait(program, quiet, within_s)
+            self._wait(request, quiet, within_s)
             if keep_alive:
                 self._session = ExecSession(agents, self.job, {"argv": KEEPALIVE_COMMAND, "idle_s": SESSION_IDLE_S})
                 output = self._session.output()
@@ -152,18 +156,24 @@ class NewAllocation:
                 threading.Thread(target=self._watch_session, args=(output,), daemon=True).start()
             else:
                 self.allocation = read_allocation(agents, self.job)
-        except BaseException:
+        except BaseException as error:
             with suppress(ClientError):
                 agents.cancel_job(self.job)
+                if isinstance(error, KeyboardInterrupt) and not quiet:
+                    print(f"{program}: Job allocation {self.job} has been revoked.", file=sys.stderr)
             raise
         finally:
             for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
-    def _wait(self, program: str, quiet: bool, within_s: float | None) -> None:
+    def _wait(self, request: AllocationRequest, quiet: bool, within_s: float | None) -> None:
+        program = request.program
         began_s = time.monotonic()
         pause_s = POLL_S
-        reported_queued = False
+        # Slurm always reports these requests as queued, and programs read the job's ID from that message.
+        reported_queued = not quiet and (bool(request.others) or "hold" in request.options)
+        if reported_queued:
+            self._report_queued(program)
         last_response_s = began_s
         while True:
             try:
@@ -182,12 +192,17 @@ class NewAllocation:
             if within_s is not None and time.monotonic() - began_s > within_s:
                 raise SubmissionRejected("Unable to allocate resources: Requested nodes are busy")
             if not reported_queued and not quiet and time.monotonic() - began_s > REPORT_QUEUED_AFTER_S:
-                print(f"{program}: job {self.job} queued and waiting for resources", file=sys.stderr, flush=True)
+                self._report_queued(program)
                 reported_queued = True
             time.sleep(pause_s)
             pause_s = min(POLL_S_MAX, pause_s * 1.5)
         if reported_queued:
             print(f"{program}: job {self.job} has been allocated resources", file=sys.stderr, flush=True)
+
+    def _report_queued(self, program: str) -> None:
+        if program == "salloc":
+            print(f"salloc: Pending job allocation {self.job}", file=sys.stderr)
+        print(f"{program}: job {self.job} queued and waiting for resources", file=sys.stderr, flush=True)
 
     def _watch_session(self, output: Output) -> None:
         """Read the session's output until it closes, because the agent stops a session whose client is idle."""

@@ -6,86 +6,117 @@ Each component runs its own step, and the steps share one rank space.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
-from node.base.notation.job_components import VARIABLE, step_environment
+from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
+from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.sbatch_options import SRUN
-from node.slurm.options.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_bad_exit, step_request
+from node.slurm.options.steps import (
+    PROGRAM,
+    RANKS_VARIABLE,
+    SlurmAllocation,
+    StepRequest,
+    kills_on_bad_exit,
+    step_request,
+)
+from node.slurm.site_settings import is_compatible_job
 
-GROUP = ("--het-group", "--pack-group")
+_OF_ONE_STEP = re.compile(r"%[0-9]*[sJ]")
+"""Matches the placeholders with which each component's step has its own output file."""
 
 
-def run_on_components(arguments: Sequence[str], parsed: ParsedOptions, program: str = PROGRAM) -> int | None:
-    """Run one step per component and return the highest exit code.
+class _Step(NamedTuple):
+    """The step on one component."""
 
-    Returns None if there is only one step, which the caller must run. For a single component, the environment is first
-    updated to name its nodes.
+    component: int
+    parsed: ParsedOptions
+
+
+def is_heterogeneous(commands: Sequence[ParsedOptions]) -> bool:
+    return len(commands) > 1 or "het-group" in commands[0]
+
+
+def enter_job(allocation: SlurmAllocation, commands: Sequence[ParsedOptions]) -> None:
+    """Make a job the current one of this process and its children, so that the commands need no --jobid."""
+    os.environ.pop(VARIABLE, None)
+    os.environ.update({name: value for name, value in allocation.variables.items() if name.startswith(STEP_PREFIXES)})
+    for parsed in commands:
+        parsed.values.pop("jobid", None)
+
+
+def run_on_components(commands: Sequence[ParsedOptions]) -> int | None:
+    """Run one step per selected component of the current job, and return the highest exit code.
+
+    Returns None if there is only one step, which the caller must run. The environment is then updated to name the nodes
+    of its component.
     """
-    if VARIABLE not in os.environ or not (":" in parsed.words or "het-group" in parsed):
-        return None
-    runs = list(_runs(arguments))
-    if len(runs) > 1:
-        task_counts = [
-            step_request(SRUN.parse(words), SlurmAllocation.read(_variables(index))).tasks for index, words in runs
-        ]
-        commands = []
-        for position, (index, words) in enumerate(runs):
-            first_rank = sum(task_counts[:position])
-            rank_variables = {RANKS_VARIABLE: f"{first_rank},{sum(task_counts)}"}
-            commands.append(([program, f"--het-group={index}", *words], rank_variables))
-        return _run_concurrently(commands, kills_on_bad_exit(parsed))
-    component, _ = runs[0]
-    variables = _variables(component)
+    if VARIABLE not in os.environ:
+        if len(commands) == 1:
+            return None
+        raise OptionError(
+            "error: ':' separates commands for the components of a heterogeneous job, but this job has only one. "
+            "Add components with `#SBATCH hetjob`."
+        )
+    steps = _select_steps(commands)
+    if len(steps) > 1:
+        return _run_concurrently(list(_child_commands(steps)), kills_on_bad_exit(commands[0]))
+    variables = step_environment(os.environ, steps[0].component)
     os.environ.clear()
     os.environ.update(variables)
     return None
 
 
-def _variables(component: int) -> dict[str, str]:
-    """Return the environment for a step on one component. Raises OptionError if the component does not exist."""
-    try:
-        return step_environment(os.environ, component)
-    except KeyError:
-        raise OptionError(f"error: Attempt to run a job step with het group value of {component}") from None
+def _select_steps(commands: Sequence[ParsedOptions]) -> list[_Step]:
+    """Return the steps in the order of their ranks. By default, the nth command runs on the nth component."""
+    highest = os.environ[VARIABLE].count(",")
+    steps = []
+    for position, parsed in enumerate(commands):
+        for first, last in parse_ranges(parsed.get("het-group", str(position)), "het-group"):
+            if last > highest:
+                raise OptionError(
+                    f"error: Attempt to run a job step with het group value of {last}, "
+                    f"but the job allocation has maximum value of {highest}"
+                )
+            for index in range(first, last + 1):
+                steps.append(_Step(index, ParsedOptions({**parsed.values, "het-group": str(index)}, parsed.words)))
+    if not is_compatible_job(os.environ):
+        return steps
+    if len({step.component for step in steps}) < len(steps):
+        raise OptionError("fatal: Duplicate het groups in single srun not supported")
+    return sorted(steps, key=lambda step: step.component)
 
 
-def split_commands(arguments: Sequence[str]) -> list[list[str]]:
-    """Split srun's arguments at each colon. Options without a command use the next command, as in `-n1 : -n2 prog`."""
-    groups: list[list[str]] = [[]]
-    for word in arguments:
-        if word == ":":
-            groups.append([])
-        else:
-            groups[-1].append(word)
-    command: list[str] = []
-    for words in reversed(groups):
-        own_command = SRUN.parse(words).words
-        if own_command:
-            command = own_command
-        else:
-            words += command
-    return groups
+def _child_commands(steps: Sequence[_Step]) -> Iterator[tuple[list[str], dict[str, str]]]:
+    """Prepare the steps' output files, and yield the srun command and the additional variables of each step."""
+    program = PROGRAM if os.path.exists(PROGRAM) else sys.argv[0]
+    allocations = [SlurmAllocation.read(step_environment(os.environ, step.component)) for step in steps]
+    requests = [step_request(step.parsed, allocation) for step, allocation in zip(steps, allocations, strict=True)]
+    all_tasks = sum(request.tasks for request in requests)
+    first_rank = 0
+    for (_, parsed), allocation, request in zip(steps, allocations, requests, strict=True):
+        _truncate_shared_files(parsed, request._replace(first_rank=first_rank), allocation)
+        command = [program, *SRUN.format(parsed.values), "--", *parsed.words]
+        yield command, {RANKS_VARIABLE: f"{first_rank},{all_tasks}"}
+        first_rank += request.tasks
 
 
-def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
-    """Yield each selected component's index and arguments. By default, the nth command runs on the nth component."""
-    for position, words in enumerate(split_commands(arguments)):
-        selection = SRUN.parse(words).get("het-group", str(position))
-        for first, last in parse_ranges(selection, "het-group"):
-            yield from ((index, list(_without_group(words))) for index in range(first, last + 1))
-
-
-def _without_group(words: Sequence[str]) -> Iterator[str]:
-    is_value = False
-    for word in words:
-        if not is_value and not word.startswith(GROUP):
-            yield word
-        is_value = word in GROUP
+def _truncate_shared_files(parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation) -> None:
+    """Truncate a step's output files before any step starts, and make it append to them."""
+    shared = ParsedOptions(parsed.values)
+    for name in ("output", "error"):
+        if _OF_ONE_STEP.search(shared.get(name)):
+            del shared.values[name]
+    names = [allocation.nodes[index] for index in request.nodes] or allocation.shown
+    truncate_output_files(shared, request, 0, names, allocation.variables, os.getcwd())
+    parsed.values |= shared.values
 
 
 def _run_concurrently(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]], kill_on_failure: bool) -> int:

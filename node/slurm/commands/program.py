@@ -166,11 +166,12 @@ def _help(name: str, kind: str) -> str:
     tables = {"sbatch": options.SBATCH, "srun": options.SRUN, "salloc": options.SALLOC}
     module = import_module(f"node.slurm.commands.{name}")
     table = tables.get(name) or module.OPTIONS
+    sections = options.HELP_SECTIONS if name in tables else {}
     words = USAGE_ARGUMENTS.get(name, "")
     if kind == "usage":
         return getattr(module, "USAGE", f"Usage: {name} {table.usage_text()} {words}".rstrip())
     heading = getattr(module, "HELP_HEADING", f"Usage: {name} [OPTIONS] {words}".rstrip() + "\n")
-    return f"{heading}\n{table.help_text()}{getattr(module, 'MORE_HELP', '')}"
+    return f"{heading}\n{table.help_text(sections)}{getattr(module, 'MORE_HELP', '')}"
 
 
 def _command(name: str) -> Command:

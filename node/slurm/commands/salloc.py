@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
+from node.base.notation import job_components
 from node.base.terminal.streams import verbatim
 from node.command_support import connect
 from node.slurm.commands.allocation import (
@@ -22,19 +23,22 @@ from node.slurm.commands.allocation import (
     immediate_timeout_s,
 )
 from node.slurm.commands.terminal import ignore_ctrl_c, on_terminal
+from node.slurm.options.command_line import effective_options, parse_components
 from node.slurm.options.option_parser import ParsedOptions
-from node.slurm.options.sbatch_options import SALLOC
+from node.slurm.options.sbatch_options import SALLOC, from_environment
 from node.slurm.syntax import parse_signal
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 
 
 def main(arguments: Sequence[str]) -> int:
     """Wait for the nodes, run the command with the allocation in its environment, and release the nodes."""
-    parsed = SALLOC.parse(arguments)
+    typed = parse_components(SALLOC, arguments)
+    components = effective_options(SALLOC, typed, from_environment("SALLOC", SALLOC, os.environ))
+    parsed = components[0]
     quiet = "quiet" in parsed
     no_shell = "no-shell" in parsed
     script = SLEEP_SCRIPT if no_shell else HOLD
-    request = allocation_request("salloc", parsed, SALLOC, "interactive", script)
+    request = allocation_request("salloc", components, SALLOC, "interactive", script)
     agents = connect.agents()
     placeholder = NewAllocation(
         agents, request, quiet=quiet, keep_alive=not no_shell, within_s=immediate_timeout_s(parsed)
@@ -62,13 +66,18 @@ def main(arguments: Sequence[str]) -> int:
 
 def _slurm_variables(placeholder: NewAllocation) -> dict[str, str]:
     task_suffixes = ("PROCID", "LOCALID", "NODEID", "GTIDS", "TASK_PID")
-    names = [name for name in placeholder.allocation.variables if name.startswith("SLURM_")]
-    return {name: placeholder.allocation.variables[name] for name in names if not name.endswith(task_suffixes)}
+    variables = placeholder.allocation.variables
+    prefixes = job_components.STEP_PREFIXES if job_components.VARIABLE in variables else "SLURM_"
+    return {
+        name: value
+        for name, value in variables.items()
+        if name.startswith(prefixes) and not name.endswith(task_suffixes)
+    }
 
 
 def _outside_of_jobs(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the variables of an enclosing job that the new allocation does not replace."""
-    job_prefixes = ("SLURM_ARRAY_", "SLURM_STEP", "SLURM_NTASKS", "SLURM_NPROCS", "FOFOCA_NODES", "FOFOCA_COMPONENTS")
+    job_prefixes = ("SLURM_ARRAY_", "SLURM_STEP", "SLURM_NTASKS", "SLURM_NPROCS", "FOFOCA_NODES", "FOFOCA_COMPONENT")
     is_nested = "SLURM_JOB_ID" in environment
     return {name: value for name, value in environment.items() if not (is_nested and name.startswith(job_prefixes))}
 
@@ -95,7 +104,7 @@ def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
                 signal.signal(number, lambda number, _: process.send_signal(number))
             code = process.wait()
     except OSError as error:
-        print(f"salloc: error: {parsed.words[0]}: {error.strerror}", file=sys.stderr)
+        print(f'salloc: error: Unable to exec command "{parsed.words[0]}": {error.strerror}', file=sys.stderr)
         return 1
     return code if code >= 0 else 128 - code  # As in a shell, signal N gives 128 + N.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from itertools import zip_longest
 from typing import Any
 
 from node.base.errors import NodeError
@@ -24,15 +23,17 @@ from node.slurm.commands.submission import (
     with_default_propagate,
     with_default_requeue,
 )
+from node.slurm.options.command_line import effective_options, parse_components
+from node.slurm.options.components import ignored_in_later_components
 from node.slurm.options.directives import SCRIPT_BYTES_MAX, check_script, script_components
-from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.job_id_ports import port_warning
-from node.slurm.options.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
+from node.slurm.options.option_parser import HelpRequested, OptionError, ParsedOptions
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body, submission_warnings
 from node.slurm.options.sbatch_options import SBATCH, from_environment
 from node.slurm.options.submission_messages import BATCH_FAILED
 from node.slurm.options.ulimits import current_limits
+from node.slurm.site_settings import Site
 
 BAD_OPTION = 255
 
@@ -40,7 +41,7 @@ BAD_OPTION = 255
 def main(arguments: Sequence[str]) -> int:
     """Submit the script and print its job ID in Slurm's format."""
     try:
-        command_components = _components(arguments)
+        command_components = parse_components(SBATCH, arguments)
         parsed = command_components[0]
         text = _text(parsed)
         directive_components = script_components(text)
@@ -50,13 +51,8 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    for component in (*command_components, *directive_components):
-        check_support(component, SBATCH)
-    environment_options = from_environment("SBATCH", SBATCH, os.environ)
-    options, *later_components = (
-        expand_host_files({**directives.values, **environment_options, **command_line.values})
-        for directives, command_line in zip_longest(directive_components, command_components, fillvalue=ParsedOptions())
-    )
+    components = _effective_options(text, command_components, directive_components)
+    options, *later_components = (component.values for component in components)
     print_warnings(
         "sbatch",
         [line for component in (options, *later_components) for line in ignored_options(component, SBATCH)],
@@ -65,7 +61,7 @@ def main(arguments: Sequence[str]) -> int:
     if "verbose" in options:
         from node.slurm.options.steps import describe_options
 
-        print("\n".join(f"sbatch: {line}" for line in describe_options(parsed)), file=sys.stderr)
+        print("\n".join(f"sbatch: {line}" for line in describe_options(components[0])), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
     for warning in submission_warnings(options):
         print(f"sbatch: {warning}", file=sys.stderr)
@@ -74,8 +70,6 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {warning}", file=sys.stderr)
     options = with_default_requeue(AgentClient().request, options)
     if later_components:
-        from node.slurm.options.components import ignored_in_later_components
-
         options = supported_by_nodes(AgentClient().request, options)
         options = with_default_propagate(AgentClient().request, options)
         body = job_body(options, submission, later_components)
@@ -95,16 +89,21 @@ def _warn_about_missing_directories(body: Mapping[str, Any]) -> None:
             print(f"sbatch: {warning}", file=sys.stderr)
 
 
-def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
-    """Parse the colon-separated options of each job component. The script is assigned to the first component."""
-    components = [SBATCH.parse(arguments)]
-    while components[-1].words[:1] == [":"]:
-        components.append(SBATCH.parse(components[-1].words[1:]))
-    components[0].words = components[-1].words
-    for component in components[1:]:
-        if "wrap" in component:
-            components[0].values.setdefault("wrap", component.get("wrap"))
-    return components
+def _effective_options(
+    text: str, typed: Sequence[ParsedOptions], directives: Sequence[ParsedOptions]
+) -> list[ParsedOptions]:
+    """Return the options of each component. As in Slurm, #PBS and #BSUB take precedence over #SBATCH."""
+    from_variables = from_environment("SBATCH", SBATCH, os.environ)
+    if "#PBS" in text or "#BSUB" in text:
+        from node.slurm.options.foreign_directives import foreign_options
+
+        options = {**directives[0].values, **from_variables, **typed[0].values}
+        if "ignore-pbs" in directives[0]:  # SBATCH_IGNORE_PBS=0 does not revoke it.
+            options["ignore-pbs"] = ""
+        translated, warnings = foreign_options(text, options, Site(AgentClient().request))
+        print_warnings("sbatch", warnings, options)
+        directives[0].values |= translated
+    return effective_options(SBATCH, typed, from_variables, directives)
 
 
 def _text(parsed: ParsedOptions) -> str:

@@ -11,12 +11,12 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents, parse_address
-from node.slurm.commands.components import run_on_components, split_commands
+from node.slurm.commands.components import enter_job, is_heterogeneous, run_on_components
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.step import run_step
 from node.slurm.commands.step_parts import print_messages
 from node.slurm.commands.submission import print_warnings
-from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.command_line import effective_options, parse_components
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.programs import command as programs
 from node.slurm.options.programs import with_prolog_and_epilog
@@ -24,41 +24,46 @@ from node.slurm.options.sbatch_options import SRUN, from_environment
 from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
 from node.slurm.own_job import parse_current_job
 
-JOB_VARIABLES = ("SLURM_", "FOFOCA_NODES", "FOFOCA_COMPONENT")
-"""The prefixes of the variables that a step outside a job needs."""
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
 """This variable is set for the steps of a heterogeneous job that was created from the same options."""
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run a command's tasks and return their highest exit code."""
-    parsed = SRUN.parse(arguments)
-    job = parsed.get("jobid") or os.environ.get("SLURM_JOB_ID", "")
-    prefixes = ["SRUN"] if job else ["SRUN", "SLURM"]  # inside a job, SLURM_* describes the job
-    for prefix in prefixes:
-        for name, value in from_environment(prefix, SRUN, os.environ).items():
-            if name not in parsed:
-                parsed.put(name, value)
-    parsed.values = expand_host_files(parsed.values)
+    typed = parse_components(SRUN, arguments, has_own_commands=True)
+    job = typed[0].get("jobid") or os.environ.get("SLURM_JOB_ID", "")
+    from_variables = from_environment("SRUN", SRUN, os.environ)
+    if not job:  # inside a job, SLURM_* describes the job
+        from_variables = from_environment("SLURM", SRUN, os.environ) | from_variables
+    components = effective_options(SRUN, typed, from_variables)
+    parsed = components[0]
     if parsed.get("mpi") == "list":
         print("MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix", file=sys.stderr)
         return 0
-    if not parsed.words or parsed.words[-1] == ":":
+    if not components[-1].words:
         raise OptionError("fatal: No command given to execute.")
-    code = run_on_components(arguments, parsed)
-    if code is not None:
-        return code
     if not job:
-        return _in_new_job(parsed, arguments if ":" in parsed.words else ())
+        return _in_new_job(components)
+    if is_heterogeneous(components):
+        if job != os.environ.get("SLURM_JOB_ID"):
+            enter_job(_other_allocation(_agents(), job), components)
+        code = run_on_components(components)
+        if code is not None:
+            return code
     return _in_existing_job(parsed, job)
 
 
+def _other_allocation(agents: Agents, job: str) -> SlurmAllocation:
+    """Return the allocation of a job that this process's environment does not describe."""
+    from node.slurm.agent_client import AgentClient
+    from node.slurm.commands.allocation import read_allocation
+    from node.slurm.options.job_selection import current_task
+
+    number, index = current_task(AgentClient(), parse_current_job(job))
+    return read_allocation(agents, number, index)
+
+
 def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
-    if ":" in parsed.words:
-        raise OptionError(
-            "error: ':' separates commands for the components of a heterogeneous job, but this job has only one. "
-            "Add components with `#SBATCH hetjob`."
-        )
     if not os.environ.pop(OPTIONS_APPLIED, ""):
         print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
     if LAUNCHER_VARIABLE in os.environ:
@@ -70,12 +75,7 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
         allocation = SlurmAllocation.read(os.environ)
     else:
-        from node.slurm.agent_client import AgentClient
-        from node.slurm.commands.allocation import read_allocation
-        from node.slurm.options.job_selection import current_task
-
-        number, index = current_task(AgentClient(), parse_current_job(job))
-        allocation = read_allocation(agents, number, index)
+        allocation = _other_allocation(agents, job)
     if "test-only" in parsed:
         step_request(parsed, allocation)  # Only validate the options.
         return 0
@@ -154,8 +154,8 @@ def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[
     return {**exported, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
 
 
-def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
-    """Run a step in a job of its own. `components` has all arguments if they describe a heterogeneous job."""
+def _in_new_job(components: Sequence[ParsedOptions]) -> int:
+    """Run a step in a job of its own."""
     from node.slurm.commands.allocation import (
         NewAllocation,
         allocation_request,
@@ -163,13 +163,8 @@ def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
         print_expected_start,
     )
 
-    if components:
-        parsed.words = SRUN.parse(split_commands(components)[0]).words
-    request = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
-    later_requests = (
-        allocation_request("srun", SRUN.parse(words), SRUN, "") for words in split_commands(components)[1:]
-    )
-    request = request._replace(others=[component.options for component in later_requests])
+    parsed = components[0]
+    request = allocation_request("srun", components, SRUN, os.path.basename(parsed.words[0]))
     if "multi-prog" in parsed:
         multi_prog_command(parsed.words)  # validate before waiting for nodes
     agents = _agents()
@@ -178,11 +173,10 @@ def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
     placeholder = NewAllocation(agents, request, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
     code = 1
     try:
-        if components:
-            variables = placeholder.allocation.variables
-            os.environ.update({name: variables[name] for name in variables if name.startswith(JOB_VARIABLES)})
+        if len(components) > 1:
+            enter_job(placeholder.allocation, components)
             os.environ[OPTIONS_APPLIED] = "1"
-            code = run_on_components(components, SRUN.parse(components), sys.argv[0]) or 0
+            code = run_on_components(components) or 0
         else:
             code = _run(agents, placeholder.allocation, parsed)
     finally:

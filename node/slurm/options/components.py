@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components
+from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components, parse_components
 from node.slurm.options.sizes import GPU, sizes
-from node.slurm.syntax import parse_time
+from node.slurm.syntax import parse_memory, parse_time
 
 INHERITED = ("mem",)
 """The size options of the first component that also apply to the following ones."""
 MUST_MATCH = (
     "partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive", "time", "begin",
-    "dependency", "hold", "licenses", "image", "sandbox",
+    "dependency", "hold", "licenses", "image", "sandbox", "deadline",
 )  # fmt: skip
 SIZE_OPTIONS = frozenset({
     "nodes", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "cpus-per-task", "cpus-per-gpu", "mincpus", "overcommit",
@@ -24,8 +24,28 @@ SIZE_OPTIONS = frozenset({
 """The options that each component sets for itself."""
 
 
+def with_shared_time(first: Mapping[str, str], others: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """Return the first component's options. Without its own time limit, it gets that of a later component."""
+    limits = [options["time"] for options in (first, *others) if "time" in options]
+    return {**first, "time": limits[0]} if limits else dict(first)
+
+
+def listed_components(components: Sequence[Mapping[str, str]], layout: str) -> list[dict[str, int]]:
+    """Return the submission's `script.components`. `layout` is the value of `VARIABLE`."""
+    return [
+        {
+            "nodes": size.nodes,
+            "tasks": size.tasks,
+            "memory_per_cpu_bytes": parse_memory(options.get("mem-per-cpu", "0")),
+        }
+        for options, size in zip(components, parse_components(layout), strict=True)
+    ]
+
+
 def ignored_in_later_components(first: Mapping[str, str], others: Sequence[Mapping[str, str]]) -> Iterator[str]:
-    """Yield a warning for each option of a later component that the first component's value overrides."""
+    """Yield a warning for each option of a later component that does not apply to only that component."""
+    if "time" not in first and any("time" in options for options in others):
+        yield "--time of a later component applies to the whole job, because all components stop together"
     for options in others:
         for name, value in options.items():
             if name not in SIZE_OPTIONS and name not in MUST_MATCH and value != first.get(name):
@@ -45,6 +65,9 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
     Raises InvalidValue if the components cannot be combined.
     """
     first = components[0]
+    for options in components:
+        if options.get("array"):
+            raise InvalidValue("array", options["array"], "A heterogeneous job cannot be an array.")
     all_sizes = []
     layouts = []
     inherited = {name: first[name] for name in INHERITED if name in first}

@@ -32,7 +32,7 @@ def script_components(script: str) -> list[ParsedOptions]:
 
 def _directives(script: str) -> Iterator[list[str]]:
     """Yield the arguments of each `#SBATCH` line before the first command. Raises OptionError for invalid quoting."""
-    for number, line in _comments(script):
+    for number, line in leading_comments(script):
         if not line.startswith(DIRECTIVE):
             continue
         arguments = line.removeprefix(DIRECTIVE)
@@ -45,7 +45,7 @@ def _directives(script: str) -> Iterator[list[str]]:
             raise OptionError(f"line {number} of the script: {error}: {line.strip()!r}") from None
 
 
-def _comments(script: str) -> Iterator[tuple[int, str]]:
+def leading_comments(script: str) -> Iterator[tuple[int, str]]:
     """Yield the lines before the first command."""
     for number, line in enumerate(script.split("\n"), 1):
         if line.strip() and not line.lstrip().startswith("#"):

@@ -20,6 +20,7 @@ from node.slurm.syntax import parse_memory, parse_time
 FIELDS = (
     "TimeLimit", "Priority", "Nice", "ArrayTaskThrottle", "MinMemoryNode", "MinMemoryCPU", "NumCPUs", "NumNodes",
     "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName", "EndTime", "QOS", "Account",
+    "Deadline", "TimeMin",
 )  # fmt: skip
 NOT_SUPPORTED = "Requested operation not supported on this system"
 DENIED = "Access/permission denied"
@@ -46,18 +47,19 @@ def change_body(
                 body["priority"] = -points if name == "Nice" else points
             case "ArrayTaskThrottle":
                 body["at_once"] = _number(name, value)
-            case "StartTime":
-                body["queueing"]["begin_unix_s"] = _parse_timestamp(name, value)
+            case "StartTime" | "Deadline":
+                field = "begin_unix_s" if name == "StartTime" else "deadline_unix_s"
+                body["queueing"][field] = _parse_timestamp(name, value)
+            case "TimeMin":
+                body["queueing"]["time_min_s"] = parse_time(value, name) or 0.0
             case "Partition":
                 body["queueing"]["partition"] = "" if value == DEFAULT_PARTITION else value
             case "QOS" | "Account":
                 body["queueing"][name.lower()] = value
             case "Dependency":
                 body["queueing"] |= parse_dependencies(current_dependencies(value), unit="m")
-            case "Comment":
-                body["script"]["comment"] = value
-            case "Name" | "JobName":
-                body["script"]["title"] = value
+            case "Comment" | "Name" | "JobName":
+                body["script"]["comment" if name == "Comment" else "title"] = value
             case "NumTasks":
                 body["script"]["tasks"] = _number(name, value)
     return {name: value for name, value in body.items() if value != {}}

@@ -101,8 +101,19 @@ def _shown_value(option: Option) -> str:
     """Return the placeholder for an option's value in help texts."""
     name_parts = option.name.split("-")
     word = "n" if name_parts[0].endswith(COUNTED) else name_parts[-1]
-    word = {"nodes": "N", "begin": "time"}.get(option.name, word)
+    word = {"nodes": "N", "begin": "time", "deadline": "time", "time-min": "time"}.get(option.name, word)
     return {ValueMode.NONE: "", ValueMode.REQUIRED: f"={word}", ValueMode.OPTIONAL: f"[={word}]"}[option.value]
+
+
+def _help_line(option: Option) -> str:
+    short = f"-{option.short}, " if option.short else "    "
+    if option.same_as and not option.implied_value:
+        explanation = f"same as --{option.same_as}"
+    elif option.meaning is OptionSupport.USED:
+        explanation = option.why
+    else:
+        explanation = f"{option.meaning.value}: {option.why}"
+    return (f"  {short}--{option.name}{_shown_value(option)}".ljust(40) + explanation).rstrip()
 
 
 class OptionTable:
@@ -140,21 +151,30 @@ class OptionTable:
                     break
         return parsed
 
-    def help_text(self) -> str:
-        """Return the help text, with one line per option that states how it is treated."""
-        rows = []
-        for definition in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
-            short = f"-{definition.short}, " if definition.short else "    "
-            if definition.meaning is OptionSupport.USED:
-                explanation = definition.why
+    def format(self, values: Mapping[str, str]) -> list[str]:
+        """Return arguments that `parse` reads as these options."""
+        flags = {(option.same_as or name, option.implied_value): name for name, option in self.options.items()}
+        arguments = []
+        for name, value in values.items():
+            option = self.options[name]
+            if option.implied_value:
+                arguments.append(f"--{flags[name, value]}")
+            elif option.value is ValueMode.NONE:
+                arguments.append(f"--{name}")
             else:
-                explanation = f"{definition.meaning.value}: {definition.why}"
-            if definition.same_as and not definition.implied_value:
-                explanation = f"same as --{definition.same_as}"
-            if definition.name == "help":
-                rows += ["", "Help options:"]
-            rows.append(f"  {short}--{definition.name}{_shown_value(definition)}".ljust(40) + explanation)
-        return "\n".join(map(str.rstrip, rows))
+                arguments.append(f"--{name}={value}")
+        return arguments
+
+    def help_text(self, sections: Mapping[str, str] = {}) -> str:
+        """Return the help text, with one line per option. `sections` has the option names under each heading."""
+        default_heading = "Other options" if sections else ""
+        sections = {**sections, default_heading: "", "Help options": " ".join(HELP)}
+        headings = {name: heading for heading, names in sections.items() for name in names.split()}
+        rows: dict[str, list[str]] = {heading: [] for heading in sections}
+        for name in sorted(self.options, key=str.lower):
+            rows[headings.get(name, default_heading)].append(_help_line(self.options[name]))
+        blocks = ([f"{heading}:", *lines] if heading else lines for heading, lines in rows.items() if lines)
+        return "\n\n".join(map("\n".join, blocks))
 
     def usage_text(self) -> str:
         """Return all options on one line."""

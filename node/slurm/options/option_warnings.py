@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from fofoca.documents import NodeDocument
+from node.slurm.options.grammar import ignored_mail_types
 from node.slurm.options.option_parser import OptionSupport, OptionTable
 
 NETWORKS = ("host", "bridge", "none")
@@ -45,6 +46,10 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
     for word in options.get("mail-type", "").upper().split(","):
         if word in UNSENT_MAIL_TYPES:
             yield f"--mail-type={word} is ignored: no mail is sent for this event"
+    for word in ignored_mail_types(options.get("mail-type", "")):
+        yield f"--mail-type={word} is ignored: the events are BEGIN, END, FAIL, REQUEUE and ALL"
+    if "time-min" in options and "deadline" not in options:
+        yield "--time-min is ignored: only a --deadline shortens the time limit"
 
 
 def node_warnings(options: Mapping[str, str], nodes: Sequence[NodeDocument]) -> Iterator[tuple[str, str]]:

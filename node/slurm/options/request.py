@@ -14,17 +14,20 @@ from typing import Any, NamedTuple
 
 from fofoca.transport.json_body import escape_invalid_bytes
 from node.base.errors import InvalidValue
+from node.base.notation import job_components
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.job_syntax import (
     SUBMIT_LINE,
     parse_counts,
     parse_dependencies,
-    parse_mail_types,
     parse_warning,
 )
 from node.base.notation.output_paths import PRIVATE_DIRECTORIES
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
+from node.slurm.options.components import combine_components, listed_components, with_shared_time
+from node.slurm.options.deadline import deadline_fields
+from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, TASK_LAYOUT, node_range, number, sizes
 from node.slurm.own_job import current_dependencies
@@ -73,6 +76,7 @@ def job_body(
     further components.
     """
     check_in_order(options)
+    options = with_shared_time(options, others)
     if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as in Slurm, 0 means all memory
         options = {"mem": "0", **options}
     body: dict[str, Any] = {
@@ -80,7 +84,7 @@ def job_body(
         "image": options.get("image", "host"),
         "env": _environment(options, submission),
         "script": _script(options, submission),
-        "array": options["array"].removesuffix("%0") if options.get("array") else None,  # %0 means no limit
+        "array": array_expression(options.get("array", "")) or None,
         "queueing": _queueing(options),
         "life": _warning(options["signal"]) if "signal" in options else None,
         "network": options["network"] if options.get("network") in NETWORKS else "auto",
@@ -103,10 +107,10 @@ def job_body(
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
-        from node.slurm.options.components import combine_components
-
         size, body["script"]["tasks"], variables = combine_components([options, *others])
         body["env"] |= variables
+        if COMPATIBLE_OPTION in options:
+            body["script"]["components"] = listed_components([options, *others], variables[job_components.VARIABLE])
     elif TASK_LAYOUT in options:
         from node.slurm.options.node_layout import layout_fields
 
@@ -129,7 +133,7 @@ def check_in_order(options: Mapping[str, str]) -> None:
     readers: dict[str, Callable[[str], object]] = {
         "nodes": node_range,
         "time": parse_time,
-        "mail-type": parse_mail_types,
+        "mail-type": mail_events,
     }
     for name, text in options.items():
         if name in NUMBERS:
@@ -246,7 +250,7 @@ def _warning(text: str) -> dict[str, Any]:
 
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the notification settings. As in Slurm, nothing is sent without --mail-type."""
-    if events := parse_mail_types(options.get("mail-type", "NONE")):
+    if events := mail_events(options.get("mail-type", "NONE")):
         return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": events}
     return None
 
@@ -273,7 +277,7 @@ def _topology(options: Mapping[str, str]) -> dict[str, Any]:
 
 def node_constraints(options: Mapping[str, str]) -> list[str]:
     """Return the constraints of --constraint and --exclude."""
-    expression = options.get("constraint", "").strip()
+    expression = feature_expression(options.get("constraint", ""))
     if "*" in expression:
         raise InvalidValue(
             "constraint",
@@ -308,4 +312,4 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
         queueing["exclusive"] = True
     if options.get("kill-on-invalid-dep", "").lower() in ("yes", "y"):
         queueing["unmet"] = "cancel"
-    return queueing
+    return queueing | deadline_fields(options)

@@ -49,12 +49,14 @@ REQUEST = (
         Option("requeue", value=ValueMode.NONE, implied_value="yes"),
         Option("no-requeue", value=ValueMode.NONE, same_as="requeue", implied_value="no"),
         Option("tasks-per-node", same_as="ntasks-per-node"),
+        Option("deadline", why="remove the job once it can no longer finish by this time"),
+        Option("time-min", why="shortest time limit to accept in order to meet --deadline"),
         Option("cluster", same_as="clusters"),
     ]
     + _ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "gpu-freq", "gres-flags", "mem-bind",
                    "power", "sockets-per-node", "thread-spec", "extra-node-info/B", "tres-bind", "segment", "context")
     + _ignored("the node chooses the job's cores", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
-    + _ignored("it is only a preference", "prefer", "time-min")
+    + _ignored("it is only a preference", "prefer")
     + _ignored("it is only a preference", "contiguous", "spread-job", value=ValueMode.NONE)
     + _ignored("Fofoca has no such setting", "consolidate-segments", "spread-segments", value=ValueMode.NONE)
     + _inherent("a job gets the fewest nodes that suffice", "use-min-nodes")
@@ -68,7 +70,6 @@ REQUEST = (
     + _refused("there are no burst buffers", "bb", "bbf")
     + _refused("use --image with an image of this cluster", "container", "container-id")
     + _refused("jobs run as the submitting user", "uid", "gid")
-    + _refused("use --time and --begin", "deadline")
     + _refused("use --ntasks", "ntasks-per-tres")
 )  # fmt: skip
 
@@ -85,7 +86,7 @@ SBATCH = OptionTable(
     + used("parsable", "test-only", "wait/W", value=ValueMode.NONE)
     + _ignored("it is only a preference", "batch")
     + _refused("list the variables in --export", "export-file")
-    + _inherent("#PBS lines are never read", "ignore-pbs")
+    + [Option("ignore-pbs", value=ValueMode.NONE, why="treat #PBS and #BSUB lines as comments")]
 )
 
 SRUN = OptionTable(
@@ -119,6 +120,16 @@ SALLOC = OptionTable(
     + _inherent("the bell only rings with --bell", "no-bell")
     + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )
+
+HELP_SECTIONS = {
+    "Parallel run options": "nodes ntasks ntasks-per-node tasks-per-node cpus-per-task distribution overcommit mpi "
+    "multi-prog het-group relative cpu-bind hint threads-per-core",
+    "Constraint options": "constraint contiguous exclude mincpus nodefile nodelist partition reservation switches tmp",
+    "Consumable resources": "exclusive licenses mem mem-per-cpu mem-per-gpu gres gpus gpus-per-node gpus-per-socket "
+    "gpus-per-task cpus-per-gpu ntasks-per-gpu tres-per-task",
+    "Scheduling options": "account begin deadline dependency hold nice priority qos time time-min",
+}
+"""The options that `--help` lists under each heading, before all others."""
 
 _VARIABLES = {
     "JOB_NAME": "job-name", "TIMELIMIT": "time", "MEM_PER_NODE": "mem", "ACCOUNT": "account", "ARRAY_INX": "array",

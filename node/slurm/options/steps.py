@@ -193,7 +193,11 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
 
 def describe_options(parsed: ParsedOptions) -> list[str]:
     """Return the option list that srun prints with -v. Other tools parse these lines."""
-    values = {**parsed.values, "verbose": str(len(parsed.lists.get("verbose", ())))}
+    values = dict(sorted(parsed.values.items()))
+    values["verbose"] = parsed.get("verbose") or str(len(parsed.lists.get("verbose", ())) or 1)
+    if limit_s := parse_time(parsed.get("time", "0")):
+        minutes, seconds = divmod(int(limit_s), 60)
+        values["time"] = f"{minutes // 60:02}:{minutes % 60:02}:{seconds:02}"
     rule = f"{'-' * 20} {'-' * 20}"
     return ["defined options", rule, *(f"{name:<20}: {value or 'set'}" for name, value in values.items()), rule]
 

@@ -26,6 +26,7 @@ BATCH_FAILED = "Batch job submission failed"
 IMPOSSIBLE = "Requested node configuration is not available"
 NO_GRES = "Invalid generic resource (gres) specification"
 WOULD_WAIT = "urn:fofoca:problem:would-wait"
+BAD_TIME_LIMIT = "Requested time limit is invalid (missing or exceeds some limit)"
 NEVER_MET = "Job dependency problem"
 MESSAGES_BY_FIELD = {
     "queueing.partition": "Invalid partition name specified",
@@ -35,7 +36,10 @@ MESSAGES_BY_FIELD = {
     "queueing.licences": "Invalid license specification",
     "queueing.after.job": NEVER_MET,
     "constraints": "Invalid feature specification",
-    "time_limit_s": "Requested time limit is invalid (missing or exceeds some limit)",
+    "time_limit_s": BAD_TIME_LIMIT,
+    "queueing.deadline_unix_s": BAD_TIME_LIMIT,
+    "queueing.time_min_s": "Invalid time-min specification",
+    "queueing.begin_unix_s": "Incompatible begin and deadline time specification",
     "array": "Invalid job array specification",
 }
 """Slurm's message for each field that the API can reject."""
@@ -48,6 +52,9 @@ _OPTIONS_BY_FIELD = {
     "queueing.after.job": "--dependency",
     "constraints": "--constraint",
     "time_limit_s": "--time",
+    "queueing.deadline_unix_s": "--deadline",
+    "queueing.time_min_s": "--time-min",
+    "queueing.begin_unix_s": "--begin",
     "array": "--array",
 }
 VIOLATES_POLICY = "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)"
@@ -62,6 +69,8 @@ def invalid_option_message(error: InvalidValue) -> tuple[str, int]:
     """Return Slurm's message and exit code for an invalid option value."""
     if error.field == "dependency":
         return f"{BATCH_FAILED}: {NEVER_MET}", 1
+    if error.field == "array":
+        return f"{BATCH_FAILED}: {MESSAGES_BY_FIELD['array']}", 1
     if error.field == "nodes":
         least, dash, most = str(error.value).partition("-")
         if dash and least.isdecimal() and most.isdecimal():
@@ -108,7 +117,14 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
         return SubmissionRejected(str(problem), failed)
-    return SubmissionRejected(sentence, failed, _with_option_name(problem))
+    detail = _with_option_name(problem)
+    if (
+        problem.document.get("field") == "queueing.partition"
+        and "value" in problem.document
+        and problem.code != "not-a-member"
+    ):
+        detail += f"\ninvalid partition specified: {problem.document['value']}"
+    return SubmissionRejected(sentence, failed, detail)
 
 
 def _with_option_name(problem: ApiProblem) -> str:

@@ -51,6 +51,7 @@ IN_JOBS = {
     "priority": "5", "qos": "short", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
     "tmp": "2G", "tres-per-task": "cpu=2", "distribution": "cyclic", "gpu-bind": "single:1", "hint": "nomultithread",
     "threads-per-core": "1", "switches": "--nodes=2 1", "propagate": "STACK",
+    "deadline": "2040-01-01", "time-min": "--deadline=2040-01-01 5",
 }  # fmt: skip
 """For each option, a value that changes the job. Any words before the value are also passed in the baseline."""
 IN_STEPS = {
@@ -141,7 +142,7 @@ def test_every_ignored_option_prints_a_warning_without_verbose(
     for option in table.options.values():
         if option.meaning is OptionSupport.IGNORED:
             parsed = table.parse([f"--{option.name}{'=1' * (option.value is ValueMode.REQUIRED)}"])
-            allocation.allocation_request(command, parsed, table, "job")
+            allocation.allocation_request(command, [parsed], table, "job")
             assert capsys.readouterr().err == f"{command}: --{option.name} is ignored: {option.why}\n"
 
 

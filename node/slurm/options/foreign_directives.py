@@ -1,0 +1,165 @@
+"""Translate the common `#PBS` and `#BSUB` directives to sbatch's options, and report all others.
+
+Earlier releases treated these lines as comments, so they apply only under the policy's `slurm_compatible`.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from node.slurm.options.directives import leading_comments
+from node.slurm.site_settings import Site
+
+Options = dict[str, str]
+Translation = tuple[str, Options | None]
+"""A part of a directive as it was written, and its options, or None if it is not supported."""
+
+_DIRECTIVE = re.compile(r"(#PBS|#BSUB)\s*(-.*)")
+_LONG_FLAGS = ("-cwd", "-env", "-eo", "-ext", "-mig", "-nnodes", "-network", "-oo", "-outdir", "-Jd", "-We")
+"""The flags of LSF that would otherwise be read as a supported letter with an attached value."""
+_PBS_NAMES = {"-A": "account", "-J": "array", "-M": "mail-user", "-N": "job-name", "-q": "partition", "-t": "array"}
+_PBS_FILES = {"-e": "error", "-o": "output"}
+_PBS_FIXED: dict[str, Options] = {
+    "-h": {"hold": ""},
+    "-r n": {"requeue": "no"},
+    "-r y": {"requeue": "yes"},
+    "-V": {},  # sbatch exports all variables by default.
+    "-j oe": {},  # It also joins both streams by default.
+}
+_PBS_MAIL = {"a": "FAIL", "b": "BEGIN", "e": "END", "n": "NONE"}
+_PBS_COUNTS = {"ncpus": "mincpus", "ngpus": "gpus-per-node", "procs": "ntasks"}
+_PBS_SIZES = {"file": "tmp", "mem": "mem", "pmem": "mem-per-cpu"}
+_BSUB_NAMES = {"-cwd": "chdir", "-P": "account", "-q": "partition"}
+_BSUB_FILES = {"-e": "error", "-eo": "error", "-o": "output", "-oo": "output"}
+
+
+def foreign_options(script: str, options: Mapping[str, str], site: Site) -> tuple[Options, list[str]]:
+    """Return the options of a script's foreign directives, and warnings. `options` are those from other sources."""
+    if options.get("ignore-pbs", "0").lower() not in ("0", "no"):
+        return {}, []
+    matches = [(number, match) for number, line in leading_comments(script) if (match := _DIRECTIVE.match(line))]
+    prefixes = {match[1] for _, match in matches}
+    if prefixes and not site.slurm_compatible:
+        advice = "use #SBATCH, or ask an operator to set the policy's slurm_compatible"
+        return {}, [f"{prefix} lines are ignored: {advice}" for prefix in sorted(prefixes)]
+    translated: Options = {}
+    warnings = []
+    for number, match in matches:
+        prefix, arguments = match.groups()
+        if prefix == "#PBS" and "#BSUB" in prefixes:  # As in Slurm, only one kind applies.
+            warnings.append(f"line {number}: #PBS is ignored: the script also has #BSUB lines")
+            continue
+        for text, values in _translate(arguments, _pbs if prefix == "#PBS" else _bsub):
+            if values is None:
+                warnings.append(f"line {number}: {prefix} {text} is ignored: it is not supported, so use #SBATCH")
+            else:
+                translated |= values
+    return translated, warnings
+
+
+def _translate(arguments: str, read_flag: Callable[[str, str], Iterator[Translation]]) -> Iterator[Translation]:
+    try:
+        words = shlex.split(arguments, comments=True)
+    except ValueError:  # A quote is not closed.
+        yield arguments, None
+        return
+    for flag, value in _flags(words):
+        yield from read_flag(flag, value)
+
+
+def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each flag with its attached or following value. A stray word is yielded as a flag."""
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        if not word.startswith("-"):
+            yield word, ""
+        elif len(word) > 2 and word not in _LONG_FLAGS:
+            yield word[:2], word[2:]
+        elif rest and not rest[0].startswith("-"):
+            yield word, rest.pop(0)
+        else:
+            yield word, ""
+
+
+def _pbs(flag: str, value: str) -> Iterator[Translation]:
+    text = f"{flag} {value}".strip()
+    if not value:
+        yield text, _PBS_FIXED.get(text)
+    elif flag == "-l":
+        for resource in filter(None, value.split(",")):
+            yield from _pbs_resource(resource)
+    elif flag in _PBS_NAMES:
+        yield text, {_PBS_NAMES[flag]: value}
+    elif flag in _PBS_FILES:
+        yield text, {_PBS_FILES[flag]: value}
+    elif flag == "-m" and set(value) <= _PBS_MAIL.keys():
+        yield text, {"mail-type": ",".join(_PBS_MAIL[letter] for letter in value)}
+    elif flag == "-v":
+        yield text, {"export": f"ALL,{value}"}
+    elif flag == "-W" and value.startswith("depend="):
+        yield text, {"dependency": value.removeprefix("depend=")}
+    else:
+        yield text, _PBS_FIXED.get(text)
+
+
+def _pbs_resource(resource: str) -> Iterator[Translation]:
+    name, _, value = resource.partition("=")
+    text = f"-l {resource}"
+    if name in ("nodes", "select"):
+        yield from _pbs_nodes(text, value)
+    elif name == "walltime":
+        yield text, {"time": value}
+    elif name in _PBS_COUNTS:
+        yield text, {_PBS_COUNTS[name]: value}
+    elif name in _PBS_SIZES:
+        yield text, {_PBS_SIZES[name]: value}
+    else:
+        yield text, None
+
+
+def _pbs_nodes(text: str, value: str) -> Iterator[Translation]:
+    """Translate a request for equal nodes, such as `2:ppn=8` or `2:ncpus=8:mpiprocs=4:mem=1gb`."""
+    count, *properties = re.split(r"[:+]", value)
+    if not count.isdecimal() or any(word.isdecimal() for word in properties):
+        yield text, None
+        return
+    options = {"nodes": count}
+    amounts = {}
+    for word in properties:
+        name, _, amount = word.partition("=")
+        if name in ("ppn", "mpiprocs", "ncpus", "gpus") and amount.isdecimal():
+            amounts[name] = int(amount)
+        else:
+            yield from _pbs_resource(word)
+    tasks_per_node = amounts.get("ppn") or amounts.get("mpiprocs")
+    if tasks_per_node:
+        options["ntasks"] = str(int(count) * tasks_per_node)
+    if "ncpus" in amounts:
+        options["cpus-per-task"] = str(max(1, amounts["ncpus"] // (tasks_per_node or 1)))
+    if "gpus" in amounts:
+        options["gpus-per-node"] = str(amounts["gpus"])
+    yield text, options
+
+
+def _bsub(flag: str, value: str) -> Iterator[Translation]:
+    options = None
+    if not value:
+        options = {"exclusive": ""} if flag == "-x" else None
+    elif flag in _BSUB_NAMES:
+        options = {_BSUB_NAMES[flag]: value}
+    elif flag in _BSUB_FILES:
+        options = {_BSUB_FILES[flag]: value}
+    elif flag == "-J" and "[" not in value:  # Brackets request an array.
+        options = {"job-name": value}
+    elif flag == "-m":
+        options = {"nodelist": ",".join(value.split())}
+    elif flag == "-n":  # MINIMUM[,MAXIMUM]
+        options = {"ntasks": value.rpartition(",")[2]}
+    elif flag == "-M":
+        options = {"mem-per-cpu": f"{value}K" if value.isdecimal() else value}
+    elif flag == "-W":  # [HOURS:]MINUTES
+        options = {"time": f"{value}:00" if value.count(":") == 1 else value}
+    yield f"{flag} {value}".strip(), options
