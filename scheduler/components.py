@@ -21,7 +21,7 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import State
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
-from scheduler.placement.score import POLICIES
+from scheduler.placement.score import policy_of
 from scheduler.queue.leader import QueueLeader
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.schedules.controller import ScheduleController
@@ -58,7 +58,7 @@ class Components:
         self.node = node
         self.config = config
         self.timers = Timers()
-        self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
+        self.view = ClusterView(node, number, policy_of(config), config.near_equal_permille)
         self.diagnoses = DiagnosisCache(self.view)
         self.releases = ReleaseEstimates(self.view)
         self.job_policy = JobPolicy(config, ClusterSettings(), WallClock())

@@ -81,6 +81,12 @@ class Scheduler(Queries):
         """Pass bugs in the explanation of a job to `report`, instead of raising them."""
         self._parts.on_unexplained = report
 
+    def report_policy_error(self, report: Callable[[Exception], None]) -> None:
+        """Pass a failure of the operator's placement policy to `report` and use the default, instead of raising it."""
+        custom = self._parts.view.policy.custom
+        if custom is not None:
+            custom.on_error = report
+
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
         """Initialize the state from the ledger's rows, which are empty at the first start.
 

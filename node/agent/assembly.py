@@ -30,6 +30,7 @@ from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
 from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.placement_policy import configured_score_function, report_policy_error
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.api.framework.tls import server_context
@@ -458,6 +459,7 @@ class Assembly:
             version=self.version.number,
         )
         machine.report_unexplained(lambda job, _bug: log.exception("cannot explain a job", job=job))
+        machine.report_policy_error(report_policy_error)
         return machine
 
     def _notifier(self, machine: Scheduler) -> Notifier:
@@ -481,6 +483,7 @@ class Assembly:
         resources = self._config.resources
         return SchedulerConfig(
             policy=settings.policy,
+            score_function=configured_score_function(settings),
             is_failover_agent=bool(self._failover_host),
             queue_policy=settings.queue_policy,
             reservations_max=settings.reservations_max,

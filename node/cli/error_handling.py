@@ -76,6 +76,9 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
             raise
         return _report_bug(error)
     except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too
+        policies = sys.modules.get("scheduler.placement.custom_score")
+        if policies is not None and isinstance(error, policies.PolicyError):
+            return _report_policy_error(error)
         simulation = sys.modules.get("sim.errors")  # only a few commands import it
         is_simulation_error = simulation is not None and isinstance(error, simulation.SimulationError)
         return report_error(reword(error), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
@@ -90,6 +93,14 @@ def _exit_code(error: NodeError | ClientError) -> int:
     if isinstance(error, ApiProblem) and error.type == INTERNAL:
         return exit_codes.BUG
     return getattr(error, "exit_code", exit_codes.BAD_INPUT)
+
+
+def _report_policy_error(error: Exception) -> int:
+    """Print the traceback of the user's own code, which its author needs."""
+    import traceback  # rarely needed
+
+    lines = "".join(traceback.format_exception(error.__cause__ or error)).splitlines()
+    return report_error(str(error), exit_codes.BAD_INPUT, lines)
 
 
 def _report_bug(error: Exception) -> int:

@@ -118,4 +118,4 @@ class FastPath(HomeComponent):
     ) -> str:
         """Explain the choice of node for a single task, and name the next best nodes."""
         runners_up = self._view.runners_up(job.spec.request, required, job.id, images, placements)
-        return chosen_by_policy(self._config.policy, runners_up, required, has_stages=self._view.has_stages)
+        return chosen_by_policy(self._view.policy, runners_up, required, has_stages=self._view.has_stages)

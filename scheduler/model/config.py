@@ -5,6 +5,8 @@ Constraints between settings are checked on construction, so the scheduler never
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
@@ -14,6 +16,8 @@ from scheduler.model.resources import Resources
 
 PLACEMENT_POLICIES = ("best-fit", "spread", "balance", "dot-product", "cosine", "norm", "residue")
 """The names of the placement policies that `placement/score.py` implements."""
+POLICY_PATTERN = "|".join((*PLACEMENT_POLICIES, r"\w+(\.\w+)*:\w+"))
+POLICY_CHOICES = f"one of {', '.join(PLACEMENT_POLICIES)}, or MODULE:FUNCTION"
 QUICK_RETRY_S = 0.05
 """The initial retry timeout of messages that the queue's progress depends on: pending jobs, placement directives and
 freed capacity. For a node that responds more slowly, the timeout grows up to `retry_s`.
@@ -188,6 +192,8 @@ class SchedulerConfig:
     """The maximum total size of the large scripts of this home's jobs. Further submissions are refused."""
     is_failover_agent: bool = False
     """Whether this agent runs on another host, in place of a failed home node."""
+    score_function: Callable[..., float] | None = None
+    """The function of a `module:function` policy. The name alone loads no code, and places tasks as "best-fit" does."""
 
     @property
     def gpu_reserve(self) -> Resources | None:
@@ -199,11 +205,16 @@ class SchedulerConfig:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):
             raise InvalidSpec("queue_policy", self.queue_policy, "Use fcfs, easy or conservative.")
         _require_at_least("go_timeout_s", self.go_timeout_s, "reserve_s", self.reserve_s)
-        if self.policy not in PLACEMENT_POLICIES:
-            raise InvalidSpec("policy", self.policy, f"Use one of: {', '.join(PLACEMENT_POLICIES)}.")
+        check_placement_policy(self.policy)
         _require_at_least("retry_max_s", self.retry_max_s, "retry_s", self.retry_s)
         _require_at_least("left_grace_s", self.left_grace_s, "lost_grace_s", self.lost_grace_s)
         _require_at_least("restart_max_s", self.restart_max_s, "restart_s", self.restart_s)
+
+
+def check_placement_policy(policy: str) -> None:
+    """Raise InvalidSpec unless `policy` is a built-in name or has the form `module:function`."""
+    if not re.fullmatch(POLICY_PATTERN, policy, re.ASCII):
+        raise InvalidSpec("policy", policy, f"Use {POLICY_CHOICES}.")
 
 
 def _require_at_least(name: str, value: float, bound_name: str, bound: float) -> None:

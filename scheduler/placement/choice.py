@@ -211,7 +211,7 @@ class NodeChoice:
             return False
         return first_unmet(self.constraints, node.labels) is None
 
-    def _sort_key(self, node: Node) -> tuple[int, bool, int, int]:
+    def _sort_key(self, node: Node) -> tuple[int, bool, float, int]:
         stage, level, ring = self.engine.sort_key(self.request, node, self.seed, self.images)
         return stage, node.name not in self.held, level, ring
 

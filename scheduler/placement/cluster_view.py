@@ -46,6 +46,7 @@ class ClusterView:
 
     def __init__(self, me: str, number: int, policy: Policy, near_equal_permille: int) -> None:
         self.me = me
+        self.policy = policy
         self.capacity_version = 0
         self.version = 0
         self.changes = 0
@@ -495,7 +496,7 @@ class ClusterView:
         choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, usable=usable)
         return [name for name in choice.best(RUNNERS_UP + len(chosen)) if name not in chosen][:RUNNERS_UP]
 
-    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, ...]:
+    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[float, ...]:
         """Return the sort key of a node on which a request fits. `place` prefers the smallest key."""
         return self._engine.sort_key(request, node, seed, images)
 

@@ -306,7 +306,7 @@ class PlacementEngine:
             names.append(node.name)
         return names
 
-    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
+    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[float, int]:
         """Return the sort key of a node on which a request fits, using the full score. The smallest key is best."""
         ring = (mix_bits(node.number) - mix_bits(seed)) & RING_MASK if self._drawn else node.number
         free = self._capacity_of(node)

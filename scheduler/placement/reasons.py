@@ -13,12 +13,14 @@ from scheduler.model.job import Constraint
 from scheduler.model.reasons import past_job
 from scheduler.model.resources import format_amount
 from scheduler.placement.node import Node
-from scheduler.placement.score import POLICY_REASONS
+from scheduler.placement.score import Policy
 
 RUNNERS_UP = 2
 
 
-def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint], *, has_stages: bool) -> str:
+def chosen_by_policy(
+    policy: Policy, others: Sequence[str], constraints: Sequence[Constraint], *, has_stages: bool
+) -> str:
     """Describe why the policy chose a node, and name the runners-up."""
     if any(constraint.soft for constraint in constraints):
         earlier_criteria = "preferences and spread rules first, then "
@@ -26,7 +28,7 @@ def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[C
         earlier_criteria = ""
     if has_stages:
         earlier_criteria += "by measured headroom and GPUs, then "
-    return f": {earlier_criteria}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"
+    return f": {earlier_criteria}{policy.describe()}, {_describe_runners_up(others)}"
 
 
 def backfilled_past(first: int, others: Sequence[str]) -> str:

@@ -27,6 +27,9 @@ from collections.abc import Callable
 from math import sqrt
 from typing import NamedTuple
 
+from scheduler.model.config import SchedulerConfig
+from scheduler.placement.custom_score import CustomScore
+
 Shares = tuple[float, ...]
 Scorer = Callable[[Shares, Shares], float]
 
@@ -41,6 +44,16 @@ class Policy(NamedTuple):
     """Scores the shortlisted nodes, given the requested and free amounts as shares of the largest node."""
     uses_residue: bool = False
     """Whether the shortlisted nodes are scored by residue instead."""
+    custom: CustomScore | None = None
+    """The operator's own function, which scores all fitting nodes."""
+
+    def describe(self) -> str:
+        """Return the reason for the policy's choice of node, as shown to users."""
+        if self.custom is None:
+            return f"{POLICY_REASONS[self.name]} ({self.name})"
+        if self.custom.function is None:
+            return f"{DEFAULT_POLICY.describe()}, because the policy {self.name} failed"
+        return f"the highest score ({self.name})"
 
 
 def balance(requested: Shares, free: Shares) -> float:
@@ -74,7 +87,7 @@ POLICIES: dict[str, Policy] = {
         Policy("residue", uses_residue=True),
     )
 }
-
+DEFAULT_POLICY = POLICIES["best-fit"]
 
 POLICY_REASONS = {
     "best-fit": "the fullest node with enough capacity",
@@ -86,6 +99,13 @@ POLICY_REASONS = {
     "residue": "the least unusable leftover capacity",
 }
 """The reason for each policy's choice of node, as shown to users."""
+
+
+def policy_of(config: SchedulerConfig) -> Policy:
+    """Return the configured policy, for one cluster view."""
+    if config.policy in POLICIES:
+        return POLICIES[config.policy]
+    return Policy(config.policy, custom=CustomScore(config.policy, config.score_function))
 
 
 def mix_bits(number: int) -> int:

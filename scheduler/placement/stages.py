@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from scheduler.model.allocated import GPU
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
+from scheduler.placement.custom_engine import CustomEngine
 from scheduler.placement.engine import NO_NODES, PlacementEngine, Rank
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
@@ -89,7 +90,7 @@ class StagedSearch:
         self._limited_nodes: set[str] = set()
         self._without_gpus = _Stage(self._unless_gpu_node)
         self._beside_reserve = _Stage(_beside_gpu_reserve)
-        self._main = PlacementEngine(policy, steps, capacity_of=_within_headroom)
+        self._main = self._new_engine(_within_headroom, rank=None)
         self._with_headroom = _Stage(_within_headroom, engine=self._main)
         # A CPU shortage only slows tasks down, whereas a memory shortage stops them.
         self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
@@ -190,7 +191,7 @@ class StagedSearch:
             position += 1
         return position
 
-    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, int, int]:
+    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, float, int]:
         """Return a node's stage, its score and its tie-breaker. The smallest key is best."""
         if len(self._cpu_job_stages) == 1:
             return 0, *self._main.sort_key(request, node, seed, images)
@@ -223,11 +224,16 @@ class StagedSearch:
             return self._gpu_job_stages
         return self._cpu_job_stages
 
+    def _new_engine(self, capacity_of: Callable[[Node], Resources], rank: Rank | None) -> PlacementEngine:
+        if rank is None and self._policy.custom is not None:
+            return CustomEngine(self._policy.custom, self._steps, capacity_of)
+        return PlacementEngine(self._policy, self._steps, capacity_of=capacity_of, rank=rank)
+
     def _engine(self, stage: _Stage) -> PlacementEngine:
         """Return a stage's engine, after bringing it up to date."""
         engine = stage.engine
         if engine is None:
-            engine = PlacementEngine(self._policy, self._steps, capacity_of=stage.capacity_of, rank=stage.rank)
+            engine = self._new_engine(stage.capacity_of, stage.rank)
             stage.engine = self._created[stage] = engine
             for node in self._nodes.values():
                 engine.update_node(node)

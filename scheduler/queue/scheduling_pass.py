@@ -320,7 +320,7 @@ class SchedulingPass(Component):
             overtaken_job = self._plan.first_waiting_for(placements, entry.queued)
             if overtaken_job is not None:
                 return backfilled_past(overtaken_job, runners_up)
-        return chosen_by_policy(self._config.policy, runners_up, eq_class.constraints, has_stages=self._view.has_stages)
+        return chosen_by_policy(self._view.policy, runners_up, eq_class.constraints, has_stages=self._view.has_stages)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued

@@ -1,8 +1,8 @@
 """Place tasks on a set of simulated nodes according to a policy, and track free capacity.
 
-`Fleet` has two implementations. `ScoredFleet` supports every policy. It caches the scores of all nodes for each
-distinct demand and recomputes only those of nodes that have changed. `IndexedFleet` supports only best fit and spread
-over CPU and memory. It uses an index of free capacity and scales to many nodes.
+`Fleet` has three implementations. `AgentsFleet` runs the agents' policies. `ScoredFleet` supports every baseline. It
+caches the scores of all nodes for each distinct demand and recomputes only those of nodes that have changed.
+`IndexedFleet` supports only the baselines best-fit and spread over CPU and memory, and scales to many nodes.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from collections.abc import Sequence
 from math import inf
 from typing import Protocol
 
+from sim.replay.agents_fleet import AgentsFleet
+from sim.replay.baselines import BASELINES, Policy
 from sim.replay.free_index import FreeIndex
-from sim.replay.nodes import Demand, Node, NodeSpec
-from sim.replay.policies import Policy, make_policy
+from sim.replay.nodes import Demand, Node, NodeSpec, Placement
+from sim.replay.policies import check_policy, placement_config
 
 CHANGE_LOG_MAX = 100_000
 
-Placement = tuple[int, list[int]]
-
 
 class Fleet(Protocol):
-    """A set of nodes, identified by number. A `Placement` is a node number and the GPUs allocated on that node."""
+    """A set of nodes, identified by number."""
 
     def place(self, demand: Demand) -> Placement | None:
         """Allocate `demand` on the node that the policy selects. Return None if it fits on no node."""
@@ -48,15 +48,18 @@ class Fleet(Protocol):
 
 def make_fleet(specs: Sequence[NodeSpec], demands: list[Demand], policy: str, seed: int) -> Fleet:
     """Create a fleet of empty nodes. Raises BadValue for an unknown policy."""
+    if policy not in BASELINES:
+        check_policy(policy)
+        return AgentsFleet(specs, placement_config(policy), seed)
     nodes = [Node(spec) for spec in specs]
-    chosen = make_policy(policy, nodes, demands)
+    chosen = BASELINES[policy](nodes, demands)
     if policy in ("best-fit", "spread") and not any(spec.gpus for spec in specs):
         return IndexedFleet(specs, policy)
     return ScoredFleet(nodes, chosen, random.Random(f"ties {seed}"))
 
 
 class ScoredFleet:
-    """A fleet for any policy and resource, which caches scores per demand and updates them from a log of changed
+    """A fleet for any baseline and resource, which caches scores per demand and updates them from a log of changed
     nodes.
     """
 

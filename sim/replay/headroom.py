@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from scheduler.executor.headroom import HeadroomEstimator
 from scheduler.model.resources import Resources
 from scheduler.placement.fit import fits
-from sim.replay.fleet import Fleet, Placement
-from sim.replay.nodes import Demand, NodeSpec
+from sim.replay.fleet import Fleet
+from sim.replay.nodes import Demand, NodeSpec, Placement
 
 
 class HeadroomFleet:

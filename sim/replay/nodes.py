@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 WHOLE_MILLI = 1000
 
+Placement = tuple[int, list[int]]
+"""A node's number, and the GPUs that a task uses on it."""
+
 
 class Demand(NamedTuple):
     """The resources that one task requests. `models` lists the acceptable GPU models, and is empty if any will do."""

@@ -28,9 +28,9 @@ from scheduler.executor.headroom import SETTLE_S
 from scheduler.model.resources import Resources
 from scheduler.overcommit.relief import EvictionCandidate, choose_victim
 from sim.errors import BadValue
-from sim.replay.fleet import Placement, make_fleet
+from sim.replay.fleet import make_fleet
 from sim.replay.headroom import HeadroomFleet
-from sim.replay.nodes import Demand, NodeSpec
+from sim.replay.nodes import Demand, NodeSpec, Placement
 from sim.replay.outages import Outage
 from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
 from sim.replay.recorded import Recordings

@@ -22,9 +22,9 @@ from typing import IO, Any, NamedTuple, Self
 
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
-from sim.replay.fleet import Fleet, Placement, make_fleet
+from sim.replay.fleet import Fleet, make_fleet
 from sim.replay.fragmentation import Fragmentation, TaskKind
-from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec
+from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement
 from sim.replay.watching import requests_stop
 
 WATCH_EVERY = 64

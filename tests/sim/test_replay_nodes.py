@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from scheduler.model.config import PLACEMENT_POLICIES
 from sim.errors import BadTrace, BadValue
+from sim.replay.baselines import BASELINES
 from sim.replay.fleet import make_fleet
 from sim.replay.nodes import Demand, Node, NodeSpec
-from sim.replay.policies import POLICIES, make_policy
 from sim.replay.tasks import Visit, inflate, place, visit, write_csv
 from sim.traces.openb import read_nodes, read_pods, read_visits
 
+POLICIES = [*BASELINES, *(f"fofoca-{name}" for name in PLACEMENT_POLICIES)]
 ROOT = Path(__file__).parents[2]
 TRACE_DIR = Path(os.environ.get("FOFOCA_TRACES") or ROOT.parent / "shared" / "traces") / "openb"
 NODES = TRACE_DIR / "openb_node_list_gpu_node.csv"
@@ -71,14 +73,14 @@ def test_every_pod_is_placed_or_refused_and_no_node_is_overfull(policy: str, see
     assert all(0 <= share <= 1 for share in result.allocated)
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("policy", BASELINES)
 @pytest.mark.parametrize("seed", range(4))
 def test_cached_scores_choose_same_node_as_full_scan(policy: str, seed: int) -> None:
     """For a policy that breaks ties randomly, the reference draws from the same candidates."""
     specs, pods = cluster(seed)
     arrivals = inflate(pods, specs, 150, seed)
     nodes = [Node(spec) for spec in specs]
-    judge = make_policy(policy, nodes, arrivals)
+    judge = BASELINES[policy](nodes, arrivals)
     ties = random.Random(f"ties {seed}")
     placed = 0
     for demand in arrivals:

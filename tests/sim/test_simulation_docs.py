@@ -14,7 +14,7 @@ import pytest
 
 import sim
 from sim.replay.backfill import PLANNERS
-from sim.replay.policies import POLICIES
+from sim.replay.baselines import BASELINES
 from sim.results.measures import Summary
 from tests.end_to_end.transcript import run_example
 
@@ -41,7 +41,7 @@ def test_planner_example_behaves_as_documented() -> None:
 
 
 def test_every_policy_and_figure_is_documented() -> None:
-    for name in (*PLANNERS, *POLICIES):
+    for name in (*PLANNERS, *BASELINES):
         assert name in PAGE
     for name in ("avg_bounded_slowdown", "mean_wait_s", "max_wait_s", "makespan_s", "utilisation", "fairness"):
         assert name in PAGE

@@ -9,6 +9,7 @@ from node.base.config.addresses import split_address
 from node.base.config.section import PATH, Section, setting
 from node.base.errors import InvalidConfig
 from node.base.host.mounts.volumes import read_roots
+from scheduler.model.config import POLICY_CHOICES, POLICY_PATTERN
 from scheduler.model.job_id import NODE_NUMBER_MAX
 from scheduler.model.spec.security import CAPABILITIES
 
@@ -484,11 +485,19 @@ class SchedulingSection(
     policy: str = setting(
         "best-fit",
         "How to choose among the nodes that fit a task. `best-fit` picks the fullest node and `spread` the emptiest. "
-        "The other policies prefer full nodes whose remaining capacity is most useful.",
+        "The other policies prefer full nodes whose remaining capacity is most useful. "
+        "`MODULE:FUNCTION` names your own Python function.",
         trade_off="`best-fit` keeps capacity free for large tasks and lets nodes idle. "
         "`spread` reduces the impact of a node "
         "failure. `residue` packs most tightly, but takes several times as long to decide.",
-        choices=("best-fit", "spread", "balance", "dot-product", "cosine", "norm", "residue"),
+        pattern=POLICY_PATTERN,
+        expected=POLICY_CHOICES,
+    )
+    policy_directory: str = setting(
+        "/etc/fofoca/policies",
+        "Directory with the module of a `MODULE:FUNCTION` policy. The agent executes that module, so only root should "
+        "be able to change it.",
+        **PATH,
     )
     queue_policy: str = setting(
         "easy",

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from scheduler.model.config import SchedulerConfig
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.custom_score import ScoreFunction
 from scheduler.placement.node import Membership
-from scheduler.placement.score import POLICIES
+from scheduler.placement.score import policy_of
 
 CAPACITY = Resources(1000, 1000)
 NOTHING = Resources()
@@ -18,9 +20,9 @@ def report(name: str, sequence: int, committed: Resources = NOTHING, **overrides
     return Report(node=name, number=int(name[1:]), boot_epoch=1, sequence=sequence, committed=committed, **fields)
 
 
-def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
+def view_of(*reports: Report, policy: str = "best-fit", score_function: ScoreFunction | None = None) -> ClusterView:
     """Build n1's view of a cluster in which all reporting nodes are alive."""
-    view = ClusterView("n1", 1, POLICIES[policy], 5)
+    view = ClusterView("n1", 1, policy_of(SchedulerConfig(policy=policy, score_function=score_function)), 5)
     for report in reports:
         view.set_membership(report.node, Membership.ALIVE, report.number)
         view.update_report(report)

@@ -1,0 +1,46 @@
+"""Import an operator's placement policy, before a scheduler is created. The state machines never import code.
+
+Pass only a name from the agent's own configuration or from an explicit argument, never one from a snapshot or a
+request.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from importlib.machinery import PathFinder
+from runpy import run_path
+from typing import Any
+
+from scheduler.model.config import PLACEMENT_POLICIES, check_placement_policy
+from scheduler.model.errors import InvalidSpec
+from scheduler.placement.custom_score import PolicyError, ScoreFunction
+
+
+def load_score_function(policy: str, directory: str) -> ScoreFunction | None:
+    """Return the function of a `module:function` policy, or None for a built-in policy.
+
+    The module is a file in `directory`, or else an installed one. Raises InvalidSpec if there is no such function, and
+    PolicyError if the module's code fails.
+    """
+    check_placement_policy(policy)
+    if policy in PLACEMENT_POLICIES:
+        return None
+    module, _, name = policy.partition(":")
+    try:
+        function: ScoreFunction | None = _globals_of(module, directory).get(name)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            remedy = f"The module {module} was not found. Put its file in {directory}, or install it."
+            raise InvalidSpec("policy", policy, remedy) from None
+        raise PolicyError(f"Cannot import the placement policy {policy}: {error!r}") from error
+    if not callable(function):
+        raise InvalidSpec("policy", policy, f"Define the function {name}(request, node) in the module {module}.")
+    return function
+
+
+def _globals_of(module: str, directory: str) -> dict[str, Any]:
+    # The directory stays out of the import path, where its other files could replace Fofoca's modules.
+    spec = None if "." in module else PathFinder.find_spec(module, [directory])
+    if spec is None or spec.origin is None:
+        return vars(import_module(module))
+    return run_path(spec.origin, run_name="placement_policy")
