@@ -226,7 +226,15 @@ class NodeDns:
 
 def _requester(attachment: Attachment) -> Requester:
     job = AllocationId.parse(attachment.name).job
-    return Requester(attachment.owner, job, attachment.gang_size, attachment.gang_nodes, attachment.name)
+    return Requester(
+        owner=attachment.owner,
+        job=job,
+        gang_size=attachment.gang_size,
+        gang_nodes=attachment.gang_nodes,
+        container=attachment.name,
+        gang_first_ranks=attachment.gang_first_ranks,
+        gang_element=attachment.gang_element,
+    )
 
 
 def _by_job(tasks: Iterable[TaskAddresses]) -> dict[int, list[TaskAddresses]]:

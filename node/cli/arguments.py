@@ -142,7 +142,7 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 def parse_task(text: str) -> tuple[int, int]:
     """Parse `12001`, `12001.3` or `sweep.3` into (job ID, task index)."""
     text = with_job_id(text, only_reads=False)
-    match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,10}))?", text, re.ASCII)
+    match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,15}))?", text, re.ASCII)
     if match is None:
         raise CommandError(f"{text!r} is not a valid task. Use a job ID, or ID.INDEX for one task of a job.")
     return int(match[1]), int(match[2] or 0)

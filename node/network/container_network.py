@@ -33,6 +33,7 @@ from node.network.records import Attachment, AttachmentRecords, Interface, Publi
 from node.network.saved_peers import SavedPeers
 from node.network.services.service_addresses import AddressRoutes, ServiceAddresses
 from node.network.services.service_ports import Routes
+from scheduler.model.gang_members import first_ranks, gang_element
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
@@ -404,6 +405,8 @@ class ContainerNetwork:
                 gang_size=gang.size if gang is not None else 0,
                 members=(name,) if allocation.spec.network == SHARED else (),
                 gang_nodes=allocation.gang_nodes,
+                gang_first_ranks=first_ranks(allocation),
+                gang_element=gang_element(allocation),
                 internal=requested.internal,
             )
             self._records.put(attachment)

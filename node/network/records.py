@@ -23,6 +23,7 @@ from node.base import logs
 from node.base.host.durable_file import closing_fd
 from node.base.host.set_aside import set_aside_if_damaged
 from node.network.pools import QUARANTINE_S, PortKey
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.task import AllocationId
 
 QUARANTINE_PREFIX = "rest-"
@@ -79,6 +80,10 @@ class Attachment(msgspec.Struct, frozen=True):
     """The gang's nodes in rank order."""
     internal: bool = False
     """Whether the container may not open connections to addresses outside the cluster."""
+    gang_first_ranks: tuple[int, ...] = ()
+    """The first rank on each of `gang_nodes`. Empty unless the gang is flexible."""
+    gang_element: int | None = None
+    """The array index of a gang in an array."""
 
     @property
     def containers(self) -> tuple[str, ...]:
@@ -100,6 +105,7 @@ class Attachment(msgspec.Struct, frozen=True):
         return (
             bool(self.members)
             and member_ids[0].job == id_.job
+            and self.gang_element in (None, id_.index % RANK_STRIDE)
             and id_.index not in [allocation_id.index for allocation_id in member_ids]
         )
 

@@ -12,9 +12,10 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 from urllib.parse import parse_qsl, quote, urlencode
 
-from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_since
+from scheduler.model.layout import RANK_STRIDE
+from scheduler.model.spec.gang import GANG_TASKS_MAX
 
 UNKNOWN_HEADER = "x-fofoca-unknown-parameters"
 NAMED_MAX = 10
@@ -73,7 +74,7 @@ class Parameter(NamedTuple):
 
 YES = ("0", "1")
 WAIT = Parameter("wait_s", "number", "seconds to wait for the result, at most 60")
-TASK = Parameter("task", "integer", "the index of a task", TASK_INDEX_MAX)
+TASK = Parameter("task", "integer", "the index of a task", GANG_TASKS_MAX * RANK_STRIDE)
 STRICT = Parameter("strict", YES, "reject the job if it would stay pending for a reason other than capacity")
 TASKS = Parameter("tasks", "string", "only these tasks of an array, such as 0-24,30")
 CACHE = Parameter(

@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from node.api.framework.request import RequestContext
+from node.api.schema.documents import NodeShareDocument
 from node.api.tasks.steps import JobAttempts, read_steps
 from scheduler.job_rows import Row
 from scheduler.model.task import AllocationId
@@ -27,11 +28,13 @@ class _Task(msgspec.Struct, frozen=True, gc=False):
     index: int
     node: str
     attempt: int
+    layout: tuple[NodeShareDocument, ...] = ()
 
 
 class _Asked(msgspec.Struct, frozen=True, gc=False):
     directory: str = ""
     nodes: int = 0
+    array: str = ""
 
 
 class _Job(msgspec.Struct, frozen=True, gc=False):
@@ -75,5 +78,7 @@ def _next_batch(rows: list[Row], first: int) -> tuple[dict[int, JobAttempts], in
         job = _decode_job(encoded)
         if job.listed and job.asked.directory:
             attempts = [(task.node, AllocationId(job_id, task.index, task.attempt)) for task in job.listed if task.node]
-            jobs[position] = JobAttempts.of(attempts, is_gang=job.asked.nodes > 0)
+            for task in job.listed:
+                attempts += [(share.node, AllocationId(job_id, share.index, task.attempt)) for share in task.layout[1:]]
+            jobs[position] = JobAttempts.of(attempts, is_gang=job.asked.nodes > 0, is_array=bool(job.asked.array))
     return jobs, first + BATCH_JOBS

@@ -92,10 +92,10 @@ def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tupl
     In a gang that reserves capacity for its script, only the first task runs the script and the others have only steps.
     A plain command counts as its own step.
     """
-    for task in tasks:
+    for task in _with_members(spec, tasks):
         if not spec.is_batch_script:
             yield task, "command" if whom == "script" else "all"
-        elif spec.has_leader and task.index:
+        elif spec.has_leader and spec.rank_of(task.index):
             if whom != "script":
                 yield task, "steps"
         elif whom == "script":
@@ -104,6 +104,16 @@ def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tupl
             yield task, "steps"
         else:
             yield task, "all"
+
+
+def _with_members(spec: JobSpec, tasks: list[TaskView]) -> Iterator[TaskView]:
+    """Yield the tasks. In an array of gangs, only rank 0 is listed, so the other members are added."""
+    for task in tasks:
+        yield task
+        if spec.array is not None:
+            nodes = [share.node for share in task.layout for _ in range(share.containers)]
+            for index, node in zip(spec.member_indices(task.index, len(nodes))[1:], nodes[1:], strict=True):
+                yield msgspec.structs.replace(task, index=index, node=node)
 
 
 def _name(text: str) -> str:

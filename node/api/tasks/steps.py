@@ -19,6 +19,7 @@ from node.base.errors import Busy, PeerError
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.steps import JobStep, TaskSteps
 from node.peers.method import Method, msgpack
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.task import AllocationId
 
@@ -31,15 +32,25 @@ class JobAttempts(NamedTuple):
     """The attempts of one job that can have steps, each with its node."""
 
     attempts: list[tuple[str, AllocationId]]
-    gang_nodes: list[str]
+    gang_nodes: dict[AllocationId, list[str]]
+    """The nodes of the gang of each of these attempts."""
 
     @classmethod
-    def of(cls, latest: list[tuple[str, AllocationId]], tasks: Ranges = (), *, is_gang: bool) -> JobAttempts:
+    def of(
+        cls, latest: list[tuple[str, AllocationId]], tasks: Ranges = (), *, is_gang: bool, is_array: bool
+    ) -> JobAttempts:
         """Select from the latest attempts of a job's tasks. A gang's script runs in its first task."""
         selected = [(node, id_) for node, id_ in latest if not tasks or ranges_contain(tasks, id_.index)]
-        if is_gang:
-            return cls(selected[:1], list(dict.fromkeys(node for node, _ in latest)))
-        return cls(selected, [])
+        if not is_gang:
+            return cls(selected, {})
+        nodes: dict[int, list[str]] = defaultdict(list)
+        for node, id_ in latest:
+            nodes[id_.index % RANK_STRIDE if is_array else 0].append(node)
+        if is_array:
+            leaders = [(node, id_) for node, id_ in selected if id_.index < RANK_STRIDE]
+        else:
+            leaders = selected[:1]
+        return cls(leaders, {id_: list(dict.fromkeys(nodes[id_.index if is_array else 0])) for _, id_ in leaders})
 
 
 @route("GET /v1/jobs/{id}/steps", TASKS, at=at_home, headers=MISSING)
@@ -49,7 +60,8 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
     The X-Fofoca-Missing header lists the nodes that did not respond.
     """
     attempts = context.services.jobs.machine.latest_attempts(context.job.id)
-    job = JobAttempts.of(attempts, context.tasks, is_gang=context.job.spec.gang is not None)
+    spec = context.job.spec
+    job = JobAttempts.of(attempts, context.tasks, is_gang=spec.gang is not None, is_array=spec.array is not None)
     unresponsive: set[str] = set()
     (documents,) = await read_steps(context.services, [job], unresponsive)
     context.missing += sorted(unresponsive)
@@ -88,7 +100,7 @@ def _documents(job: JobAttempts, reports: Mapping[AllocationId, TaskSteps]) -> I
     for node, id_ in job.attempts:
         report = reports.get(id_, NO_STEPS)
         if report != NO_STEPS:
-            steps = [_step(step, job.gang_nodes or [node]) for step in report.steps]
+            steps = [_step(step, job.gang_nodes.get(id_, [node])) for step in report.steps]
             yield TaskStepsDocument(task=id_.index, steps=steps, cpu_s=report.cpu_s, memory_bytes=report.memory_bytes)
 
 

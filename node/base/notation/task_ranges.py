@@ -26,7 +26,7 @@ TASKS_MAX = 1_000_000
 """The maximum number of tasks in a job."""
 PARTS_MAX = 100_000
 RANGES_EXPECTED = "Use numbers and ranges, such as 1-5,7 or 0-20:4."
-_PART = re.compile(r"(\d{1,10})(?:-(\d{1,10})(?::(\d{1,10}))?)?", re.ASCII)
+_PART = re.compile(r"(\d{1,15})(?:-(\d{1,15})(?::(\d{1,10}))?)?", re.ASCII)
 JOB_EXPECTED = "Use a job id such as 1001, 1001.3, 1001.0-24 or 1001_[0-24,30]."
 _JOB = re.compile(r"([1-9]\d{0,18})(?:[_.](?:\[([\d,:%-]+)\]|([\d,:-]+)))?(?:\+\d+)?", re.ASCII)
 ELEMENTS_FROM = 10**18

@@ -12,6 +12,7 @@ import msgspec
 
 from node.base import logs
 from node.base.config.sections import RuntimeSection as RuntimeSettings
+from node.base.notation.job_syntax import SUBMIT_LINE
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
@@ -20,8 +21,10 @@ from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
+from scheduler.model.gang_members import ranks_by_node
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.label_form import in_label_form
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.migrations import upgrade
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import LISTED_PEERS_MAX, Gang
@@ -216,7 +219,7 @@ def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
 
 def runs_script(allocation: Allocation) -> bool:
     """Return whether this task runs the script. In a gang with a leader, only the first task does."""
-    return not allocation.spec.has_leader or allocation.id.index == 0
+    return not allocation.spec.has_leader or allocation.spec.rank_of(allocation.id.index) == 0
 
 
 def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
@@ -255,7 +258,7 @@ def _environment(
     account = allocation.spec.user
     task_variables = {
         "FOFOCA_JOB_ID": str(allocation.id.job),
-        "FOFOCA_TASK_INDEX": str(allocation.id.index),
+        "FOFOCA_TASK_INDEX": str(allocation.id.index % RANK_STRIDE),
         "FOFOCA_ATTEMPT": str(allocation.id.attempt),
         "FOFOCA_NODE": node,
         **_gang_environment(allocation),
@@ -276,7 +279,9 @@ def _environment(
     defaults.update(task_variables)
     variables = slurm_variables(allocation, node, cluster, cores)
     overrides = {**task_variables, **variables} if variables else {}
-    return tuple({**defaults, **dict(allocation.spec.env), **overrides}.items())
+    environment = {**defaults, **dict(allocation.spec.env), **overrides}
+    environment.pop(SUBMIT_LINE, None)  # It is stored only for sacct.
+    return tuple(environment.items())
 
 
 def _has_own_cores(spec: JobSpec) -> bool:
@@ -294,33 +299,36 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
     job = allocation.id.job
     if gang is None:
         return {}
-    peers = (f"job{job}-{rank}" for rank in range(gang.size))
+    rank = allocation.spec.rank_of(allocation.id.index)
+    local_ranks = next(ranks for ranks in ranks_by_node(allocation) if rank in ranks)
+    peers = (f"job{job}-{index}" for index in allocation.spec.member_indices(allocation.id.index, gang.size))
     return {
-        "FOFOCA_RANK": str(allocation.id.index),
-        "FOFOCA_LOCAL_RANK": str(allocation.id.index % gang.tasks_per_node),
+        "FOFOCA_RANK": str(rank),
+        "FOFOCA_LOCAL_RANK": str(rank - local_ranks.start),
         "FOFOCA_SIZE": str(gang.size),
-        "FOFOCA_TASKS_PER_NODE": str(gang.tasks_per_node),
+        "FOFOCA_TASKS_PER_NODE": str(len(local_ranks)),
         **({"FOFOCA_PEERS": ",".join(peers)} if gang.size <= LISTED_PEERS_MAX else {}),
         "FOFOCA_NODES": ",".join(allocation.gang_nodes),
         # A batch script starts its own ranks, which would all inherit those of the script.
-        **({} if allocation.spec.has_leader else _torch_environment(allocation, gang)),
+        **({} if allocation.spec.has_leader else _torch_environment(allocation, gang, local_ranks)),
     }
 
 
-def _torch_environment(allocation: Allocation, gang: Gang) -> dict[str, str]:
+def _torch_environment(allocation: Allocation, gang: Gang, local_ranks: range) -> dict[str, str]:
     """Return the variables with which torchrun starts a process, so that `init_process_group` needs no launcher."""
     job = allocation.id.job
-    rank = allocation.id.index
+    rank = allocation.spec.rank_of(allocation.id.index)
+    element = allocation.spec.element_of(allocation.id.index)
     nodes = allocation.gang_nodes
     shares_ports = allocation.spec.network == HOST_NETWORK and bool(nodes)
     return {
         "RANK": str(rank),
-        "LOCAL_RANK": str(rank % gang.tasks_per_node),
-        "GROUP_RANK": str(rank // gang.tasks_per_node),
+        "LOCAL_RANK": str(rank - local_ranks.start),
+        "GROUP_RANK": str(ranks_by_node(allocation).index(local_ranks)),
         "WORLD_SIZE": str(gang.size),
-        "LOCAL_WORLD_SIZE": str(gang.tasks_per_node),
-        "MASTER_ADDR": nodes[0] if shares_ports else f"job{job}-0",
-        "MASTER_PORT": str(TORCH_PORT + (job % TORCH_PORTS if shares_ports else 0)),
+        "LOCAL_WORLD_SIZE": str(len(local_ranks)),
+        "MASTER_ADDR": nodes[0] if shares_ports else f"job{job}-{element}",
+        "MASTER_PORT": str(TORCH_PORT + ((job + element) % TORCH_PORTS if shares_ports else 0)),
     }
 
 

@@ -209,7 +209,7 @@ class WorkDirectories:
             matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
             if names := [name for paths in matches.values() for name in paths]:
                 digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names, seen_as)))
-            if allocation.spec.gang is None or allocation.id.index == 0:
+            if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
         except (NodeError, ArchiveError, OSError) as error:
             problem = f"cannot store the artifacts: {error}"

@@ -1,6 +1,6 @@
 """The syntax, visibility and addresses of the DNS names of tasks and services.
 
-    task-INDEX.job-ID.fofoca    a task (rank-INDEX is an alias for use in gangs)
+    task-INDEX.job-ID.fofoca    a task (rank-RANK is an alias, and means the requester's own gang in an array)
     jobID-INDEX.fofoca          a task by its default host name (FOFOCA_PEERS)
     job-ID.fofoca               all running tasks of a job
     NAME.fofoca                 the ready instances of the requester's service (its own project first)
@@ -22,14 +22,15 @@ from collections.abc import Iterable
 import msgspec
 
 from cluster.address_book import TaskAddresses
+from scheduler.model.layout import RANK_STRIDE
 
 DOMAIN = "fofoca"
-_NAME = re.compile(rf"(?:(?:task|rank)-(\d{{1,10}})\.)?job-(\d{{1,18}})\.{DOMAIN}")
+_NAME = re.compile(rf"(?:(?:task|rank)-(\d{{1,15}})\.)?job-(\d{{1,18}})\.{DOMAIN}")
 # [_PORT._PROTOCOL.][job-ID.]NAME[.OWNER].fofoca
 _SERVICE = re.compile(
     rf"(?:_([a-z0-9-]{{1,63}})\._(tcp|udp)\.)?(?:job-(\d{{1,18}})\.)?([a-z][a-z0-9_-]{{0,62}})(?:\.(.+))?\.{DOMAIN}"
 )
-_HOST_NAME = re.compile(rf"job(\d{{1,18}})-(\d{{1,10}})(?:\.job-\1)?\.{DOMAIN}")
+_HOST_NAME = re.compile(rf"job(\d{{1,18}})-(\d{{1,15}})(?:\.job-\1)?\.{DOMAIN}")
 
 
 class NameQuery(msgspec.Struct, frozen=True):
@@ -43,7 +44,7 @@ class Requester(msgspec.Struct, frozen=True):
     """The task that sent a DNS query.
 
     `gang_size` is 0 if the task is not in a gang. Otherwise the gang runs on `gang_nodes`. `container` is the task's
-    container name on this node.
+    container name on this node. `Attachment` describes the last two fields.
     """
 
     owner: str
@@ -51,6 +52,20 @@ class Requester(msgspec.Struct, frozen=True):
     gang_size: int = 0
     gang_nodes: tuple[str, ...] = ()
     container: str = ""
+    gang_first_ranks: tuple[int, ...] = ()
+    gang_element: int | None = None
+
+    def query_for(self, name: str) -> NameQuery | None:
+        """Parse a lowercase task name, which can be relative to this task's gang."""
+        query = parse(name) or self.member_on(name)
+        if query is not None and query.job == self.job and re.match(r"rank-\d+\.", name):
+            return self._member(query.index or 0)
+        return query
+
+    def _member(self, rank: int) -> NameQuery:
+        if self.gang_element is None:
+            return NameQuery(self.job, rank)
+        return NameQuery(self.job, self.gang_element + rank * RANK_STRIDE)
 
     def member_on(self, name: str) -> NameQuery | None:
         """Resolve a lowercase NODE.job-ID name to the first member of this task's gang on that node."""
@@ -60,11 +75,16 @@ class Requester(msgspec.Struct, frozen=True):
         node_index = next((index for index, gang_node in enumerate(self.gang_nodes) if gang_node.lower() == node), None)
         if node_index is None:
             return None
-        return NameQuery(self.job, node_index * (self.gang_size // len(self.gang_nodes)))
+        if self.gang_first_ranks:
+            return self._member(self.gang_first_ranks[node_index])
+        return self._member(node_index * (self.gang_size // len(self.gang_nodes)))
 
     def is_gang_member(self, query: NameQuery) -> bool:
         """Return whether the query names a member of this task's gang, whether it is starting, running or finished."""
-        return query.job == self.job and query.index is not None and query.index < self.gang_size
+        if query.index is None:
+            return False
+        rank = query.index if self.gang_element is None else query.index // RANK_STRIDE
+        return rank < self.gang_size and query == self._member(rank)
 
     def may_exist_soon(self, query: NameQuery) -> bool:
         """Return whether the name may exist soon, because it belongs to the same job or gang."""

@@ -31,7 +31,6 @@ from node.network.dns.names import (
     ServiceQuery,
     find,
     is_cluster_name,
-    parse,
     parse_service,
     parse_tasks,
 )
@@ -213,7 +212,7 @@ class Resolver(DnsServer):
             self._queries.release(slot)
 
     async def _resolve_local(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
-        query = parse(question.name) or requester.member_on(question.name)
+        query = requester.query_for(question.name)
         if query is None:
             return await self._resolve_service(question, requester, bytes_max)
         if addresses := await self._addresses(query, requester):

@@ -73,6 +73,15 @@ def test_truncated_query_is_not_parsed(cut: int) -> None:
     assert cut >= len(whole) or parse(whole[:cut]) is None
 
 
+def test_gang_in_an_array_resolves_its_own_members() -> None:
+    requester = Requester("ann", 7, 4, ("n2", "n1"), gang_first_ranks=(0, 3), gang_element=5)
+    last = NameQuery(7, 30_000_000_005)
+    for name in ("n1.job-7.fofoca", "rank-3.job-7.fofoca", "job7-30000000005.fofoca"):
+        assert requester.query_for(name) == last
+    assert requester.is_gang_member(last)
+    assert not requester.is_gang_member(NameQuery(7, 2))
+
+
 def test_node_name_resolves_to_gang_member_on_that_node() -> None:
     requester = Requester("ann", 7, 4, ("n2", "N1"))
     assert requester.member_on("n1.job-7.fofoca") == NameQuery(7, 2)
