@@ -76,7 +76,7 @@ class Components:
         # The lambdas refer to controllers that need the roles, and are therefore constructed after them.
         self.home = Home(shared, lambda fx, job_id: self.sites.on_evict(fx, job_id))
         self.leader = QueueLeader(shared, self.releases)
-        self.executor = Executor(shared, self.leader.on_gang_member_ended, lambda: self.services.definitions.peers())
+        self.executor = Executor(shared, self.leader.on_task_ended, lambda: self.services.definitions.peers())
         self.home.queue_client.homes_of_local_tasks = self.executor.homes
         self.home.meters.clock_agrees = self.executor.reporter.clock_check.agrees
         home = self.home

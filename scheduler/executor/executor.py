@@ -29,6 +29,7 @@ from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.holds import NodeHolds
 from scheduler.executor.instances import InstanceAnnouncer
+from scheduler.executor.leader_updates import OnTaskEnded
 from scheduler.executor.learning import UsageLearning, permission_of
 from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
@@ -66,7 +67,6 @@ from scheduler.model.messages import (
     ConditionChanged,
     Ended,
     EndedAck,
-    GangMemberEnded,
     Gone,
     Reconcile,
     Refused,
@@ -105,7 +105,7 @@ class Executor(Component):
     def __init__(
         self,
         shared: Shared,
-        on_local_member_ended: Callable[[Effects, GangMemberEnded], None],
+        on_local_task_ended: OnTaskEnded,
         service_peers: Callable[[], list[str]],
     ) -> None:
         super().__init__(shared)
@@ -126,7 +126,7 @@ class Executor(Component):
             cpu_owed=lambda: self.freezer.cpu_owed(),
             orphans=self.orphans.counts,
             drain_blockers=lambda: self.drain_state.describe_blockers(),
-            on_local_member_ended=on_local_member_ended,
+            on_local_task_ended=on_local_task_ended,
         )
         self.reporter = NodeReporter(shared, self.capacity, hooks)
         self.holds = NodeHolds(shared.config)
@@ -409,10 +409,7 @@ class Executor(Component):
             local.write(fx)
             self._retain_result(fx, local.allocation)
             self._homes_to_notify[local.allocation.home] = None
-            gang = local.allocation.spec.gang
-            if gang is not None and gang.size > 1:
-                member = GangMemberEnded(event.id.job, event.id.index, gang.size)
-                self.reporter.leader_updates.gang_member_ended(fx, member)
+            self.reporter.leader_updates.task_ended(fx, local.allocation)
 
     def on_updated(self, fx: Effects, event: ContainerUpdated) -> None:
         self.updates.on_container_updated(fx, event)

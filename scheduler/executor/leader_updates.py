@@ -10,11 +10,14 @@ from collections.abc import Callable
 
 from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
-from scheduler.model.messages import DirectiveProcessed, GangMemberEnded
+from scheduler.model.messages import DirectiveProcessed, GangMemberEnded, QuotaTaskEnded
+from scheduler.model.task import Allocation
+from scheduler.settings.quotas import quota_demands
 from scheduler.settings.shared import Component, Shared
 
-_Update = DirectiveProcessed | GangMemberEnded | None
-"""A placement outcome or gang member exit that the latest report reflects. None stands for the report alone."""
+OnTaskEnded = Callable[[Effects, str, GangMemberEnded | QuotaTaskEnded], None]
+_Update = DirectiveProcessed | GangMemberEnded | QuotaTaskEnded | None
+"""A placement outcome or exit that the latest report reflects. None stands for the report alone."""
 
 
 class LeaderUpdates(Component):
@@ -27,13 +30,13 @@ class LeaderUpdates(Component):
         self,
         shared: Shared,
         send_report: Callable[[Effects, str], int],
-        on_local_member_ended: Callable[[Effects, GangMemberEnded], None],
+        on_local_task_ended: OnTaskEnded,
     ) -> None:
         super().__init__(shared)
         self._send_report = send_report
         self._sent: dict[_Update, int] = {}
         self._leader = shared.view.leader
-        self._on_local_member_ended = on_local_member_ended
+        self._on_local_task_ended = on_local_task_ended
         """Notifies a queue leader on this node within the same event, because its next pass already sees the
         capacity.
         """
@@ -54,10 +57,19 @@ class LeaderUpdates(Component):
         else:
             self._send(update)
 
-    def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """Notify the queue leader that a gang member has exited, so that it can wait for the rest of the gang."""
+    def task_ended(self, fx: Effects, allocation: Allocation) -> None:
+        """Notify the queue leader of an exit if it must wait for the rest of a gang, or for the task's quotas."""
+        id_ = allocation.id
+        spec = allocation.spec
+        if spec.gang is not None and spec.gang.size > 1:
+            self._send_exit(fx, GangMemberEnded(id_.job, id_.index, spec.gang.size))
+        draws = quota_demands(self._settings, allocation.owner, spec)
+        if draws and self._cluster_version.allows(8):
+            self._send_exit(fx, QuotaTaskEnded(id_, allocation.home, spec.request, draws))
+
+    def _send_exit(self, fx: Effects, ended: GangMemberEnded | QuotaTaskEnded) -> None:
         if self._view.leader == self._me:
-            self._on_local_member_ended(fx, ended)
+            self._on_local_task_ended(fx, self._me, ended)
         else:
             self._send(ended)
 

@@ -22,12 +22,12 @@ from scheduler.core.effects import Effects
 from scheduler.core.report_interval import idle_interval_s
 from scheduler.executor.capacity import NodeCapacity, Release
 from scheduler.executor.clock_check import ClockCheck
-from scheduler.executor.leader_updates import LeaderUpdates
+from scheduler.executor.leader_updates import LeaderUpdates, OnTaskEnded
 from scheduler.executor.report_gossip import ReportGossip
 from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
-from scheduler.model.messages import GangMemberEnded, ReportUpdate, TasksFailHere
+from scheduler.model.messages import ReportUpdate, TasksFailHere
 from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
@@ -63,8 +63,8 @@ class ReporterHooks:
     """Returns the counts of orphaned tasks."""
     drain_blockers: Callable[[], str] = str
     """Returns a description of the tasks that block a drain."""
-    on_local_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
-    """Notifies a queue leader on this node that a gang member has finished."""
+    on_local_task_ended: OnTaskEnded = lambda _fx, _node, _ended: None
+    """Notifies a queue leader on this node that a task has exited."""
 
 
 class NodeReporter(Component):
@@ -85,7 +85,7 @@ class NodeReporter(Component):
         self._gossip = ReportGossip(shared, self._with_clock)
         self._push_due = False
         self._sent: dict[str, int] = {}
-        self.leader_updates = LeaderUpdates(shared, self._send_to_leader, hooks.on_local_member_ended)
+        self.leader_updates = LeaderUpdates(shared, self._send_to_leader, hooks.on_local_task_ended)
         self.running_tags = RunningTags()
         self.measured: ResourcesMeasured | None = None
         self.clock_check = ClockCheck(shared.number, grace_s=CLOCK_GRACE_FACTOR * shared.config.report_interval_s)

@@ -166,6 +166,7 @@ class Home(Component):
             restarts=self._restarts,
             fast_path=self._fast_path,
             queue_client=self.queue_client,
+            quotas=self.quotas,
             ranges=self.ranges,
             missing=self._missing,
         )
@@ -377,6 +378,7 @@ class Home(Component):
         job = self._jobs.get(job_id)
         if job is not None and job.stopping is not None:
             self.eligibility.on_stopped(fx, job)
+            self.quotas.update_job(job)
 
     def on_eligibility_timer(self, fx: Effects, job_id: int) -> None:
         if job_id in self._jobs:

@@ -16,6 +16,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.notices import notify_condition, notify_lost
 from scheduler.home.queue_client import QueueClient
+from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
@@ -49,6 +50,7 @@ class NodeResponses(HomeComponent):
         restarts: RestartPolicy,
         fast_path: FastPath,
         queue_client: QueueClient,
+        quotas: QuotaReporter,
         ranges: HomeRanges,
         missing: MissingAttempts,
     ) -> None:
@@ -58,6 +60,7 @@ class NodeResponses(HomeComponent):
         self._restarts = restarts
         self._fast_path = fast_path
         self._queue_client = queue_client
+        self._quotas = quotas
         self._ranges = ranges
         self._missing = missing
 
@@ -203,6 +206,8 @@ class NodeResponses(HomeComponent):
         elif job is not None:
             self._task_actions.add_late_result(fx, job, id_, node, result)
             self._gangs.member_exited(fx, job, id_)
+        if job is not None:
+            self._quotas.on_exited(job, id_)
         fx.send(node, EndedAck((id_,)))
 
     def on_gone(self, fx: Effects, node: str, gone: Gone) -> None:

@@ -13,9 +13,10 @@ from scheduler.home.meters import Meters
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
 from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
-from scheduler.model.messages import Draws, QuotaUsage
+from scheduler.model.messages import BATCH_MAX, Draws, QuotaReturned, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.service import Service
+from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
@@ -68,6 +69,9 @@ class QuotaReporter(Component):
         self._spent: dict[str, Resources] = {}
         self._sums: dict[str, Resources] = {}
         self._licences = LicenceReleases()
+        self._exited: dict[int, list[AllocationId]] = {}
+        """By job, the exited attempts that the sums still count."""
+        self._returned: list[AllocationId] = []
         self._version = 0
         self._unacknowledged: dict[str, int] = {}
         """The version in which each changed sum was last sent, or 0 if it has not been sent yet."""
@@ -77,8 +81,20 @@ class QuotaReporter(Component):
         """Return (quota name, amount) for each quota that one task of the job uses, or its whole gang."""
         return quota_demands(self._settings, job.record.owner, job.planning_spec, job.exclusive_demand.total)
 
+    def on_exited(self, job: Job, id_: AllocationId) -> None:
+        """Return an attempt's quotas, and confirm that to the leader (see `queue/quota_returns.py`)."""
+        if self._cluster_version.allows(8) and (job.id in self._demands or self.demands(job)):
+            self._exited.setdefault(job.id, []).append(id_)
+            self.update_job(job)
+
     def update_job(self, job: Job) -> None:
-        """Update a job's quota usage after a change of the job or of the settings."""
+        """Update a job's quota usage after a change of the job or of the settings.
+
+        A cancelled task counts until it has exited.
+        """
+        running = job.slots + len(job.stopping or ())
+        if job.id in self._exited and (job.spec.gang is None or not running):
+            self._returned += self._exited.pop(job.id)
         if self._settings.empty and not self._demands and not job.spec.queueing.licences:
             return
         unfinished = 0 if job.finished else job.waiting + len(job.live)
@@ -88,9 +104,8 @@ class QuotaReporter(Component):
             spec = replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
         total = self._total(job, job.spec)
         if total is None and resized_total is not None:
-            range_slots = job.slots - len(job.live)
-            total = resized_total + spec.request * range_slots
-        used = quota_usage(self._settings, job.record.owner, spec, job.slots, unfinished, total)
+            total = resized_total + spec.request * (running - len(job.live))
+        used = quota_usage(self._settings, job.record.owner, spec, running, unfinished, total)
         old = self._demands.get(job.id, ())
         if used != old:
             self._licences.remove(job.id, old)
@@ -107,6 +122,8 @@ class QuotaReporter(Component):
 
     def _expected_end_s(self, job: Job) -> float:
         """Return the time by which all live tasks of a job are expected to have finished."""
+        if job.stopping and not job.slots:
+            return self._wall.now + job.spec.stop_grace_s
         start_s = self._wall.now
         if job.slots and len(job.started_unix_s) == job.slots:
             start_s = min(start_s, self._wall.to_monotonic(max(job.started_unix_s.values())))
@@ -144,7 +161,8 @@ class QuotaReporter(Component):
         """Return the amount that the live tasks of an exclusive job have with `spec`, or None for any other job."""
         if not spec.queueing.exclusive:
             return None
-        return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in job.live))
+        indices = (*job.live, *(job.stopping or ()))
+        return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in indices))
 
     def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
         for name, amount in old:
@@ -283,6 +301,9 @@ class QuotaReporter(Component):
 
     def flush(self, fx: Effects) -> None:
         self._usage.flush(fx)
+        while self._returned:
+            fx.send(self._view.leader, QuotaReturned(tuple(self._returned[:BATCH_MAX])))
+            del self._returned[:BATCH_MAX]
 
     def _mark_changed(self, name: str) -> None:
         self._unacknowledged[name] = 0

@@ -242,6 +242,21 @@ class GangMemberEnded(Item, frozen=True, tag="parting"):
     members: int
 
 
+class QuotaTaskEnded(Item, frozen=True, tag="quota task ended"):
+    """Node to leader: a task that uses quotas exited. This item accompanies the report with the freed capacity."""
+
+    id: AllocationId
+    home: Text
+    request: Resources
+    draws: Draws
+
+
+class QuotaReturned(Item, frozen=True, tag="quota returned"):
+    """Home to leader: the preceding `QuotaUsage` items no longer count these attempts."""
+
+    ids: Ids
+
+
 class PartitionOption(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The fields of a `PendingJob` that differ in another of the job's partitions."""
 

@@ -29,6 +29,7 @@ from scheduler.model.messages import (
     PendingJobStatus,
     PoolWorkers,
     PreemptResponse,
+    QuotaTaskEnded,
     QuotaUsage,
     QuotaUsageAck,
     SyncDone,
@@ -41,6 +42,7 @@ from scheduler.queue.ending_gangs import EndingGangs
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
+from scheduler.queue.quota_returns import QuotaReturns
 from scheduler.queue.rank import job_of
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.rooms import RoomHolds
@@ -98,6 +100,7 @@ class QueueLeader(Component):
         self._changed = False
         self._pass_scheduled = False
         self._ending_gangs = EndingGangs(shared.config.gather_s)
+        self.quota_returns = QuotaReturns(shared, self.waitlist)
         self._seen_version = -1
         self._published: LeaderStatus | None = None
         self._positions_due: list[int] = []
@@ -135,10 +138,7 @@ class QueueLeader(Component):
     def _start_s(self, job_id: int) -> float:
         start_s = self.preemption.expected_start_s(job_id)
         for entry in self.waitlist.entries_of(job_id):
-            reservation = self._plan.reservations.get(entry.queued.key)
-            if reservation:
-                shadow_s, _ = reservation.shadow_window()
-                start_s = min(start_s, shadow_s)
+            start_s = min(start_s, self._plan.planned_start_s(entry.queued.key))
         return start_s
 
     def expected_starts_s(self) -> dict[int, float]:
@@ -370,9 +370,12 @@ class QueueLeader(Component):
             self.directives.on_processed(response.directive_id, node, response.count)
             self._changed = True
 
-    def on_gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """Record that a gang member has exited. A scheduling pass that waits for the gang runs once all have exited."""
+    def on_task_ended(self, fx: Effects, node: str, ended: GangMemberEnded | QuotaTaskEnded) -> None:
+        """Record an exit whose capacity must wait for the task's quotas, or for the other members of its gang."""
         if not self.leading or not self.waitlist.queue:
+            return
+        if isinstance(ended, QuotaTaskEnded):
+            self.quota_returns.on_ended(node, ended)
             return
         self._ending_gangs.member_ended(fx.now, ended)
         if self._pass_scheduled and not self._ending_gangs.should_wait(fx.now):
@@ -405,6 +408,7 @@ class QueueLeader(Component):
         if not self.leading:
             return
         self._rerank(fx)
+        self.quota_returns.withhold(fx.now)
         if self._changed and not (self._unsynced or self.waitlist.quotas.is_complete):
             self._check_reports(fx)
         # Tasks that this node just admitted are counted twice until its response to itself arrives in the next event.

@@ -60,6 +60,10 @@ class OverQuota:
         """Whether a quota that blocks a job has been relaxed since the last `release`."""
         return any(name in self._by_quota for name in self._quotas.relaxed)
 
+    def waits_for(self, draws: Draws) -> bool:
+        """Return whether one of these quotas blocks a job."""
+        return any(name in self._by_quota for name, _ in draws)
+
     def limit_of(self, job: int) -> tuple[str, str]:
         """Return the quota and the dimension that block a job. Both are empty if the job is not blocked."""
         if job not in self._jobs:

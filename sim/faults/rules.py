@@ -9,6 +9,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, SETTINGS
 from scheduler.model.actions import Change, Put
+from scheduler.model.job import State
 from scheduler.model.settings import AnySetting, Preemption, SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result
 from sim.checks.policy import Draw, conflicting_reservations, draws, limit_errors, total
@@ -72,14 +73,19 @@ class RuleCheckers(Checkers):
         return self._submitted_s.get(id_.job, 0.0) > self._changed_s + SETTLED_S
 
     def _is_current(self, allocation: Allocation) -> bool:
-        """Return whether an attempt still counts. A cancelled one releases its quota before its container exits."""
+        """Return whether an attempt still counts. A cancelled one does until its container has exited."""
         id_ = allocation.id
         home = self._world.hosts.get(allocation.home)
         if home is not None and home.agent is not None:
             job = home.agent._parts.home.jobs.get(id_.job)
         else:
             job = None
-        if job is None or job.finished:
+        if job is None:
+            return False
+        task = job.task(id_.index)
+        if task.state is State.CANCELLED and task.attempt == id_.attempt:
+            return True
+        if job.finished:
             return False
         is_live = id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt
         return is_live or any(id_.index in bound.left for bound in job.ranges.values())

@@ -99,3 +99,10 @@ def test_consecutive_host_failures_lose_no_job_with_etcd() -> None:
 def _ha_plan(seed: int) -> Plan:
     features = FaultKinds(protected=True, agent_crashes=True, singles=True, arrays=True, loss=True)
     return draw_plan(seed, nodes=5, homes=5, jobs=20, features=features)
+
+
+def test_limits_hold_while_cancelled_tasks_stop() -> None:
+    features = FaultKinds(cancels=True, licences=True, limits=True, arrays=True, gangs=True)
+    for seed in range(12):
+        result = run_world(seed, plan=draw_plan(seed, nodes=4, homes=3, jobs=25, features=features))
+        assert result.passed, format_world(result)
