@@ -222,13 +222,14 @@ class _Search:
         """Replace parts of the best single-type fleet with each other type, and return the resulting fleets."""
         fleets = []
         main_type = max(range(len(best)), key=best.__getitem__)
+        price_max = self.price(best)
         for other_type in range(len(best)):
             if other_type != main_type:
                 for share in SHARES_TRIED:
                     partial_fleet = [0] * len(best)
-                    partial_fleet[main_type] = round(max(best) * share)
-                    mixed = self.find_smallest(other_type, 1, tuple(partial_fleet), self.price(best))
+                    partial_fleet[main_type] = round(best[main_type] * share)
+                    mixed = self.find_smallest(other_type, 1, tuple(partial_fleet), price_max)
                     if mixed is not None:
                         fleets.append(mixed)
-                        best = min(best, mixed, key=self.cost)
+                        price_max = min(price_max, self.price(mixed))
         return fleets
