@@ -171,10 +171,13 @@ def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Devi
 
 def spec_files(directories: Sequence[Path]) -> list[Path]:
     """Return the CDI specs in these directories, in order of increasing precedence."""
-    return [path for directory in directories for path in sorted(directory.glob("*")) if path.suffix in SUFFIXES]
+    paths = [path for directory in directories for path in sorted(directory.glob("*"))]
+    return [path for path in paths if path.suffix.lower() in SUFFIXES]
 
 
 def _load_spec(path: Path) -> Any:
+    if path.suffix not in SUFFIXES:  # Earlier releases skipped such a file, so reading it could change the devices.
+        raise ValueError(f"the extension must be in lower case; rename the file to {path.stem}{path.suffix.lower()}")
     if path.stat().st_size > FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     if path.stat().st_uid != 0 and os.geteuid() == 0:
