@@ -49,6 +49,13 @@ def advise(estimate: Estimate, table: MarginTable) -> Advice:
     return Advice(recommended, by_chance, ladder)
 
 
+def required_margin(estimate: Estimate, table: MarginTable) -> float:
+    """Return the share by which the capacity must exceed the replays' need for the recommended chance."""
+    existing = min(pool.existing for pool in estimate.pools)
+    ratio = table.ratio(estimate.weeks, LIKELY) * lull_factor(existing, table.lull(estimate.weeks))
+    return round(max(0.0, ratio - 1), 2)
+
+
 def _without_lull(estimate: Estimate, table: MarginTable) -> Estimate:
     """Return the estimate without the spare capacity that a quiet spell can explain."""
     pools = []

@@ -70,7 +70,7 @@ def _alternatives(plan: PurchasePlan) -> Table | None:
     rows = [[change, *map(format_wait, forecast.waits_s)] for change, forecast in plan.alternatives.items()]
     text = "The waits are those of the history as a whole."
     if plan.request.targets:
-        text += " A change suffices only if it reaches the confidence."
+        text += " A change suffices only if it reaches the confidence with the same margin as a purchase."
         columns.append("suffices")
         for row, forecast in zip(rows, plan.alternatives.values(), strict=True):
             row.append("yes" if forecast.score.met else "no")

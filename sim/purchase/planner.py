@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from sim.planning.fleet_search import Fleet, with_count
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
-from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of
+from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of, required_margin
 from sim.purchase.backtest import COVERAGE
 from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, without_limits
 from sim.purchase.demand import BATCH, Load, service_loads, unknown_jobs
@@ -116,9 +116,8 @@ class _Planner(Study):
         by_month = self._months(self.expected)
         causes = self._causes(history)
         alternatives: dict[str, Forecast] = {}
-        robust: list[str] = []
         if choice.needed or choice.fleet != self.nothing:
-            alternatives, robust = self._alternatives(history)
+            alternatives = self._alternatives(history)
         return PurchasePlan(
             request=self.request,
             metrics=self.metrics,
@@ -143,7 +142,7 @@ class _Planner(Study):
             mean_wait_s=causes.mean_wait_s,
             causes_are_recorded=evidence.causes is not None,
             alternatives=alternatives,
-            robust_alternatives=robust,
+            robust_alternatives=[name for name, forecast in alternatives.items() if forecast.score.met],
             begin_unix_s=source.begin_unix_s,
             end_unix_s=source.begin_unix_s and source.begin_unix_s + source.workload.submit_s[-1],
             warnings=self._all_warnings(),
@@ -387,11 +386,11 @@ class _Planner(Study):
         trial = self._changed(history, "without limits", unlimited)
         return self.forecaster.get(trial, self.nothing).forecast.score.met
 
-    def _alternatives(self, history: Trial) -> tuple[dict[str, Forecast], list[str]]:
-        """Forecast the changes that need no hardware. Also return those that reach the confidence with the margin."""
+    def _alternatives(self, history: Trial) -> dict[str, Forecast]:
+        """Forecast the changes that need no hardware. To suffice, a change needs the same margin as a purchase."""
         scenario, unplaced = self.forecaster.bought(self.future, self.nothing)
         if unplaced or not can_replay(scenario):
-            return {}, []
+            return {}
         trials = {name: self._changed(history, name, changed) for name, changed in free_changes(scenario)}
         if not self.is_thorough:
             # A change that leaves the cluster overloaded cannot suffice, and its long queue is slow to replay.
@@ -399,17 +398,16 @@ class _Planner(Study):
                 name: trial for name, trial in trials.items() if not self.forecaster.exclusion(trial, self.nothing)
             }
         outlooks = self.forecaster.all((trial.first_draws(1), self.nothing) for trial in trials.values())
-        lacks_only_margin = self.forecaster.get(history, self.nothing).is_confident
+        unchanged = self.forecaster.get(history.first_draws(1), self.nothing).forecast
+        margin = 0.0 if self._estimate is None else required_margin(self._estimate, self._table)
         results = {}
-        robust = []
         for (name, trial), first in zip(trials.items(), outlooks, strict=True):
             met = first.forecast.score.met and self.forecaster.get(trial, self.nothing).is_confident
-            if met and self.forecaster.get(trial.with_more_demand(self._margin), self.nothing).is_confident:
-                robust.append(name)
-            elif lacks_only_margin:
-                met = False
+            if met and self._estimate is not None:
+                has_effect = first.forecast.score < unchanged.score
+                met = has_effect and self.forecaster.get(trial.with_more_demand(margin), self.nothing).is_confident
             results[name] = first.forecast._replace(score=first.forecast.score._replace(met=met))
-        return results, robust
+        return results
 
     def _basis(self, fleet: Fleet) -> Basis:
         work = self.today.source.workload

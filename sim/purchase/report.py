@@ -10,23 +10,35 @@ from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
 from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
-from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, money
+from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, describe_chance, money
 from sim.results.report import Part, page
+
+CAUTION = "Caution: "
 
 
 def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -> str:
     """Return a self-contained HTML report. `notes` are added to the plan's assumptions."""
     (_, recommendation), *appendix = summary(plan)
-    headline, _, rest = recommendation.partition("\n")
+    headline, *details = recommendation.splitlines()
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
     is_warning = omits_jobs or not plan.meets_targets
-    parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
+    if plan.meets_targets and plan.verdict != CANNOT_TELL:
+        answer = []
+        if plan.chances is not None and plan.chance is not None:
+            answer.append(f"The chance of meeting the targets is {describe_chance(plan.chances, plan.chance)}.")
+    else:  # Without a sufficient purchase, the reasons are the answer.
+        answer = [line for line in details if not line.startswith(CAUTION)]
+    cautions = [line.removeprefix(CAUTION) for line in details if line.startswith(CAUTION)]
+    details = [line for line in details if line not in answer and not line.startswith(CAUTION)]
+    parts: list[Part] = [{"kind": "headline", "title": headline, "text": "\n".join(answer), "warning": is_warning}]
+    parts += _section("Cautions", [line[0].upper() + line[1:] for line in cautions])
     charts = _cost_chart(plan)
     if plan.demand:
         charts.append(_demand_chart(plan.demand, plan.request.months))
     if charts:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
+    parts += _section("Details", details)
     if plan.verdict != CANNOT_TELL:
         parts += _order(plan)
     parts.append({"kind": "divider", "title": "Appendix"})
@@ -39,6 +51,12 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         parts,
         [*plan.assumptions, *(note.removeprefix("assumed: ") for note in notes)],
     )
+
+
+def _section(title: str, lines: Sequence[str]) -> list[Part]:
+    if not lines:
+        return []
+    return [{"kind": "answers", "pairs": [(title, "\n".join(lines))]}]
 
 
 def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> Part:

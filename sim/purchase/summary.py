@@ -498,11 +498,5 @@ def _free_changes(plan: PurchasePlan) -> list[str]:
         else:
             is_sufficient = forecast.score <= plan.recommendation.forecast.score
         if is_sufficient:
-            if plan.margin and change not in plan.robust_alternatives:
-                caveat = ", but with less margin"
-            else:
-                caveat = ""
-            lines.append(
-                f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}{caveat}."
-            )
+            lines.append(f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}.")
     return lines

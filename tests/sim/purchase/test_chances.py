@@ -100,7 +100,10 @@ def test_horizon_beyond_the_measured_one_has_a_notice(months, has_notice):
 def test_chart_agrees_with_the_plan_for_a_budget():
     plan = sim.plan_purchase(site(), request())
     page = json.loads(sim.purchase_report(plan, "site").split('id="data">')[1].split("</script>")[0])
-    chance_chart, demand_chart = page["parts"][1]["parts"]
+    headline = page["parts"][0]
+    assert re.fullmatch(r"Buy .* for \d+\.", headline["title"])
+    assert re.fullmatch(r"The chance of meeting the targets is \d+%\.", headline["text"])
+    chance_chart, demand_chart = next(part["parts"] for part in page["parts"] if part["kind"] == "row")
     curve = dict(chance_chart["series"][0]["points"])
     for budget in (2, plan.recommendation.cost - 1):
         limited = sim.plan_purchase(site(), request(budget=budget))
@@ -145,7 +148,16 @@ def test_nodes_that_the_large_jobs_do_not_fit_add_no_chance():
 
 
 def test_free_change_is_part_of_the_recommendation():
-    assert "Without new hardware: Overcommit CPU" in first_section(sim.plan_purchase(site(), request(5, growth=0)))
+    assert "Without new hardware: Overcommit CPU" in first_section(sim.plan_purchase(site(), request(12, growth=0.01)))
+
+
+def test_free_change_without_effect_does_not_suffice_after_a_quiet_spell(monkeypatch):
+    quiet = replace(TABLE, rows=[MarginRow(4, 100, (0.6, 0.9, 1.02, 1.3, 1.5), lull=3.0)])
+    monkeypatch.setattr("sim.purchase.planner.load_table", lambda: quiet)
+    monkeypatch.setattr("sim.purchase.planner.free_changes", lambda scenario: [("Change nothing", scenario)])
+    plan = sim.plan_purchase(site(), request(40, growth=0.01))
+    assert plan.recommendation.add
+    assert not plan.alternatives["Change nothing"].score.met
 
 
 def test_only_the_latest_26_weeks_count():
