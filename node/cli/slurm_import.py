@@ -7,7 +7,7 @@ from typing import Any
 
 from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
-from node.cli.sim.site import read_site
+from node.cli.slurm_files import read_site
 from node.command_support.exit_codes import CommandError
 from node.slurm.associations import AccountTree
 from node.slurm.site_import.account_dump import Settings, attach_to_root, read_dump

@@ -100,8 +100,8 @@ class QuotaReporter(Component):
         unfinished = 0 if job.finished else job.waiting + len(job.live)
         spec = job.planning_spec
         resized_total, counted_s = self._meters.standing(job)
-        if counted_s and spec.time_limit_s and has_budgets(self._settings):  # The counted time is already spent.
-            spec = replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
+        if counted_s and has_budgets(self._settings):  # The counted time is already spent.
+            spec = with_remaining_time(spec, counted_s)
         total = self._total(job, job.spec)
         if total is None and resized_total is not None:
             total = resized_total + spec.request * (running - len(job.live))
@@ -250,28 +250,7 @@ class QuotaReporter(Component):
             self._replace((), draws)
 
     def _budget_draws(self, key: UsageKey, used: UsageTotals) -> Draws:
-        settings = self._settings
-        draws = list[tuple[str, Resources]]()
-        decay = key.decay(self._wall.unix_s(self._wall.now), settings.ranking.half_life_s)
-        is_lost = key.has_lost_account(settings)
-        heir = key.heir(settings) if is_lost else ""
-        reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, heir or key.account))
-        for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
-            value = quota_setting(settings, name)
-            is_inherited = bool(heir) and name.startswith("account/")
-            if value is None or not value.minutes_max:
-                continue
-            if is_lost and is_of_account(name) and not is_inherited:
-                continue
-            counted_since_s = value.usage_reset_unix_s if name.startswith("qos/") else reset_s
-            if key.start_unix_s >= counted_since_s:
-                weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
-                spent = {
-                    dimension + MINUTES: round(weight * amount) for dimension, amount in used.budget_amounts().items()
-                }
-                limited = {dimension: spent[dimension] for dimension in spent if dimension in limits}
-                draws.append((name, as_resources(limited)))
-        return tuple(draws)
+        return budget_draws(self._settings, key, used, self._wall.unix_s(self._wall.now))
 
     # --- Reports to the leader
 
@@ -316,6 +295,36 @@ class QuotaReporter(Component):
                 self._unacknowledged[name] = self._version
             releases = self._licences.expected(name, fx.now)
             fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name], releases))
+
+
+def budget_draws(settings: ClusterSettings, key: UsageKey, used: UsageTotals, unix_s: float) -> Draws:
+    """Return the part of each budget that one row of daily totals has spent, as of `unix_s`."""
+    draws = list[tuple[str, Resources]]()
+    decay = key.decay(unix_s, settings.ranking.half_life_s)
+    is_lost = key.has_lost_account(settings)
+    heir = key.heir(settings) if is_lost else ""
+    reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, heir or key.account))
+    for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
+        value = quota_setting(settings, name)
+        is_inherited = bool(heir) and name.startswith("account/")
+        if value is None or not value.minutes_max:
+            continue
+        if is_lost and is_of_account(name) and not is_inherited:
+            continue
+        counted_since_s = value.usage_reset_unix_s if name.startswith("qos/") else reset_s
+        if key.start_unix_s >= counted_since_s:
+            weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
+            spent = {dimension + MINUTES: round(weight * amount) for dimension, amount in used.budget_amounts().items()}
+            limited = {dimension: spent[dimension] for dimension in spent if dimension in limits}
+            draws.append((name, as_resources(limited)))
+    return tuple(draws)
+
+
+def with_remaining_time(spec: JobSpec, counted_s: float) -> JobSpec:
+    """Return the spec by which a running job counts against budgets and running minutes."""
+    if not spec.time_limit_s:
+        return spec
+    return replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
 
 
 def _growth(before: Draws, after: Draws) -> Draws:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any
 
@@ -54,13 +54,14 @@ LOST = Result(error="the host was restarted")
 QUIET_S = 3600.0
 
 
-def quiet_config(quiet_s: float = QUIET_S, **settings: Any) -> SchedulerConfig:
+def quiet_config(quiet_s: float = QUIET_S, base: SchedulerConfig | None = None, **settings: Any) -> SchedulerConfig:
     """Return a configuration with long intervals for periodic safety-net messages, to make year-long traces
     affordable.
     """
     intervals = ("report", "holding", "census", "settings", "follow", "usage")
     long_intervals = {f"{name}_interval_s": quiet_s for name in intervals}
-    return SchedulerConfig(**{"leader_publish_s": 60.0, "hold_ttl_s": 10 * quiet_s, **long_intervals, **settings})
+    changes = {"leader_publish_s": 60.0, "hold_ttl_s": 10 * quiet_s, **long_intervals, **settings}
+    return replace(base or SchedulerConfig(), **changes)
 
 
 @dataclass(frozen=True, slots=True)

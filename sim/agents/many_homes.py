@@ -6,7 +6,7 @@ and gossip is delayed. The queue leader can be killed repeatedly, and hosts can 
 never fail.
 
 The resulting start times can be compared with those of the central planner in `sim.replay`, whose view is never stale.
-A job that is interrupted by a host failure restarts, and only its last start is recorded.
+A job that is interrupted restarts, and its last start counts. The time for which it is frozen counts as waiting.
 
 Unlike a fault simulation (`sim.faults.world`), this has no invariant checkers and no partial commits, because a
 simulated year involves about a million messages.
@@ -14,8 +14,9 @@ simulated year involves about a million messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from math import inf
 
@@ -23,20 +24,21 @@ import msgspec
 
 from scheduler import SchedulerConfig
 from scheduler.core.records import SETTINGS
-from scheduler.model.errors import InvalidSpec
+from scheduler.home.meters import INTERVAL_S
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberUp, SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.job_id import NODE_NUMBER_MAX
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, SettingEntry
+from scheduler.model.settings import AnySetting, Reservation, SettingEntry
 from scheduler.model.task import AllocationId, Result
-from scheduler.settings.store import ClusterSettings
+from scheduler.settings.job_policy import can_requeue
 from sim.agents.gossip import AgentGossip
-from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
+from sim.agents.machines import QUIET_S, STOPPED, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
+from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, Rules
 from sim.replay.job_shapes import Host as Node
-from sim.replay.job_shapes import JobShapes
-from sim.replay.jobs import RunInterval, Schedule, Watch
+from sim.replay.jobs import RunInterval, Schedule, StartTimes, Watch
 from sim.replay.outages import Outage
 from sim.replay.watching import requests_stop
 from sim.replay.workload import Details, Workload
@@ -48,6 +50,8 @@ TRACE_START_S = 10.0
 FASTER_MAX = 1_000_000
 EXTRA_HOURS_MAX = 10_000
 """The most hours of trace time for which a replay continues after the last submission."""
+IDLE_HALF_LIVES = 8
+"""After an idle time of this many half-lives, the decay of budgets is assumed to start no further job."""
 ONE_USER = Details("user")
 POLICIES = ("easy", "fcfs", "conservative")
 HA_HOSTS_MIN = 3
@@ -89,6 +93,12 @@ class ManyHomesConfig(Links):
     settings: Sequence[tuple[str, AnySetting]] = ()
     details: Callable[[int], Details] = lambda _job: ONE_USER
     """Returns the owner and resource requests of a job."""
+    config: SchedulerConfig = field(default_factory=SchedulerConfig)
+    """The agents' placement policy and number of reservations."""
+    begin_unix_s: float = 0.0
+    """The time at which the trace begins, or 0 if it has relative times."""
+    speeds: Mapping[str, float] = field(default_factory=dict)
+    """The speed of each node that differs from that in the trace."""
 
 
 class ManyHomes(Machines):
@@ -99,6 +109,7 @@ class ManyHomes(Machines):
         self.starts: list[float | None] = [None] * len(workload)
         self.ran: list[RunInterval] = []
         self._begun_s: dict[AllocationId, float] = {}
+        self.unix_began_s = setting.begin_unix_s - TRACE_START_S if setting.begin_unix_s else 0.0
         config = _config(setting)
         nodes = setting.cluster or [Node(f"n{number}", 1) for number in range(1, setting.nodes + 1)]
         hosts = [
@@ -112,11 +123,20 @@ class ManyHomes(Machines):
         self._install_settings()
         self._real_gossip = AgentGossip(self) if setting.real_gossip else None
         self._homes = [self.hosts[name] for name in homes]
+        if setting.cluster:  # Fair share and budgets need current usage.
+            for home in self._homes:
+                home.config = replace(config, usage_interval_s=INTERVAL_S)
         self._used_homes = set(homes)
-        self._tasks: dict[int, int] = {}
-        self._waits_for: dict[int, int] = {}
+        self._specs: dict[int, JobSpec] = {}
+        self._members: dict[int, dict[int, tuple[Host, AllocationId]]] = {}
+        """The tasks of each job that have started and were not interrupted, by index."""
+        self._frozen_s: dict[AllocationId, float] = {}
+        self.first_starts: dict[int, float] = {}
+        self.speeds: dict[int, float] = {}
+        self.preempted: Counter[int] = Counter()
         self._numbers: dict[int, int] = {}
-        self.refused: set[int] = set()
+        self.refused: dict[int, str] = {}
+        """The reason for each job that is not expected to run."""
         self._failed: dict[str, Resources] = {}
         """The capacity of each host that is down."""
 
@@ -125,9 +145,9 @@ class ManyHomes(Machines):
         entries = [SettingEntry(name, 1, 1, value) for name, value in self.setting.settings]
         for host in self.hosts.values():
             host.disk[SETTINGS] |= {entry.name: msgspec.msgpack.encode(entry) for entry in entries}
-        settings = ClusterSettings()
-        settings.merge(entries, 0.0)
-        self._shapes = JobShapes(self.setting.cluster or [Node("n", 1)] * self.setting.nodes, settings)
+        nodes = self.setting.cluster or [Node("n", 1)] * self.setting.nodes
+        rules = Rules(self.setting.details, self.setting.settings, begin_unix_s=self.unix_began_s)
+        self._resolver = JobResolver(nodes, rules)
 
     @property
     def starts_s(self) -> list[float | None]:
@@ -146,17 +166,31 @@ class ManyHomes(Machines):
             if up_s < inf:
                 self.kernel.at(up_s, self._repair, nodes[outage.node])
         end_s = TRACE_START_S + self.workload.submit_s[-1] / self.setting.faster
-        self.kernel.run_until(end_s)
-        extra_hours = 0
+        self.kernel.run_until(end_s + TRACE_START_S)
         last_outage_s = max(
             [TRACE_START_S + outage.down_s / self.setting.faster for outage in self.setting.outages], default=0.0
         )
-        while (self._has_unstarted_jobs() or self.kernel.now <= last_outage_s) and extra_hours < EXTRA_HOURS_MAX:
+        busy_until_s = max(end_s, last_outage_s, self._last_release_s())
+        idle_max_s = IDLE_HALF_LIVES * self._resolver.policy.settings.ranking.half_life_s
+        for _ in range(EXTRA_HOURS_MAX):
+            if any(host.running for host in nodes):
+                busy_until_s = max(busy_until_s, self.kernel.now)
+            is_settled = not self._has_waiting_jobs() and self.kernel.now > last_outage_s
+            if is_settled or self.kernel.now > busy_until_s + idle_max_s:
+                return
             self._report_progress(len(self.workload))
             self.kernel.run_until(self.kernel.now + 3600 / self.setting.faster + 1)
-            extra_hours += 1
 
-    def _has_unstarted_jobs(self) -> bool:
+    def _last_release_s(self) -> float:
+        """Return the last time at which a host returns or a reservation ends."""
+        reservations = self._resolver.policy.settings.of_kind(Reservation)
+        times_s = [reservation.end_unix_s - self.unix_began_s for _, reservation in reservations]
+        times_s += [outage.up_s / self.setting.faster for outage in self.setting.outages if outage.up_s < inf]
+        return max(times_s, default=0.0)
+
+    def _has_waiting_jobs(self) -> bool:
+        if self._frozen_s:
+            return True
         return any(start_s is None and job not in self.refused for job, start_s in enumerate(self.starts))
 
     # --- Clients
@@ -192,16 +226,19 @@ class ManyHomes(Machines):
         self._subscribe(home)
         self._used_homes.add(home.name)
         details = self.setting.details(job)
-        spec = self._shapes.job(work.needs[job], work.estimate_s[job] / faster, details)
+        request = work.needs[job], work.estimate_s[job] / faster, details
+        resolved = self._resolver.resolve(self.kernel.now, *request)
+        if isinstance(resolved, str):  # The agents still decide. They can also accept a job and never start it.
+            self.refused[job] = resolved
+        spec = self._resolver.shapes.job(*request)
         if spec is None:
-            self.refused.add(job)
             return
-        self._tasks[job] = self._waits_for[job] = spec.gang.nodes if spec.gang is not None else 1
-        spec = msgspec.structs.replace(spec, name=f"j{job}", attempts_max=ATTEMPTS_MAX)
+        spec = self._resolver.without_overrun(details.user, spec)
+        spec = self._specs[job] = msgspec.structs.replace(spec, name=f"j{job}", attempts_max=ATTEMPTS_MAX)
         try:
             self.post(home, SubmitJob(details.user, spec, self.unix_s))
-        except InvalidSpec:
-            self.refused.add(job)
+        except (InvalidSpec, OperationNotAllowed, OwnerOverloaded) as error:
+            self.refused[job] = str(error)
 
     def _submission_order(self, job: int) -> Iterator[Host]:
         """Return the nodes in the order in which a client tries them: the homes in round-robin order, then all
@@ -221,10 +258,8 @@ class ManyHomes(Machines):
         self.kernel.after(self.setting.down_s, self._restart, leader)
 
     def _fail(self, host: Host) -> None:
-        for job in {self._numbers[id_.job] for id_ in host.running}:
-            self._waits_for[job] = self._tasks[job]
-            self.starts[job] = None
         for id_ in host.running:
+            self._interrupt(host, id_)
             self._record_run(host, id_)
         self.lose(host)
         self._subscribe_next_leaders()
@@ -302,13 +337,53 @@ class ManyHomes(Machines):
         """Record the time at which a job's last task starts."""
         self._begun_s[id_] = self.kernel.now
         job = self._numbers[id_.job] = int(spec.name[1:])  # `_submit_one` names job 7 of the trace "j7".
-        self._waits_for[job] -= 1
-        if self._waits_for[job] <= 0:
+        members = self._members.setdefault(job, {})
+        members[id_.index] = host, id_
+        run_s = self.workload.run_s[job] / self.setting.faster
+        speeds = self.setting.speeds
+        if len(members) == len(spec.indices()):
             self.starts[job] = self.kernel.now
-        return self.workload.run_s[job] / self.setting.faster
+            self.first_starts.setdefault(job, self.kernel.now)
+            self.refused.pop(job, None)
+            if speeds:  # The slowest node determines when all tasks finish.
+                self.speeds[job] = min(speeds.get(member.name, 1.0) for member, _ in members.values())
+                for member, member_id in members.values():
+                    self._schedule_exit(member, member_id, run_s / self.speeds[job])
+        return inf if speeds else run_s
 
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
+        if result is STOPPED and self._interrupt(host, id_):
+            self.preempted[self._numbers[id_.job]] += 1
         self._record_run(host, id_)
+
+    def _interrupt(self, host: Host, id_: AllocationId) -> bool:
+        """Record that a task was stopped or lost, and return whether that has interrupted its running job."""
+        self._frozen_s.pop(id_, None)
+        job = self._numbers[id_.job]
+        members = self._members[job]
+        if members.get(id_.index) != (host, id_):
+            return False
+        was_running = len(members) == len(self._specs[job].indices())
+        del members[id_.index]
+        if not self.setting.details(job).requeued:
+            self.starts[job] = None
+        if self.starts[job] is None and not can_requeue(self._specs[job]):
+            self.refused[job] = NOT_REQUEUED
+        return was_running
+
+    def _freeze(self, host: Host, id_: AllocationId) -> None:
+        if id_ in host.running and id_.index == 0 and id_ not in self._frozen_s:
+            self._frozen_s[id_] = self.kernel.now
+            self.preempted[self._numbers[id_.job]] += 1
+        super()._freeze(host, id_)
+
+    def _thaw(self, host: Host, id_: AllocationId) -> None:
+        frozen_at_s = self._frozen_s.pop(id_, self.kernel.now)
+        job = self._numbers[id_.job]
+        start_s = self.starts[job]
+        if start_s is not None:
+            self.starts[job] = start_s + self.kernel.now - frozen_at_s
+        super()._thaw(host, id_)
 
     def _record_run(self, host: Host, id_: AllocationId) -> None:
         begun_s = self._begun_s.pop(id_) - TRACE_START_S
@@ -319,6 +394,10 @@ def _config(setting: ManyHomesConfig) -> SchedulerConfig:
     quiet_s = QUIET_S if setting.faster < 100 else QUIET_S / 10
     return quiet_config(
         quiet_s,
+        base=setting.config,
+        # The capacities of the nodes already include the ratios.
+        cpu_ratio_permille=1000,
+        memory_ratio_permille=1000,
         queue_policy=setting.queue_policy,
         hold_ttl_s=10 * quiet_s if setting.faster < 100 else 60.0,
         history_jobs=100,
@@ -335,9 +414,9 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
     nodes = len(setting.cluster) or processors
     if not 1 <= nodes <= NODE_NUMBER_MAX:
         hint = "" if setting.cluster else "Every processor is simulated as a node. "
-        field = "nodes" if setting.cluster else "processors"
+        option = "nodes" if setting.cluster else "processors"
         raise BadValue(
-            field,
+            option,
             nodes,
             f"{hint}The number of nodes must be between 1 and {NODE_NUMBER_MAX}.",
         )
@@ -347,7 +426,7 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
         raise BadValue("faster", setting.faster, f"The value must be greater than 0 and at most {FASTER_MAX:,}.")
     if setting.queue_policy not in POLICIES:
         raise BadValue("policy", setting.queue_policy, f"The agents' queue supports {', '.join(POLICIES)}.")
-    if workload.needs and max(workload.needs) > processors:
+    if not setting.cluster and max(workload.needs, default=0) > processors:
         raise BadValue("processors", processors, f"The largest job requests {max(workload.needs)}.")
     first = min(setting.home_first, nodes - setting.homes + 1)
     run = ManyHomes(workload, replace(setting, nodes=nodes, home_first=first), watch)
@@ -356,16 +435,31 @@ def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, 
         run.run()
     except Interrupted:
         complete = False
+    return _schedule_of(run, processors, complete=complete)
+
+
+def _schedule_of(run: ManyHomes, processors: int, *, complete: bool) -> Schedule:
+    """Return the results of a run in trace time."""
+    setting = run.setting
+    workload = run.workload
+    if run.speeds:
+        workload = workload.select(range(len(workload)))
+        for job, speed in run.speeds.items():
+            workload.run_s[job] /= speed
     faster = setting.faster
     until_s = (run.kernel.now - TRACE_START_S) * faster
     name = f"{setting.queue_policy}, {setting.homes} homes{', real gossip' if setting.real_gossip else ''}"
     if setting.outages:
         noun = "failure" if run.figures["failed"] == 1 else "failures"
         name += f", {run.figures['failed']} {noun}"
-    starts_s = [
+    last_starts_s = [
         None if at_s is None else max(at_s * faster, submit_s)
         for at_s, submit_s in zip(run.starts_s, workload.submit_s, strict=True)
     ]
+    first_starts_s = {job: (run.first_starts[job] - TRACE_START_S) * faster for job in run.preempted}
+    starts_s = StartTimes(last_starts_s, first_starts_s, on_nodes=bool(setting.cluster))
+    starts_s.dropped = run.refused
+    starts_s.preempted = run.preempted
     if setting.cluster:
         ran = []
     else:

@@ -22,12 +22,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from scheduler.model.config import PLACEMENT_POLICIES, SchedulerConfig
+from scheduler.model.errors import InvalidSpec
 from scheduler.model.resources import Resources
 from scheduler.settings.job_policy import NODE
 from scheduler.text_encoding import describe_field_error, parse_toml
@@ -47,7 +50,8 @@ NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with 
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
 
-Kind = tuple[int, int, tuple[tuple[str, str], ...]]
+Labels = tuple[tuple[str, str], ...]
+Ratio = Annotated[float, msgspec.Meta(ge=0.1, le=100)]
 
 
 class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -93,6 +97,14 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def with_count(self, count: int) -> NodeType:
         return msgspec.structs.replace(self, count=count)
 
+    def overcommitted(self, config: SchedulerConfig) -> NodeType:
+        """Return the type with the capacity that a node may commit at the configured ratios."""
+        if config.cpu_ratio_permille == config.memory_ratio_permille == 1000:
+            return self
+        cpu_milli = self.cpu_milli * config.cpu_ratio_permille // 1000
+        memory_bytes = self.memory_bytes * config.memory_ratio_permille // 1000
+        return msgspec.structs.replace(self, cpu=f"{cpu_milli}m", memory=memory_bytes)
+
 
 class Cluster(NamedTuple):
     """The node types of a simulated cluster, in file order."""
@@ -122,9 +134,30 @@ class Cluster(NamedTuple):
         return Cluster(tuple(node_type.with_count(round(node_type.count * share)) for node_type in self.types))
 
 
+class SchedulerTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The table `[scheduler]` of a cluster file. None leaves a value unchanged."""
+
+    policy: str | None = None
+    queue_policy: str | None = None
+    reservations_max: Annotated[int, msgspec.Meta(ge=1, le=1000)] | None = None
+    overcommit_cpu: Ratio | None = None
+    overcommit_memory: Ratio | None = None
+
+    def applied_to(self, config: SchedulerConfig) -> SchedulerConfig:
+        """Return the changed configuration. Raises InvalidSpec for an unknown policy."""
+        if self.policy not in (None, *PLACEMENT_POLICIES):
+            raise InvalidSpec("policy", self.policy, f"Use one of: {', '.join(PLACEMENT_POLICIES)}.")
+        changes = {field: value for field, value in msgspec.structs.asdict(self).items() if value is not None}
+        for resource in ("cpu", "memory"):
+            if f"overcommit_{resource}" in changes:
+                changes[f"{resource}_ratio_permille"] = round(1000 * changes.pop(f"overcommit_{resource}"))
+        return replace(config, **changes)
+
+
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node: Annotated[list[dict[str, object]], msgspec.Meta(min_length=1, max_length=TYPES_MAX)]
     slurm: SlurmRules = NO_RULES
+    scheduler: SchedulerTable = SchedulerTable()
 
 
 def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
@@ -133,32 +166,36 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
     Warnings about implausible values are recorded in `said`, if it is given. Raises BadTrace with the name of the
     invalid field.
     """
-    cluster, _ = read_cluster_and_rules(path, said)
+    text = read_text(path, SNAPSHOT_BYTES_MAX)
+    if text.lstrip().startswith("{"):
+        return to_cluster(parse_live(text, path))
+    cluster, _, _ = parse_cluster_file(text, path, said)
     return cluster
 
 
-def read_cluster_and_rules(path: str | Path, said: Findings | None = None) -> tuple[Cluster, SlurmRules]:
-    """Return the result of `read_cluster`, and the file's table `[slurm]`."""
-    text = read_text(path, SNAPSHOT_BYTES_MAX)
+def parse_cluster_file(
+    text: str, path: str | Path, findings: Findings | None
+) -> tuple[Cluster, SlurmRules, SchedulerConfig]:
+    """Return the nodes of a cluster file, and its tables `[slurm]` and `[scheduler]`. Raises BadTrace."""
     if not text.strip():
         raise BadTrace(str(path), "the file is empty; define each node type in a [[node]] table")
-    if text.lstrip().startswith("{"):
-        return to_cluster(parse_live(text, path)), NO_RULES
     types: list[NodeType] = []
     try:
         file = msgspec.convert(parse_toml(text), _File)
+        config = file.scheduler.applied_to(SchedulerConfig())
         for entry in file.node:
             types.append(_node_type(entry, {node_type.name for node_type in types}))
     except msgspec.ValidationError as error:
         reason = ": ".join(describe_field_error(error))
-        raise BadTrace(str(path), f"{reason}; define each node type in a [[node]] table") from None
-    except ValueError as error:
+        advice = "" if reason.startswith("scheduler") else "; define each node type in a [[node]] table"
+        raise BadTrace(str(path), reason + advice) from None
+    except (ValueError, InvalidSpec) as error:
         raise BadTrace(str(path), str(error)) from None
     if not 1 <= sum(node_type.count for node_type in types) <= NODES_MAX:
         raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
-    if said is not None:
-        warn_about_node_sizes(types, said)
-    return Cluster(tuple(types)), file.slurm
+    if findings is not None:
+        warn_about_node_sizes(types, findings)
+    return Cluster(tuple(types)), file.slurm, config
 
 
 def to_cluster(live: Live) -> Cluster:
@@ -166,28 +203,35 @@ def to_cluster(live: Live) -> Cluster:
 
     Raises BadValue if no node is alive.
     """
-    kinds: dict[tuple[Resources, tuple[tuple[str, str], ...]], list[str]] = {}
+    kinds: dict[tuple[Resources, Labels], list[str]] = {}
     for node in live.nodes:
         if live.states.get(node.node) == "alive" and node.report is not None:
             kinds.setdefault((node.report.allocatable, _shared_labels(node.report.labels)), []).append(node.node)
     if not kinds:
         raise BadValue("snapshot", "a cluster without live nodes", "At least one node must be alive.")
+    return Cluster(_node_types(kinds))
+
+
+def _node_types(kinds: Mapping[tuple[Resources, Labels], list[str]]) -> tuple[NodeType, ...]:
+    """Return a node type for each list of nodes that have the same allocatable resources and labels."""
     node_types = []
     for (allocatable, labels), names in kinds.items():
+        models = [name.removeprefix(f"{GPU}/") for name, _ in allocatable.extra if name.startswith(f"{GPU}/")]
         node_type = NodeType(
             name=names[0],
             cpu=f"{allocatable.cpu_milli}m",
             memory=allocatable.memory_bytes // MIB * MIB,
             count=len(names),
             gpus=dict(allocatable.extra).get(GPU, 0),
+            model=models[0] if len(models) == 1 else "",
             labels=dict(labels),
             names=tuple(names),
         )
         node_types.append(node_type)
-    return Cluster(tuple(node_types))
+    return tuple(node_types)
 
 
-def _shared_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+def _shared_labels(labels: Iterable[tuple[str, str]]) -> Labels:
     """Return a node's labels without its own name, which would make every node a separate type."""
     return tuple(sorted(pair for pair in labels if pair[0] != NODE))
 
@@ -263,26 +307,23 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
     Return the TOML text for the nodes that are alive, and the names of the other nodes. Each node's CPU and memory are
     its `allocatable` resources. Raises BadValue if no node is alive or there are too many node types.
     """
-    groups: dict[Kind, list[str]] = {}
+    groups: dict[tuple[Resources, Labels], list[str]] = {}
     left_out: list[str] = []
     for node in nodes:
         if node["state"] != "alive":
             left_out.append(node["name"])
             continue
         allocatable = node["allocatable"]
-        kind = (allocatable["cpu_milli"], allocatable["memory_bytes"], _shared_labels(node["labels"].items()))
-        groups.setdefault(kind, []).append(node["name"])
+        extra = tuple(sorted(allocatable.get("extra", {}).items()))
+        size = Resources(allocatable["cpu_milli"], allocatable["memory_bytes"], extra)
+        groups.setdefault((size, _shared_labels(node["labels"].items())), []).append(node["name"])
     if not 1 <= len(groups) <= TYPES_MAX:
         raise BadValue(
             "nodes",
             f"a cluster with {len(groups)} types of live nodes",
             f"A cluster file must have 1 to {TYPES_MAX} node types.",
         )
-    types = [
-        NodeType(names[0], f"{cpu_milli}m", memory_bytes, count=len(names), labels=dict(labels), names=tuple(names))
-        for (cpu_milli, memory_bytes, labels), names in groups.items()
-    ]
-    return format_types(types), left_out
+    return format_types(_node_types(groups)), left_out
 
 
 def format_types(types: Iterable[NodeType]) -> str:

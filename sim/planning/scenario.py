@@ -1,31 +1,38 @@
-"""The description of a batch simulation that `sim run`, `size`, `sweep`, `site` and `plan` share.
+"""The description of a batch simulation that `sim run`, `size`, `sweep`, `site`, `compare` and `plan` share.
 
 A scenario consists of a workload, a cluster, its settings, node failures and a policy. This module is the only place
-that converts these inputs to a planner, so the commands cannot disagree about them.
+that selects an engine for these inputs, so the commands cannot disagree about them.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
 from scheduler.settings.job_policy import NODE
+from sim.agents.many_homes import POLICIES as QUEUE_POLICIES
+from sim.agents.many_homes import ManyHomesConfig, replay_homes
 from sim.planning.cluster import Cluster, NodeType
 from sim.records import Record
+from sim.replay import engines
 from sim.replay.agents_queue import AgentsQueue
+from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANNER, Engine
 from sim.replay.failing import replay_failing
-from sim.replay.fast_queue import FastQueue, JobCache, supports
+from sim.replay.fast_queue import FastQueue, JobCache
 from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage, to_processor_outages
 from sim.replay.workload import Details, Workload
+from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
 
 Settings = Sequence[tuple[str, AnySetting]]
@@ -61,12 +68,24 @@ class Scenario(Record):
     """The running services. `cluster` has only the capacity that they leave."""
     approximates_backlogs: bool = False
     """Whether `FastQueue` uses its further approximations for long backlogs."""
+    config: SchedulerConfig = dataclasses.field(default_factory=SchedulerConfig)
+    """The agents' configuration, except for `queue_policy`. The sizes in `cluster` already include its ratios."""
+    drops_jobs: bool = False
+    """Whether the settings in `engines.DROPS_JOBS` apply."""
+    homes: ManyHomesConfig | None = None
+    """The home nodes and the network of an agent simulation, which then replaces the other engines."""
+    label: str = AGENTS
+    """The name of the agents' queue in the results."""
 
     @property
     def processors(self) -> int:
         if self.cluster is None:
             return self.source.processors
         return self.cluster.processors
+
+    @property
+    def policy_name(self) -> str:
+        return self.label if self.policy == AGENTS else self.policy
 
     @property
     def hosts(self) -> list[Host]:
@@ -77,10 +96,82 @@ class Scenario(Record):
 
     @property
     def effective_settings(self) -> Settings:
-        """The settings, with unnamed nodes added to the partitions of their type."""
+        """The settings that apply, with unnamed nodes added to the partitions of their type."""
+        settings = engines.without_features(self.settings, self._disabled_features)
         if self.cluster is None:
-            return self.settings
-        return with_added_nodes(self.settings, self.cluster)
+            return settings
+        return with_added_nodes(settings, self.cluster)
+
+    @property
+    def _disabled_features(self) -> frozenset[str]:
+        if self.drops_jobs:
+            return engines.USAGE_RESETS
+        return engines.USAGE_RESETS | engines.DROPS_JOBS
+
+    @property
+    def rule_features(self) -> set[str]:
+        """The features that the settings, the configuration and the outages use."""
+        config = dataclasses.replace(self.config, queue_policy=self.queue_policy)
+        return engines.rule_features(self.settings, config, has_outages=bool(self.outages))
+
+    @property
+    def _node_features(self) -> set[str]:
+        if self.cluster is None:
+            return set()
+        features = engines.request_features(self.source.workload.details)
+        if self._speeds:
+            features.add("node.speed")
+        return features
+
+    @property
+    def _speeds(self) -> dict[str, float]:
+        """The speed of each node, or nothing if all have the speed of the trace."""
+        types = self.cluster.types if self.cluster is not None else ()
+        if all(node_type.speed == 1 for node_type in types):
+            return {}
+        return {spec.name: node_type.speed for node_type in types for spec in node_type.specs()}
+
+    @property
+    def engine(self) -> Engine:
+        """The fastest of the permitted engines that honours the scenario's rules."""
+        if self.homes is not None:
+            return AGENT_SIMULATION
+        if self.policy == AGENTS:
+            permitted = [FAST_QUEUE, FOFOCA_QUEUE] if self.fast and self.cluster else [FOFOCA_QUEUE]
+        else:
+            permitted = [PLANNER, FOFOCA_QUEUE] if self.policy in QUEUE_POLICIES else [PLANNER]
+        return engines.fastest_engine(permitted, self.rule_features - self._disabled_features)
+
+    def note_omissions(self, findings: Findings) -> None:
+        """Record the features of the scenario that its replay does not honour."""
+        engine = self.engine
+        features = self.rule_features | self._node_features
+        omitted = features - engine.honours
+        if omitted:
+            better = engines.fastest_engine((engine, FOFOCA_QUEUE, AGENT_SIMULATION), features)
+            advice = {FOFOCA_QUEUE: f"--policy {AGENTS}", AGENT_SIMULATION: "`fofoca sim run --homes 1`"}
+            note = f"the {engine.name} ignores {', '.join(sorted(omitted))}"
+            findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
+        disabled = features & engine.honours & self._disabled_features
+        if disabled:
+            findings.assume(f"{', '.join(sorted(disabled))} is ignored, so that all replays run the same jobs")
+
+    def with_policies(self, policies: Sequence[str]) -> list[Scenario]:
+        """Return the scenario under each policy. If the agents' queue places jobs on nodes, its rivals do so too."""
+        needs_nodes = AGENTS in policies and bool(self._node_features)
+        scenarios = []
+        for policy in policies:
+            scenario = self._replace(policy=policy)
+            if policy in QUEUE_POLICIES and (needs_nodes or scenario.engine is FOFOCA_QUEUE):
+                scenario = self._replace(policy=AGENTS, queue_policy=policy, label=policy)
+            scenarios.append(scenario)
+        return scenarios
+
+    def default_policy(self) -> str:
+        """Return the agents' policy, or the faster `easy` if the scenario describes nothing but processors."""
+        if self.rule_features - {"node.failures"} or self._speeds:
+            return AGENTS
+        return default_policy(self.source, on_nodes=self.cluster is not None)
 
     def with_workload(self, workload: Workload) -> Scenario:
         return self._replace(source=self.source._replace(workload=workload))
@@ -112,12 +203,20 @@ class Scenario(Record):
         details: Callable[[int], Details] = self.source.workload.details_of
         if self.cluster is None:
             details = _processors_only(details)
-        begin_unix_s = self.source.begin_unix_s
-        return Rules(details, self.effective_settings, self.queue_policy, begin_unix_s, self.outages, on_start)
+        return Rules(
+            details=details,
+            settings=self.effective_settings,
+            queue_policy=self.queue_policy if self.policy not in QUEUE_POLICIES else self.policy,
+            begin_unix_s=self.source.begin_unix_s,
+            outages=self.outages,
+            on_start=on_start,
+            config=self.config,
+            label=self.policy_name,
+        )
 
     @property
     def uses_fast_queue(self) -> bool:
-        return bool(self.fast and self.cluster) and self.policy == AGENTS and supports(self._rules())
+        return self.engine is FAST_QUEUE
 
     def replay(self, watch: Watch | None = None, on_start: OnStart | None = None) -> Schedule:
         """Replay the workload. The agents' queue calls `on_start` with each job that starts and its nodes.
@@ -125,14 +224,16 @@ class Scenario(Record):
         Raises BadValue if the policy is unknown or a job does not fit in a pool.
         """
         work = self.source.workload
-        if self.policy != AGENTS and self.outages:
+        if self.homes is not None:
+            return replay_homes(work, self.processors, self._homes_config(self.homes), watch)
+        uses_planner = self.engine is PLANNER
+        if uses_planner and self.outages:
             down = to_processor_outages(self.outages, [host.processors for host in self.hosts])
             return replay_failing(work, self.processors, down, self.policy, self.clairvoyant, watch)
-        if self.policy != AGENTS:
+        if uses_planner:
             return replay_jobs(work, self.processors, self.policy, self.clairvoyant, watch)
-        types = self.cluster.types if self.cluster is not None else ()
-        if any(node_type.speed != 1 for node_type in types):
-            speeds = {spec.name: node_type.speed for node_type in types for spec in node_type.specs()}
+        speeds = self._speeds
+        if speeds:
             work, on_start = _with_speeds(work, speeds, on_start)
         return replay_jobs(
             workload=work,
@@ -141,6 +242,20 @@ class Scenario(Record):
             clairvoyant=self.clairvoyant,
             watch=watch,
             planner=self._replay_queue(on_start),
+        )
+
+    def _homes_config(self, homes: ManyHomesConfig) -> ManyHomesConfig:
+        queue_policy = self.queue_policy if self.policy == AGENTS else self.policy
+        homes = dataclasses.replace(homes, queue_policy=queue_policy, outages=tuple(self.outages), config=self.config)
+        if self.cluster is None:
+            return homes
+        return dataclasses.replace(
+            homes,
+            cluster=tuple(self.hosts),
+            settings=self.effective_settings,
+            details=self.source.workload.details_of,
+            begin_unix_s=self.source.begin_unix_s,
+            speeds=self._speeds,
         )
 
 

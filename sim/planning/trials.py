@@ -58,8 +58,7 @@ class BatchInputs:
 
         Rejected jobs count as unfinished.
         """
-        summary = summarise(self.scenario(number, machine)._replace(policy=policy, clairvoyant=clairvoyant).replay())
-        return {name: getattr(summary, name) for name in BATCH_FIGURES}
+        return batch_figures(self.scenario(number, machine)._replace(policy=policy, clairvoyant=clairvoyant))
 
     def scenario(self, number: int, machine: int | Cluster) -> Scenario:
         return Scenario(self._source, settings=self._settings).with_workload(self.get(number)).with_size(machine)
@@ -67,6 +66,12 @@ class BatchInputs:
     def queue(self, number: int, machine: int | Cluster) -> AgentsQueue:
         """Create the agents' queue for an input."""
         return self.scenario(number, machine).queue()
+
+
+def batch_figures(scenario: Scenario) -> dict[str, float]:
+    """Replay a scenario and return its metrics by name."""
+    summary = summarise(scenario.replay())
+    return {name: getattr(summary, name) for name in BATCH_FIGURES}
 
 
 class NodeInputs:

@@ -24,9 +24,9 @@ from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job_id import make_job_id, split_job_id
-from scheduler.model.messages import Draws, PendingJob, QuotaUsage
+from scheduler.model.messages import PendingJob
 from scheduler.model.report import Report
-from scheduler.model.resources import WHOLE, Resources
+from scheduler.model.resources import WHOLE
 from scheduler.model.settings import DEFAULT_QOS, Reservation
 from scheduler.model.spec.gang import Gang
 from scheduler.placement.cluster_view import ClusterView
@@ -37,24 +37,19 @@ from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.waitlist import Waitlist
 from scheduler.queue.yielding import YieldPlanner
-from scheduler.settings.licence_releases import LicenceReleases
-from scheduler.settings.quotas import (
-    MINUTES,
-    UNTIMED_S,
-    has_budgets,
-)
+from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.shared import Shared
-from sim.replay.charges import Charges
 from sim.replay.instant_orders import InstantOrders, InstantPass, NoHolds
-from sim.replay.job_resolver import JobResolver, ResolvedJob, Rules
+from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, ResolvedJob, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.outages import Outage
 from sim.replay.preempting import InstantPreemption, Preempted, RunningJob
 from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
+from sim.replay.quota_meter import HOME, QuotaMeter
+from sim.replay.share_meter import ShareMeter
 
 USAGE_REPORT_INTERVAL_S = 300.0
 """The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
-HOME = "home"
 PLANNER = "planner"
 NO_JOBS: tuple[int, ...] = ()
 
@@ -75,16 +70,14 @@ class AgentsQueue(JobResolver):
         settings = self.policy.settings
         self._has_reservations = any(isinstance(setting, Reservation) for _, setting in rules.settings)
         self._view = _view_of(hosts, self.config)
-        self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
+        self._charges = ShareMeter(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
         self._versions = 0
-        self._used: dict[str, Resources] = {}
-        self._licences = LicenceReleases()
         self._jobs: dict[int, tuple[ResolvedJob, float]] = {}
         self._waiting: dict[int, None] = {}
         self._running: dict[int, RunningJob] = {}
         self._interrupted: Counter[int] = Counter()
-        self._lost: deque[tuple[float, int]] = deque()
+        self._lost: deque[tuple[float, int, str]] = deque()
         self._changes = _changes_of(rules.outages)
         self._down: Counter[int] = Counter()
         self._reservation_change_s = self._next_reservation_change_s(0.0)
@@ -113,6 +106,7 @@ class AgentsQueue(JobResolver):
             self._orders = InstantOrders(shared)
             plan = BackfillPlan(self._view, ReleaseEstimates(self._view), is_conservative=is_conservative)
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
+        self._quotas = QuotaMeter(self.policy, self._waitlist.quotas)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
         holds = NoHolds(shared, self._orders.numbers)
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
@@ -139,7 +133,7 @@ class AgentsQueue(JobResolver):
             notes = []
         if times := self.preempted.total():
             notes.append(f"{times} preempted")
-        return ", ".join(["fofoca", *notes])
+        return ", ".join([self._rules.label, *notes])
 
     def waiting_jobs(self) -> Iterable[int]:
         """Return the jobs that are still waiting."""
@@ -152,6 +146,11 @@ class AgentsQueue(JobResolver):
             self._skip_idle_time(now_s)
         resolved = self.resolve(now_s, need, estimate_s, self._rules.details(job))
         if isinstance(resolved, str):
+            self.dropped[job] = resolved
+            return NO_JOBS
+        refusal = self._quotas.admit(resolved)
+        if refusal:
+            self.dropped[job] = refusal
             return NO_JOBS
         self._jobs[job] = resolved, now_s
         if not self._waitlist.waiting and self._place_now(now_s, job, resolved):
@@ -166,13 +165,13 @@ class AgentsQueue(JobResolver):
         if job in self._interrupted:  # This run was already interrupted.
             self._interrupted -= Counter((job,))
             return NO_JOBS
-        self._report_usage(now_s)  # Homes report finished jobs after a delay.
         self._release(now_s, job)
-        del self._jobs[job]
+        self._finish(job)
+        self._report_usage(now_s)
         return self._schedule(now_s)
 
     def woken(self, now_s: float) -> Sequence[int]:
-        """Handle a timer: a node fails or recovers, a reservation starts or ends, or a job becomes preemptible."""
+        """Handle the timer of an outage, a reservation, a quota in minutes or a job that becomes preemptible."""
         capacity_version = self._view.capacity_version
         while self._changes and self._changes[-1].time_s <= now_s:
             self._apply_outage_change(now_s)
@@ -180,12 +179,13 @@ class AgentsQueue(JobResolver):
             for id_ in list(self._waitlist.entries):  # Other jobs may depend on the reserved nodes now.
                 self._enqueue(now_s, _job_of(id_))
         while self._lost and self._lost[0][0] <= now_s:
-            _, lost_job = self._lost.popleft()
+            _, lost_job, _ = self._lost.popleft()
             self._enqueue(now_s, lost_job)
         if self._reservation_change_s <= now_s:
             self._reservation_change_s = self._next_reservation_change_s(now_s)
             for job in self._waiting:
                 self._enqueue(now_s, job)
+        self._report_usage(now_s)
         return self._schedule(now_s)
 
     # --- Jobs
@@ -252,6 +252,7 @@ class AgentsQueue(JobResolver):
         started: list[int] = []
         self._preemption.next_s = inf
         if self._waiting:
+            self._quotas.refresh(now_s)
             fx = Effects(now_s)
             while self._pass_once(fx, started):
                 pass
@@ -276,10 +277,7 @@ class AgentsQueue(JobResolver):
             started.append(job)
         for job in self._preemption.take_victims():
             self.preempted[job] += 1
-            self._stop(fx.now, job)
-            if self._rules.details(job).requeued:  # The trace submits the next run itself.
-                del self._waiting[job], self._jobs[job]
-            else:
+            if self._interrupt(fx.now, job):
                 self._enqueue(fx.now, job)
             needs_another_pass = True
         return needs_another_pass
@@ -298,8 +296,8 @@ class AgentsQueue(JobResolver):
             qos=qos,
             is_preemptible=is_preemptible,
         )
-        self._licences.add(job, resolved.held, now_s + (spec.time_limit_s or 0.0))
-        self._draw(resolved.held, sign=1)
+        self._quotas.start(now_s, job, resolved)
+        self._charges.start(now_s, (resolved.account, resolved.owner), resolved.billing)
         self._preemption.started(now_s)
         if self._rules.on_start is not None:
             self._rules.on_start(job, nodes)
@@ -308,16 +306,25 @@ class AgentsQueue(JobResolver):
         resolved, _ = self._jobs[job]
         run = self._running.pop(job)
         self._orders.expire(run.order)
-        self._licences.remove(job, resolved.held)
-        self._draw(resolved.held, sign=-1)
-        self._spend(resolved, now_s - run.since_s)
-        self._charges.add(now_s, (resolved.account, resolved.owner), resolved.billing * (now_s - run.since_s))
+        self._quotas.stop(now_s, job)
+        self._charges.stop(now_s, (resolved.account, resolved.owner), resolved.billing)
 
-    def _stop(self, now_s: float, job: int) -> None:
-        """Interrupt a running job and mark it as waiting. The end event that was scheduled for this run is ignored."""
+    def _finish(self, job: int) -> None:
+        resolved, _ = self._jobs.pop(job)
+        self._quotas.finish(resolved)
+
+    def _interrupt(self, now_s: float, job: int) -> bool:
+        """Stop a running job, and return whether it waits again. The end event of this run is ignored."""
+        resolved, _ = self._jobs[job]
         self._release(now_s, job)
         self._interrupted[job] += 1
-        self._waiting[job] = None
+        if can_requeue(resolved.spec):
+            self._waiting[job] = None
+            return True
+        if not self._rules.details(job).requeued:
+            self.dropped[job] = NOT_REQUEUED
+        self._finish(job)
+        return False
 
     # --- Usage, quotas and timers
 
@@ -332,23 +339,6 @@ class AgentsQueue(JobResolver):
         while shares.stale:
             self._waitlist.rerank_batch()
 
-    def _draw(self, draws: Draws, sign: int) -> None:
-        for name, amount in draws:
-            self._versions += 1
-            used = self._used[name] = self._used.get(name, Resources()) + amount * sign
-            usage = QuotaUsage(name, 1, self._versions, used, self._licences.expected(name, now=0.0))
-            self._waitlist.quotas.on_quota_usage(HOME, usage, now=0.0)
-
-    def _spend(self, resolved: ResolvedJob, run_s: float) -> None:
-        """Count a finished run against its budgets. In a replay, the spent part of a budget does not decay."""
-        if has_budgets(self.policy.settings):
-            part = run_s / (resolved.spec.time_limit_s or UNTIMED_S)
-            for name, amount in resolved.held:
-                spent = tuple(
-                    (dimension, round(count * part)) for dimension, count in amount.extra if dimension.endswith(MINUTES)
-                )
-                self._draw(((name, Resources(extra=spent)),), sign=1)
-
     def _set_wake(self) -> None:
         """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""
         if not self._jobs:
@@ -356,7 +346,8 @@ class AgentsQueue(JobResolver):
             return
         change_s = self._changes[-1].time_s if self._changes else inf
         lost_s = self._lost[0][0] if self._lost else inf
-        self.wake_s = min(self._reservation_change_s, change_s, lost_s, self._preemption.next_s)
+        quota_s = self._quotas.next_refresh_s() if self._waiting else inf
+        self.wake_s = min(self._reservation_change_s, change_s, lost_s, quota_s, self._preemption.next_s)
 
     def _skip_idle_time(self, now_s: float) -> None:
         while self._changes and self._changes[-1].time_s < now_s:
@@ -378,11 +369,14 @@ class AgentsQueue(JobResolver):
         if delta > 0 and was_up:
             self.failures += 1
             self._view.set_membership(name, Membership.FAILED)
+            grace_s = max(self.config.lost_grace_s, self.policy.settings.policy.batch_lost_grace_s)
             for job in [job for job, run in self._running.items() if name in run.nodes]:
-                self._stop(now_s, job)
-                self._lost.append((now_s + self.config.lost_grace_s, job))  # The node could still return with the job.
+                if self._interrupt(now_s, job):
+                    self._lost.append((now_s + grace_s, job, name))  # The node could still return with the job.
         elif not self._down[index]:
             self._view.set_membership(name, Membership.ALIVE, index + 1)
+            # A node that returns without its jobs ends their grace periods.
+            self._lost = deque(sorted((now_s if node == name else due_s, job, node) for due_s, job, node in self._lost))
 
 
 class _OutageChange(NamedTuple):

@@ -2,7 +2,7 @@
 
 `FastQueue` applies the same settings, ranks, limits, best-fit placement, heads and backfilling as `AgentsQueue`. It
 breaks ties between nodes differently and updates fair share less often. Single jobs therefore start at other times, but
-the distribution of waits is nearly the same. `supports` lists the features that it lacks.
+the distribution of waits is nearly the same. `engines.py` lists the features that it honours.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from msgspec.structs import replace
 
 from scheduler.model.messages import Draws
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Licence, Limited, Partition, Preemption, PreemptMode, Reservation
+from scheduler.model.settings import Partition
 from scheduler.queue.fair_share import FairShare, Owner
 from scheduler.settings.quotas import quota_limits
 from sim.replay.backfill import NO_JOBS
-from sim.replay.charges import Charges
 from sim.replay.job_resolver import JobResolver, ResolvedJob, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.packed_nodes import PackedNodes
 from sim.replay.packed_reservations import NO_NODES, PackedReservation
+from sim.replay.share_meter import ShareMeter
 from sim.replay.workload import Details
 
 FAIR_SHARE_INTERVAL_S = 600.0
@@ -38,18 +38,6 @@ TIER_S = 1e10
 FIRST_BATCH = 2.0
 """The demand of the first batch of blocked jobs that returns to the queue, as a multiple of the remaining quota."""
 HOME = "home"
-
-
-def supports(rules: Rules) -> bool:
-    """Return whether the rules use EASY without outages, reservations, licences, preemption or budgets."""
-    if rules.queue_policy != "easy" or rules.outages:
-        return False
-    for _, setting in rules.settings:
-        preempts = isinstance(setting, Preemption) and setting.mode is PreemptMode.REQUEUE
-        has_budget = isinstance(setting, Limited) and setting.minutes_max
-        if isinstance(setting, Reservation | Licence) or preempts or has_budget:
-            return False
-    return True
 
 
 _JobKey = tuple[int, float, Details]
@@ -111,7 +99,7 @@ _Entry = tuple[float, int, _JobClass]
 
 
 class FastQueue(JobResolver):
-    """A `sim.replay.backfill.Planner` for rules that pass `supports`.
+    """A `sim.replay.backfill.Planner` for the features of `engines.FAST_QUEUE`.
 
     After each event, no waiting job can start. The next event therefore tries only the new jobs, and the jobs that fit
     on a node that gained capacity or lost its hold.
@@ -136,11 +124,11 @@ class FastQueue(JobResolver):
         self._names = [host.name for host in hosts]
         self._nodes = PackedNodes(hosts, {name: self.shapes.hosts_in(name) for name in partitions})
         self._shares = FairShare(settings)
-        self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
+        self._charges = ShareMeter(settings.ranking.half_life_s, rules.begin_unix_s)
         self._share_s = settings.ranking.share_s
         self._next_share_s = -inf
         self._known = cache.for_rules(rules)
-        self._classes: dict[_JobKey, _JobClass | None] = {}
+        self._classes: dict[_JobKey, _JobClass | str] = {}
         self._shapes: dict[tuple[Resources, int, str], _Shape] = {}
         self._quotas: dict[tuple[str, str], _Quota] = {}
         self._amounts: dict[Draws, list[tuple[_Quota, int]]] = {}
@@ -160,7 +148,8 @@ class FastQueue(JobResolver):
             kind = self._classes[key]
         except KeyError:
             kind = self._classes[key] = self._classify(key)
-        if kind is None:
+        if isinstance(kind, str):
+            self.dropped[job] = kind
             return NO_JOBS
         if kind.jobs:
             kind.jobs.append((now_s, job))
@@ -174,7 +163,7 @@ class FastQueue(JobResolver):
         for index in nodes:
             self._nodes.release(index, kind.shape.amount, since_s + kind.estimate_s)
         self._update_times(nodes)
-        self._charges.add(now_s, kind.owner, kind.billing * (now_s - since_s))
+        self._charges.stop(now_s, kind.owner, kind.billing)
         unblocked: list[_Shape] = []
         batch = self._first_batch
         for quota, amount in kind.usage:
@@ -202,11 +191,11 @@ class FastQueue(JobResolver):
             job = self._known[cache_key] = super()._resolve(now_s, need, estimate_s, details)
         return job
 
-    def _classify(self, job_key: _JobKey) -> _JobClass | None:
-        """Return a new class for a job, or None if the job is rejected."""
+    def _classify(self, job_key: _JobKey) -> _JobClass | str:
+        """Return a new class for a job, or the reason why the job is rejected."""
         job = self._resolve(0.0, *job_key)
         if isinstance(job, str):
-            return None
+            return job
         spec = job.spec
         key = request, nodes, partition = spec.request, job.nodes, spec.queueing.partition
         if key not in self._shapes:
@@ -298,6 +287,7 @@ class FastQueue(JobResolver):
         assert kind.jobs
         self._dequeue(entry)
         self._running[job] = kind, now_s, nodes
+        self._charges.start(now_s, kind.owner, kind.billing)
         for index in nodes:
             self._nodes.take(index, kind.shape.amount, now_s + kind.estimate_s)
         self._update_times(nodes)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from math import inf
 from typing import NamedTuple
+
+from msgspec import structs
 
 from scheduler.core.clock import WallClock
 from scheduler.model.config import SchedulerConfig
@@ -15,13 +19,13 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition, SettingEntry
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
-from scheduler.settings.billing import billing_milli
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands, quota_usage
+from scheduler.settings.quotas import default_time_limit_s, describe_exceeded_quotas, quota_demands, quota_usage
 from scheduler.settings.store import ClusterSettings
 from sim.errors import BadValue
 from sim.replay.job_shapes import Host, JobShapes
 from sim.replay.outages import Outage
+from sim.replay.share_meter import charge_rate
 from sim.replay.workload import Details, Workload
 
 
@@ -33,6 +37,9 @@ class Oversized(str):
 
 TOO_LARGE = Oversized("request exceeds the capacity of the nodes")
 UNEQUAL_SHARES = Oversized(f"{TOO_LARGE} unless they get unequal shares, which Fofoca does not support")
+NOT_REQUEUED = "interrupted in a partition with requeue=false"
+OVERRUN_S = 600.0
+"""Schedulers stop a job some time after its limit, and accounting logs include this delay in the run time."""
 
 
 class Rules(NamedTuple):
@@ -48,6 +55,10 @@ class Rules(NamedTuple):
     """Node outages. Nodes are identified by their index in the host list."""
     on_start: Callable[[int, tuple[str, ...]], None] | None = None
     """Called with a job's index and its nodes whenever the job starts."""
+    config: SchedulerConfig = SchedulerConfig()
+    """The agents' configuration, except for `queue_policy`."""
+    label: str = "fofoca"
+    """The name of the policy in the results."""
 
 
 class ResolvedJob(NamedTuple):
@@ -61,6 +72,7 @@ class ResolvedJob(NamedTuple):
     held: Draws
     """The amounts that one running job counts against quotas."""
     billing: float
+    """The fair-share usage per second."""
     nodes: int
     tier: int
     constraints: tuple[Constraint, ...]
@@ -71,10 +83,13 @@ class JobResolver:
 
     def __init__(self, hosts: Sequence[Host], rules: Rules) -> None:
         self._rules = rules
-        self.config = SchedulerConfig(queue_policy=rules.queue_policy)
+        self.config = replace(rules.config, queue_policy=rules.queue_policy)
         self.policy = _policy_of(rules, self.config)
         self.shapes = JobShapes(hosts, self.policy.settings)
         self._resolved: dict[tuple[int, float, Details], ResolvedJob | str] = {}
+        self._charge_rates: dict[tuple[str, str, str, str, Resources], float] = {}
+        self.dropped: dict[int, str] = {}
+        """The reason for each job that the replay has rejected, or has interrupted and not requeued."""
 
     def refusals(self, work: Workload) -> Counter[str]:
         """Count the jobs that would be rejected at submission, by reason, without running the replay."""
@@ -106,6 +121,28 @@ class JobResolver:
             if details.partition and settings.get(Partition, details.partition):
                 return Oversized(f"request exceeds the capacity of partition {details.partition}")
             return TOO_LARGE
+        resolved = self._apply_settings(now_s, owner, spec)
+        if isinstance(resolved, str):
+            return self._apply_settings(now_s, owner, self.without_overrun(owner, spec))
+        return resolved
+
+    def without_overrun(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Treat a slight overrun of the longest time limit that the settings allow as a request for that limit."""
+        settings = self.policy.settings
+        try:
+            name, _ = self.policy.partition_groups(spec)
+        except InvalidSpec:
+            return spec  # The submission reports the unknown partition.
+        queued = structs.replace(spec, queueing=structs.replace(spec.queueing, partition=name))
+        allowed_s = default_time_limit_s(settings, owner, self.policy.with_default_account(owner, queued))
+        partition = settings.get(Partition, name) or Partition()
+        maximum_s = min(allowed_s or inf, partition.time_limit_max_s or inf)
+        if maximum_s < (spec.time_limit_s or 0.0) <= maximum_s + OVERRUN_S:
+            return structs.replace(spec, time_limit_s=maximum_s)
+        return spec
+
+    def _apply_settings(self, now_s: float, owner: str, spec: JobSpec) -> ResolvedJob | str:
+        settings = self.policy.settings
         try:
             spec = self.policy.apply(owner, spec, self.policy.wall.unix_s(now_s))
         except (InvalidSpec, OperationNotAllowed) as error:
@@ -118,18 +155,23 @@ class JobResolver:
         account = charged_account(settings, owner, spec.queueing.account)
         for reason, _ in self.policy.pending_reasons(spec, now_s):  # A replay never opens a closed partition.
             return reason.text
-        billing = nodes * billing_milli(settings, spec.queueing.partition, spec.request) / 1000
         return ResolvedJob(
             spec=spec,
             owner=owner,
             account=account,
             draws=draws,
             held=held,
-            billing=billing,
+            billing=self._charge_rate(owner, spec) * nodes,
             nodes=nodes,
             tier=self.policy.tier(spec),
             constraints=requirements(spec),
         )
+
+    def _charge_rate(self, owner: str, spec: JobSpec) -> float:
+        key = owner, spec.queueing.account, spec.queueing.qos, spec.queueing.partition, spec.request
+        if key not in self._charge_rates:
+            self._charge_rates[key] = charge_rate(self.policy.settings, owner, spec)
+        return self._charge_rates[key]
 
 
 def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:

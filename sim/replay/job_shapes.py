@@ -13,7 +13,7 @@ from collections.abc import Hashable, Sequence
 from math import ceil
 from typing import NamedTuple
 
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.resources import Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Licence, Partition, Qos
 from scheduler.model.spec.gang import Gang
@@ -25,8 +25,7 @@ from sim.replay.workload import Details
 MIB = 1 << 20
 """If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
 GPU = "gpu"
-OVERRUN_S = 600.0
-"""Schedulers stop a job some time after its limit, and accounting logs include this delay in the run time."""
+_NO_PARTITION = Partition()
 
 
 class Host(NamedTuple):
@@ -49,7 +48,7 @@ class Host(NamedTuple):
 def _gpu_resources(count: int, models: Sequence[str]) -> tuple[tuple[str, int], ...]:
     if not count:
         return ()
-    return ((GPU, count), *((f"{GPU}:{model}", count) for model in models))
+    return ((GPU, count), *((f"{GPU}/{model}", count) for model in models))
 
 
 class JobShapes:
@@ -79,27 +78,17 @@ class JobShapes:
             qos = details.qos
         qos = qos if qos == DEFAULT_QOS or self._settings.get(Qos, qos) else ""
         licences = {name: ceil(count / nodes) for name, count in details.licences if self._settings.get(Licence, name)}
+        # The trace itself submits the next run of a job that it records as requeued.
+        restarts = self._partitions.get(partition or self._default, _NO_PARTITION).requeue and not details.requeued
         return JobSpec(
             name="job",
             argv=("run",),
             request=share,
-            time_limit_s=self._limit_s(partition or self._default, estimate_s),
+            time_limit_s=estimate_s,
+            on_lost=OnLost.REQUEUE if restarts else OnLost.FAIL,
             gang=Gang(nodes=nodes) if nodes > 1 else None,
             queueing=Queueing(account=account, partition=partition, qos=qos, licences=licences),
         )
-
-    def _limit_s(self, partition: str, estimate_s: float) -> float:
-        """Return the job's time limit.
-
-        A slight overrun of the partition's maximum is treated as a request for that maximum.
-        """
-        if partition in self._partitions:
-            max_s = self._partitions[partition].time_limit_max_s
-        else:
-            max_s = None
-        if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S:
-            return max_s
-        return estimate_s
 
     def share(self, need: int, details: Details) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""

@@ -36,11 +36,15 @@ class RunInterval(NamedTuple):
 
 
 class StartTimes(list[float | None]):
-    """Start times, with the first starts of interrupted jobs. Programs unpack `Schedule`, so it cannot gain a field."""
+    """Start times, with further results by job. Programs unpack `Schedule`, so it cannot gain a field."""
 
-    def __init__(self, last: Iterable[float | None], first: Mapping[int, float]) -> None:
+    def __init__(self, last: Iterable[float | None], first: Mapping[int, float], *, on_nodes: bool = False) -> None:
         super().__init__(last)
         self.first = first
+        self.on_nodes = on_nodes
+        """Whether jobs received their exact requests, which can be fractions of cores."""
+        self.dropped: Mapping[int, str] = {}
+        self.preempted: Mapping[int, int] = {}
 
 
 class Schedule(NamedTuple):
@@ -64,6 +68,16 @@ class Schedule(NamedTuple):
     def first_starts_s(self) -> Mapping[int, float]:
         """The first start of each job that was interrupted, and possibly of others."""
         return self.starts_s.first if isinstance(self.starts_s, StartTimes) else {}
+
+    @property
+    def dropped(self) -> Mapping[int, str]:
+        """The reason for each job that was rejected, or that was interrupted and not requeued."""
+        return self.starts_s.dropped if isinstance(self.starts_s, StartTimes) else {}
+
+    @property
+    def preempted(self) -> Mapping[int, int]:
+        """The number of preemptions of each job that was preempted."""
+        return self.starts_s.preempted if isinstance(self.starts_s, StartTimes) else {}
 
 
 def replay_jobs(
@@ -90,16 +104,20 @@ def replay_jobs(
     now_s, events, complete = _play(
         workload, planner, clairvoyant, starts, first_starts, watch or (lambda _done, _now: True)
     )
+    starts_s = StartTimes(starts, first_starts, on_nodes=isinstance(planner, JobResolver))
+    if isinstance(planner, JobResolver):
+        starts_s.dropped = planner.dropped
     if isinstance(planner, AgentsQueue):
-        for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
-            starts[job] = None
+        for job in (*planner.waiting_jobs(), *planner.dropped):  # Any earlier runs were interrupted.
+            starts_s[job] = None
+        starts_s.preempted = planner.preempted
         policy = planner.name
     return Schedule(
         workload=workload,
         processors=processors,
         policy=policy,
         clairvoyant=clairvoyant,
-        starts_s=StartTimes(starts, first_starts),
+        starts_s=starts_s,
         until_s=now_s,
         complete=complete,
         events=events,

@@ -1,8 +1,8 @@
 """Select the jobs to preempt for the heads of the queue, in a simulation without communication delays.
 
 The queue leader's planner chooses the nodes. This module chooses the victims on those nodes, by the same rules that
-nodes and homes apply (`scheduler.executor.preemption`, `scheduler.home.requeue`). Jobs are never frozen, because jobs
-in traces have time limits. The caller is responsible for requeuing the victims.
+nodes and homes apply (`scheduler.executor.preemption`, `scheduler.home.requeue`). Only the agent simulation
+freezes jobs. The caller is responsible for requeuing the victims.
 """
 
 from __future__ import annotations

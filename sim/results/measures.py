@@ -20,7 +20,7 @@ from math import ceil, fsum, inf
 from operator import add, mul, sub
 from typing import IO, NamedTuple
 
-from sim.replay.jobs import AGENTS, Schedule
+from sim.replay.jobs import Schedule, StartTimes
 
 SLOWDOWN_BOUND_S = 10
 
@@ -129,7 +129,7 @@ def _rounded_up_core_s(schedule: Schedule) -> float:
     """Return the excess in the processor counts of finished jobs, if the policy allocated fractions of cores."""
     work = schedule.workload
     until_s = inf if schedule.complete else schedule.until_s
-    if not schedule.policy.startswith(AGENTS):
+    if not (isinstance(schedule.starts_s, StartTimes) and schedule.starts_s.on_nodes):
         return 0.0
     jobs = zip(work.details, work.needs, schedule.starts_s, work.run_s, strict=False)
     return fsum(

@@ -31,11 +31,11 @@ from scheduler.queue.backfill import BackfillPlan
 from scheduler.settings.store import ClusterSettings
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
 from sim.replay.agents_queue import AgentsQueue
-from sim.replay.charges import Charges
 from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import replay_jobs
 from sim.replay.outages import Outage
+from sim.replay.share_meter import ShareMeter
 from sim.replay.workload import Details, Job, Workload, lublin, peak_processors
 
 pytestmark = pytest.mark.slow
@@ -80,7 +80,7 @@ def test_user_with_less_usage_starts_first() -> None:
     ana = Details("ana")
     ben = Details("ben")
     assert starts(work, [ana] * 4) == [0, 3600, 7200, 10_800]
-    assert starts(work, [ana, ana, ana, ben]) == [0, 3600, 10_800, 7200]
+    assert starts(work, [ana, ana, ana, ben]) == [0, 7200, 10_800, 3600]
 
 
 def test_user_limit_is_enforced_and_does_not_block_others() -> None:
@@ -136,14 +136,16 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
     clock = WallClock()
     clock.sync(0.0, begin)
     counters = UsageCounters(clock, ClusterSettings())
-    charges = Charges(7 * 86_400.0, begin)
+    charges = ShareMeter(7 * 86_400.0, begin)
     reported: dict[tuple[str, str], float] = {}
     now = 0.0
     for _ in range(200):
         now += rng.expovariate(1 / 20_000)
         owner = ("", rng.choice(["ana", "ben", "eve"]))
         core_s = rng.randrange(1, 10_000)
-        charges.add(now, owner, core_s)
+        charges.start(now, owner, core_s)
+        now += 1
+        charges.stop(now, owner, core_s)
         key = UsageKey(int((begin + now) // 86_400), *owner)
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
         reported |= {(account, user): charge for account, user, charge in charges.changed(now)}
@@ -306,11 +308,6 @@ def test_invalid_settings_are_reported_by_name(tmp_path: Path, text: str, messag
     done = CliRunner().invoke(run, [str(SMALL), "--policy", "fofoca", "--settings", str(settings)])
     assert done.exception is not None
     assert message in str(done.exception) + done.stderr
-
-
-def test_settings_require_fofoca_policy(tmp_path: Path) -> None:
-    done = CliRunner().invoke(run, [str(SMALL), "--policy", "easy", "--settings", str(tmp_path / "none")])
-    assert "--policy fofoca" in str(done.exception)
 
 
 def test_settings_select_fofoca_policy_by_default(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,23 +24,33 @@ if TYPE_CHECKING:
 EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
 NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
 Settings = Sequence[tuple[str, "AnySetting"]]
+
+
+def _last_file(_context: click.Context, _parameter: click.Parameter, paths: Sequence[str]) -> str | None:
+    if len(paths) > 1:
+        print(
+            f"fofoca: warning: Only the last --settings applies, so {', '.join(paths[:-1])} is ignored. "
+            "To compare two files, use `fofoca sim compare`.",
+            file=sys.stderr,
+        )
+    return paths[-1] if paths else None
+
+
 settings_option = click.option(
-    "--settings", metavar="FILE.json", help="Partitions, accounts and limits for --policy fofoca. See `fofoca sim run`."
+    "--settings",
+    metavar="FILE.json",
+    multiple=True,
+    callback=_last_file,
+    help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`.",
 )
 
 
-def read_settings(path: str | None, policies: Sequence[str], *, through_agents: bool = False) -> Settings:
-    """Read a file with the output of `fofoca settings show --json`.
-
-    Raises CommandError if the file is invalid, or if no selected policy uses settings and `through_agents` is false.
-    """
+def read_settings(path: str | None, _policies: Sequence[str] = ()) -> Settings:
+    """Read a file with the output of `fofoca settings show --json`. Raises CommandError if the file is invalid."""
     if path is None:
         return ()
-    from sim.replay.jobs import AGENTS
     from sim.text_files import read_text
 
-    if AGENTS not in policies and not through_agents:
-        raise CommandError(f"--settings requires either --policy {AGENTS}, or --homes together with --cluster.")
     try:
         return to_settings(parse_json(read_text(path)), path)
     except BadText as error:
@@ -79,14 +89,6 @@ def to_settings(entries: object, path: str) -> Settings:
     return settings
 
 
-def cluster_options(scenario: Scenario) -> dict[str, Any]:
-    """Return the `ManyHomesConfig` fields that describe a cluster, or an empty dictionary if there is no cluster."""
-    if scenario.cluster is None:
-        return {}
-    details = scenario.source.workload.details_of
-    return {"cluster": tuple(scenario.hosts), "settings": scenario.effective_settings, "details": details}
-
-
 def print_validation(validation: Validation) -> None:
     for line in validation.lines():
         print(line, file=sys.stderr)
@@ -111,10 +113,15 @@ def validate_recorded_cluster(scenario: Scenario) -> Validation:
 
 
 def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findings) -> None:
-    from sim.replay.job_resolver import TOO_LARGE, UNEQUAL_SHARES
+    record_dropped_jobs(queue.refusals(source.workload), findings)
 
-    for reason, count in queue.refusals(source.workload).items():
-        if reason in (TOO_LARGE, UNEQUAL_SHARES):
+
+def record_dropped_jobs(counts: Mapping[str, int], findings: Findings) -> None:
+    """Record the number of jobs that do not run for each reason."""
+    from sim.replay.job_resolver import NOT_REQUEUED, TOO_LARGE, UNEQUAL_SHARES
+
+    for reason, count in counts.items():
+        if reason in (TOO_LARGE, UNEQUAL_SHARES, NOT_REQUEUED):
             findings.leave_out(reason, count)
         else:
             findings.leave_out(f"rejected by the settings: {reason}", count)
@@ -208,10 +215,11 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
     """
     from scheduler.model.settings import Preemption, PreemptMode, Reservation
 
-    if any(isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE for _, value in settings):
-        findings.assume(
-            "no job is preempted, because jobs with a time limit are never frozen and all jobs in a trace have one"
-        )
+    for _, value in settings:
+        if isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE and not value.freeze_timed:
+            findings.assume(
+                "no job is preempted, because all jobs in a trace have a time limit and freeze_timed is off"
+            )
     if not on_nodes and (node_settings := [name for name, value in settings if _refers_to_nodes(value)]):
         raise CommandError(f"--settings: {node_settings[0]} refers to nodes. Add --cluster CLUSTER.toml.")
     if not source.begin_unix_s and any(isinstance(value, Reservation) for _, value in settings):

@@ -7,8 +7,9 @@ imported only when the command runs.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,26 +17,24 @@ import click
 from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import (
     applicable_settings,
-    cluster_options,
-    note_ignored_requests,
     note_unused_nodes,
     print_validation,
     read_settings,
-    record_rejected_jobs,
+    record_dropped_jobs,
+    settings_option,
 )
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
-from node.cli.sim.overcommit import read_scenario_failures
+from node.cli.sim.overcommit import parse_ratios, read_scenario_failures
 from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 from scheduler.model.job_id import NODE_NUMBER_MAX
 
 if TYPE_CHECKING:
-    from sim.planning.cluster import Cluster
+    from node.cli.sim.description import Description
+    from sim.planning.scenario import Scenario
     from sim.replay.jobs import Schedule
-    from sim.replay.outages import Outage
     from sim.text_files import Findings
-    from sim.traces.batch import SlurmRules
     from sim.traces.batch_trace import BatchTrace
 
 
@@ -43,9 +42,8 @@ if TYPE_CHECKING:
 BATCH_OPTIONS = ("processors", "clairvoyant", "strong", "schedule", "homes", "gossip", "loss", "faster", "settings")
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
-OVERCOMMIT_OPTIONS = ("overcommit", "usage", "days")
 GOSSIP_S_MAX = 3600.0
-SHARED_OPTIONS = ("seed", "failures")
+SHARED_OPTIONS = ("seed", "failures", "overcommit")
 
 
 @click.command(short_help="Replay a trace under a policy.")
@@ -53,14 +51,12 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option("--processors", type=int, metavar="N", help="Number of processors.  [default: from the trace]")
 @click.option("--policy", "policies", multiple=True, metavar="NAME",
               help="Scheduling policy. Repeat to compare several. For TRACE: easy (default), fcfs, sjbf, conservative, "
-                   "or fofoca (the agents' queue, and the default if --cluster is given and TRACE has memory or "
-                   "GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
+                   "or fofoca (the agents' queue, and the default with settings, or with --cluster if TRACE has "
+                   "memory or GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
                    "clustering, fragmentation, first-fit, random.")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
-@click.option("--settings", metavar="FILE.json",
-    help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`. "
-         "Selects --policy fofoca by default. With --homes, requires --cluster.")  # fmt: skip
+@settings_option
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
               help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
                    "turn.")  # fmt: skip
@@ -75,14 +71,18 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option(
     "--pods", metavar="PODS.csv", help="Pod list with the columns cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec."
 )
-@click.option("--cluster", metavar="CLUSTER.toml", help="Node types and counts. Use with TRACE, or instead of --nodes.")
+@click.option(
+    "--cluster",
+    metavar="CLUSTER.toml",
+    help="Cluster file, snapshot or slurm.conf. Use with TRACE, or instead of --nodes.",
+)
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE or --pods.")
 @click.option("--arrivals", default="130", show_default=True, metavar="PERCENT|trace",
               help="Total demand of pods that never leave, as a percentage of the nodes' GPUs (or CPU if they have "
                    "none). With `trace`, pods arrive and leave at the trace's times.")  # fmt: skip
 @click.option("--overcommit", metavar="RATIO,...|auto",
     help="With --arrivals trace: overcommit ratios to compare, such as 1.5 or CPU:MEMORY. "
-         "`auto` compares the learned ratio with other rules.")  # fmt: skip
+         "`auto` compares the learned ratio with other rules. With TRACE and --cluster: one fixed ratio.")  # fmt: skip
 @click.option("--usage", metavar="FILE.csv|DIR|trace|mean=0.4,swing=0.5",
     help="With --arrivals trace: actual usage of tasks, from a file of series, a directory of PlanetLab or Bitbrains "
          "recordings, the trace's own columns, or a model.  [default: the full request]")  # fmt: skip
@@ -133,8 +133,6 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
     for name in inapplicable:
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             option = "filter" if name == "strong" else name
-            if name in OVERCOMMIT_OPTIONS:
-                raise CommandError(f"--{name} requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
             raise CommandError(f"--{option} can only be used with {'TRACE' if places_pods else '--nodes and --pods'}.")
         options.pop(name)
     if not places_pods and options["homes"] is None:
@@ -186,9 +184,10 @@ def _batch(
     seed: int = 0,
     failures: str | None = None,
     settings: str | None = None,
+    overcommit: str | None = None,
     **files: str | None,
 ) -> bool:
-    from sim.planning.scenario import Scenario, default_policy
+    from sim.planning.scenario import Scenario
     from sim.replay.jobs import AGENTS, check_policy
     from sim.results.validation import validate
     from sim.results.waits import warn_about_long_tail
@@ -203,65 +202,75 @@ def _batch(
         raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
     for name, path in files.items():
         check_writable(f"--{name}", path)
-    shape, processors, slurm = _machine(cluster, processors)
-    policies = policies or ([AGENTS] if settings is not None and homes is None else [])
-    rules = read_settings(settings, policies, through_agents=homes is not None and shape is not None)
-    source = read_batch(trace, processors, strong == "strong", strict, mapping, slurm=slurm)
-    policies = policies or [default_policy(source, on_nodes=shape is not None and homes is None)]
-    if shape is not None and homes is None:
-        note_ignored_requests(source, [policy for policy in policies if policy != AGENTS], "--cluster", on_nodes=False)
+    if homes is not None and settings is not None and cluster is None:
+        raise CommandError("--settings with --homes requires --cluster.")
+    description = _describe(cluster, processors, settings, overcommit)
+    read_trace = partial(read_batch, trace, strong=strong == "strong", strict=strict, mapping=mapping)
+    queue_findings = Findings(settings or trace) if description is None else description.findings
+    if description is None:
+        rules = read_settings(settings)
+        source = read_trace(processors or 0)
+        scenario = Scenario(source, settings=applicable_settings(source, rules, queue_findings, on_nodes=False))
+    else:
+        source = read_trace(description.batch_nodes().processors, slurm=description.slurm)
+        scenario = description.scenario(source)
     print_findings(source.bad, rows="jobs")
-    scenario = Scenario(source, shape, rules, clairvoyant=clairvoyant)
     outages, failure_findings = read_scenario_failures(scenario, failures, seed)
-    scenario = scenario._replace(outages=outages)
-    queue_findings = Findings(settings or trace)
-    if AGENTS in policies and homes is None:
-        scenario = scenario._replace(
-            settings=applicable_settings(source, rules, queue_findings, on_nodes=shape is not None)
-        )
-        record_rejected_jobs(scenario.queue(), source, queue_findings)
+    scenario = scenario._replace(outages=outages, clairvoyant=clairvoyant, drops_jobs=True)
     note_unused_nodes(scenario, queue_findings)
-    play: Callable[..., Schedule] = lambda policy, watch: scenario._replace(policy=policy).replay(watch)  # noqa: E731
     if homes is not None:
-        agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
-        agent_options |= cluster_options(scenario)
-        play = _through_agents(source, outages, homes=homes, loss=loss, seed=seed, faster=faster, **agent_options)
-        if outages and len(scenario.hosts) < 3:
-            queue_findings.assume("fewer than three hosts have no failover, so jobs wait while their home node is down")
-    findings = [source.bad, *failure_findings, queue_findings]
-    schedules = _play_all(play, policies, source)
+        scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
+    default_policy = scenario.default_policy() if settings is None else AGENTS
+    scenarios = scenario.with_policies(policies or [default_policy])
+    schedules = _play_all(scenarios, queue_findings)
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
     print_validation(validate(schedules[0]))
+    findings = [source.bad, *failure_findings, queue_findings]
     _write_files(schedules, source, findings, files)
-    _print(schedules, source, findings, as_json, strong)
+    _print(schedules, scenarios, findings, as_json, strong)
     return schedules[-1].complete
 
 
-def _play_all(play: Callable[..., Schedule], policies: Sequence[str], source: BatchTrace) -> list[Schedule]:
-    """Replay the trace with each policy, until a replay is interrupted."""
+def _play_all(scenarios: Sequence[Scenario], findings: Findings) -> list[Schedule]:
+    """Replay each scenario until one is interrupted, and record the omitted features and the dropped jobs."""
     schedules: list[Schedule] = []
-    for policy in policies:
-        with watching(policy, len(source.workload)) as watch:
-            schedules.append(play(policy=policy, watch=watch))
+    dropped: Counter[str] = Counter()
+    for scenario in scenarios:
+        scenario.note_omissions(findings)
+        with watching(scenario.policy_name, len(scenario.source.workload)) as watch:
+            schedules.append(scenario.replay(watch))
+        dropped |= Counter(schedules[-1].dropped.values())
         if not schedules[-1].complete:
             break
+    record_dropped_jobs(dropped, findings)
     return schedules
 
 
-def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | None, int, SlurmRules]:
-    """Return the cluster, if one was given, its processors and its rules. A count of 0 means that the trace decides."""
-    from sim.planning.cluster import read_cluster_and_rules
-    from sim.traces.batch import NO_RULES
-
+def _describe(
+    cluster: str | None, processors: int | None, settings: str | None, overcommit: str | None
+) -> Description | None:
+    """Return the cluster that the options describe, or None for a pool of processors."""
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
     if cluster is None:
-        return None, processors or 0, NO_RULES
+        if overcommit is not None:
+            raise CommandError("--overcommit requires a node list. Add --cluster CLUSTER.toml.")
+        return None
     if processors is not None:
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
-    shape, slurm = read_cluster_and_rules(cluster)
-    return shape, shape.processors, slurm
+    from node.cli.sim.loader import load_description
+
+    description = load_description(cluster, settings=settings)
+    if overcommit is None:
+        return description
+    ratios, *further_ratios = parse_ratios(overcommit)
+    if further_ratios or isinstance(ratios.cpu, str) or isinstance(ratios.memory, str):
+        raise CommandError(
+            f"--overcommit: {overcommit!r} is not valid with TRACE. Use one fixed ratio, such as 1.5 or 2:1. "
+            "To compare two ratios, use `fofoca sim compare`."
+        )
+    return description.with_ratios(ratios.cpu, ratios.memory)
 
 
 def _gossip_s(text: str) -> float:
@@ -274,18 +283,19 @@ def _gossip_s(text: str) -> float:
     return seconds
 
 
-def _through_agents(
-    source: BatchTrace, outages: Sequence[Outage], seed: int, **setting: Any
-) -> Callable[..., Schedule]:
-    """Return a function that replays the trace with complete agents under a given policy."""
-    from sim.agents.many_homes import ManyHomesConfig, replay_homes
+def _through_agents(scenario: Scenario, findings: Findings, gossip: str, **options: Any) -> Scenario:
+    """Return the scenario for the agent simulation, and record its assumptions."""
+    from sim.agents.many_homes import HA_HOSTS_MIN, ManyHomesConfig
 
-    config = ManyHomesConfig(outages=tuple(outages), seed=seed, **setting)
-
-    def play(policy: str, watch: Callable[[int, float], bool]) -> Schedule:
-        return replay_homes(source.workload, source.processors, replace(config, queue_policy=policy), watch)
-
-    return play
+    if gossip == "real":
+        config = ManyHomesConfig(real_gossip=True, **options)
+    else:
+        config = ManyHomesConfig(gossip_s=_gossip_s(gossip), **options)
+    if scenario.outages and len(scenario.hosts) < HA_HOSTS_MIN:
+        findings.assume("fewer than three hosts have no failover, so jobs wait while their home node is down")
+    if scenario.settings and config.faster != 1:
+        findings.assume("--faster does not divide the times in the settings, such as limits and reservations")
+    return scenario._replace(homes=config)
 
 
 def _write_files(
@@ -316,25 +326,26 @@ def _write_files(
 
 
 def _print(
-    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
+    schedules: list[Schedule], scenarios: Sequence[Scenario], findings: Sequence[Findings], as_json: bool, strong: str
 ) -> None:
     from sim.results.measures import Summary, summarise
     from sim.results.validation import validate
 
     summaries = [summarise(schedule) for schedule in schedules]
+    engines = [scenario.engine.name for scenario in scenarios[: len(schedules)]]
     if as_json:
         metadata = {
-            "trace": source.workload.name,
+            "trace": scenarios[0].source.workload.name,
             "filter": strong,
             "complete": schedules[-1].complete,
             "validation": validate(schedules[0]).document(),
             **findings_document(*findings),
         }
-        runs = [summary._asdict() for summary in summaries]
+        runs = [{**summary._asdict(), "engine": engine} for summary, engine in zip(summaries, engines, strict=True)]
         print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
-    print_table(["", *(summary.policy for summary in summaries)], rows)
+    print_table(["", *(summary.policy for summary in summaries)], [*rows, ["engine", *engines]])
 
 
 def _cell(name: str, value: Any) -> str:

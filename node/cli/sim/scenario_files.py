@@ -7,18 +7,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
-from node.cli.sim import snapshot_client
 from node.cli.sim.agents_policy import (
-    Settings,
-    applicable_settings,
     note_split_jobs,
-    read_settings,
     record_rejected_jobs,
-    to_settings,
 )
 from node.cli.sim.inputs import print_findings
 from node.cli.sim.progress import open_result
-from node.cli.sim.site import cluster_of, read_site, rules_of
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
@@ -75,56 +69,49 @@ def read_inputs(
     qos: str | None,
     *,
     needs_history: bool = True,
+    ratios: tuple[float | None, float | None] = (None, None),
 ) -> Inputs:
-    """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
-    from sim.planning.cluster import read_cluster_and_rules
-    from sim.planning.scenario import Scenario, default_policy
-    from sim.purchase.live import batch_capacity, service_replicas
+    """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone.
+
+    `ratios` replaces the cluster's overcommit ratios for CPU and memory.
+    """
+    from node.cli.sim.loader import load_description
     from sim.replay.jobs import AGENTS
-    from sim.text_files import Findings
-    from sim.traces.batch import NO_RULES, read_batch
+    from sim.traces.batch import read_batch
 
     _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
-    findings = Findings(slurm_conf or cluster or "live cluster")
-    site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
-    live = None if site else _snapshot(cluster)
+    description = load_description(
+        slurm_conf or cluster, settings=settings, assoc=assoc, qos=qos, is_slurm_conf=slurm_conf is not None
+    )
+    findings = description.findings
+    live = description.live
     plans_only_services = cluster and live and not needs_history
     finished = None if trace or plans_only_services else _finished_tasks(findings)
-    slurm = rules_of(site) if site else NO_RULES
-    rules: Settings = ()
-    if site is not None:
-        nodes = cluster_of(site)
-        rules = to_settings(site.settings, findings.path)
-        for setting in site.not_taken:
-            findings.assume(f"not imported: {setting}")
-        if assoc is None and qos is None and settings is None:
-            findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
-    elif live is None:
-        nodes, slurm = read_cluster_and_rules(str(cluster), findings)
     if trace:
-        source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=slurm)
+        source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=description.slurm)
     else:
         source = _history(finished or (), live, strict)
-    if live is not None:
-        nodes, rules = batch_capacity(live, findings, has_jobs=bool(len(source.workload)))
-    services = service_replicas(live) if live else []
+    scenario = description.with_ratios(*ratios).scenario(source)
     live_history = (live, finished) if live and finished is not None else None
     if not len(source.workload):
-        if not services:
+        if not scenario.services:
             raise CommandError("The cluster has no finished batch jobs and no services. Specify a TRACE to plan with.")
-        return Inputs(Scenario(source, nodes, services=services), "the cluster's services", [findings], live_history)
-    if settings is not None:
-        rules = read_settings(settings, [AGENTS])
-    rules = applicable_settings(source, rules, source.bad, on_nodes=True)
-    has_default_speed = all(node_type.speed == 1 for node_type in nodes.types)
-    fits_pool = max(source.workload.needs) <= nodes.processors and has_default_speed
-    policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
-    scenario = Scenario(source, nodes, rules, policy, services=services)
-    if policy == AGENTS:
-        note_split_jobs(source, nodes.types)
-        record_rejected_jobs(scenario.queue(), source, source.bad)
-    name = site.name if site and site.name else source.workload.name
+        return Inputs(scenario, "the cluster's services", [findings], live_history)
+    if max(source.workload.needs) <= scenario.processors and not scenario.settings:
+        scenario = scenario._replace(policy=scenario.default_policy())
+    if scenario.policy == AGENTS:
+        note_queue_assumptions(scenario)
+    name = description.slurm.cluster_name or source.workload.name
     return Inputs(scenario, name, [findings, source.bad], live_history)
+
+
+def note_queue_assumptions(scenario: Scenario) -> None:
+    """Record the jobs that the cluster splits or rejects, and the features that the replay omits."""
+    source = scenario.source
+    assert scenario.cluster is not None
+    note_split_jobs(source, scenario.cluster.types)
+    record_rejected_jobs(scenario.queue(), source, source.bad)
+    scenario.note_omissions(source.bad)
 
 
 def _check_options(
@@ -141,17 +128,6 @@ def _check_options(
         raise CommandError(f"{'--assoc' if assoc else '--qos'} can only be used with --slurm-conf.")
     if trace is None and (slurm_conf or mapping):
         raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
-
-
-def _snapshot(path: str | None) -> Live | None:
-    """Return the live cluster or the snapshot in a file. Return None if the file is a cluster file."""
-    from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, parse_live
-    from sim.text_files import read_text
-
-    if path is None:
-        return snapshot_client.fetch_snapshot()
-    text = read_text(path, SNAPSHOT_BYTES_MAX)
-    return parse_live(text, path) if text.lstrip().startswith("{") else None
 
 
 def _finished_tasks(findings: Findings) -> list[EndedTask]:

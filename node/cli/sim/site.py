@@ -6,21 +6,20 @@ import json
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.base.errors import InvalidValue
 from node.cli.output import print_json, print_table
-from node.cli.sim.agents_policy import print_validation, record_rejected_jobs, to_settings
+from node.cli.sim.agents_policy import print_validation, record_rejected_jobs
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
+    from node.cli.sim.description import Description
     from node.slurm.site_import.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
     from sim.planning.site import Alternative
@@ -64,92 +63,20 @@ def site(
     \b
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
+    from node.cli.sim.loader import describe_site
+    from node.cli.sim.slurm_site import import_site
+    from sim.text_files import Findings
+
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
-    slurm_site = read_site(conf, assoc, qos)
+    slurm_site = import_site(conf, assoc, qos)
     for setting in slurm_site.not_taken:
         print(f"not imported: {setting}", file=sys.stderr)
-    settings = to_settings(slurm_site.settings, conf)
-    cluster = cluster_of(slurm_site)
-    _write(Path(output), cluster, rules_of(slurm_site), slurm_site.settings)
-    if dump is not None and not _replay(slurm_site, cluster, settings, dump, strict, as_json=as_json, report=report):
+    description = describe_site(slurm_site, Findings(conf))
+    _write(Path(output), description.nodes, description.slurm, slurm_site.settings)
+    if dump is not None and not _replay(slurm_site, description, dump, strict, as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
-
-
-def read_site(conf: str, assoc: str | None, qos: str | None = None) -> SlurmSite:
-    from node.slurm.site_import import association_import as tables
-    from node.slurm.site_import.slurm_conf import read_slurm_conf
-    from sim.text_files import read_text
-
-    path = conf  # The file that is being read, for error messages.
-    try:
-        slurm_site = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent))
-        if qos is not None:
-            path = qos
-            tables.add_qos(slurm_site, _table(qos, "qos", tables.QOS_NEEDS, tables.QOS_MAY_HAVE))
-        if assoc is not None:
-            path = assoc
-            tables.add_associations(
-                slurm_site, _table(assoc, "associations", tables.ASSOCIATION_NEEDS, tables.ASSOCIATION_MAY_HAVE)
-            )
-    except InvalidValue as error:
-        raise CommandError(f"{path}: {error}") from None
-    return slurm_site
-
-
-def _table(path: str, entity: str, needed: tuple[str, ...], optional: tuple[str, ...]) -> list[dict[str, str]]:
-    from sim.tables import normalize_name, open_table
-    from sim.text_files import Findings
-
-    columns = {name: (normalize_name(name),) for name in (*needed, *optional)}
-    advice = f"; use the output of `sacctmgr --parsable2 show {entity}`"
-    with open_table(Findings(path, strict=True), columns, optional, advice=advice) as table:
-        indexes = {name: index for name, index in table.columns.items() if index >= 0}
-        return table.read(lambda row: {name: row[index].strip() for name, index in indexes.items()})
-
-
-def _included(directory: Path, name: str) -> str | None:
-    """Return the text of a file that slurm.conf includes, or None if it is missing.
-
-    The file is looked up next to slurm.conf first, because a copied configuration rarely keeps its original paths.
-    """
-    from sim.text_files import read_text
-
-    candidates = (
-        directory / name.removeprefix("/etc/slurm/").lstrip("/"),
-        directory / Path(name).name,
-        directory / name,
-    )
-    for path in candidates:
-        if path.is_file():
-            return read_text(path)
-    return None
-
-
-def cluster_of(slurm_site: SlurmSite) -> Cluster:
-    from sim.planning.cluster import Cluster, NodeType
-
-    node_types = tuple(
-        NodeType(
-            name=group.names[0],
-            cpu=group.processors,
-            memory=f"{group.memory_mib}M",
-            count=len(group.names),
-            gpus=group.gpus,
-            model=group.gpu_model,
-            labels=dict.fromkeys(group.features, ""),
-            names=group.names,
-        )
-        for group in slurm_site.nodes
-    )
-    return Cluster(node_types)
-
-
-def rules_of(slurm_site: SlurmSite) -> SlurmRules:
-    from sim.traces.batch import SlurmRules
-
-    return SlurmRules(slurm_site.name, slurm_site.counts_memory, tuple(sorted(slurm_site.whole_node_partitions)))
 
 
 def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[dict[str, Any]]) -> None:
@@ -182,17 +109,18 @@ def _write_new(path: Path, text: str) -> Path:
     return target
 
 
-def _replay(slurm_site: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
+def _replay(slurm_site: SlurmSite, description: Description, dump: str, strict: bool, **out: Any) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
     from sim.planning.site import build_alternatives, replay_site
     from sim.results.validation import validate
     from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
 
-    source = read_batch(dump, cluster.processors, strict=strict, slurm=rules_of(slurm_site))
+    source = read_batch(dump, description.nodes.processors, strict=strict, slurm=description.slurm)
     if slurm_site.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    baseline, *variants = build_alternatives(source, cluster, settings)
+    baseline, *variants = build_alternatives(source, description.nodes, description.settings)
+    baseline.scenario.note_omissions(source.bad)
     record_rejected_jobs(baseline.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     with watching(baseline.name, len(source.workload)) as watch:

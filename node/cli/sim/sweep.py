@@ -53,7 +53,7 @@ SHOWN_METRICS = {
 @click.option("--processors", default=None, metavar="N,...", help="Processor counts for a batch trace.")
 @click.option("--clairvoyant", type=click.Choice(["no", "yes", "both"]), default="no", show_default=True,
               help="Plan with the true run times.")  # fmt: skip
-@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file. See docs/reference/simulator.md.")
+@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file, snapshot or slurm.conf.")
 @settings_option
 @click.option(
     "--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, to place on the cluster's nodes."
@@ -222,10 +222,10 @@ def _batch(
     strong: str,
     strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    from sim.planning.cluster import read_cluster_and_rules
-    from sim.planning.scenario import Scenario, default_policy
+    from node.cli.sim.loader import load_description
+    from sim.planning.scenario import Scenario
     from sim.planning.sweep import grid
-    from sim.planning.trials import BatchInputs
+    from sim.planning.trials import BatchInputs, batch_figures
     from sim.replay.jobs import AGENTS, check_policy
     from sim.text_files import Findings
     from sim.traces.batch import NO_RULES, read_batch
@@ -233,13 +233,15 @@ def _batch(
     for policy in policies:
         check_policy(policy)
     policies = policies or ([AGENTS] if on.settings is not None else [])
-    settings = read_settings(on.settings, policies)
+    description = None if on.cluster is None else load_description(on.cluster, settings=on.settings)
     sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
     clusters: dict[int, Cluster] = {}
-    cluster_findings = Findings(on.cluster or "")
+    cluster_findings = Findings("")
     slurm = NO_RULES
-    if on.cluster is not None:
-        full_cluster, slurm = read_cluster_and_rules(on.cluster, cluster_findings)
+    if description is not None:
+        cluster_findings = description.findings
+        slurm = description.slurm
+        full_cluster = description.batch_nodes()
         scaled_clusters = [_scale(full_cluster, share) for share in on.shares]
         clusters = {cluster.processors: cluster for cluster in scaled_clusters}
         sizes = list(clusters)
@@ -247,26 +249,32 @@ def _batch(
             _note_missing_types(full_cluster, cluster, cluster_findings)
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
     sizes = sizes or [source.processors]
-    policies = policies or [default_policy(source, on_nodes=bool(clusters))]
-    if AGENTS in policies:
-        settings = applicable_settings(source, settings, source.bad, on_nodes=bool(clusters))
-    note_ignored_requests(source, policies, "--cluster", on_nodes=bool(clusters))
-    if clusters:
-        note_unused_nodes(Scenario(source, clusters[max(sizes)], settings), cluster_findings)
-    trials = BatchInputs(source, settings)
-    if AGENTS in policies and min(sizes) >= trials.largest:
+    if description is None:
+        settings = applicable_settings(source, read_settings(on.settings), source.bad, on_nodes=False)
+        recorded = Scenario(source, settings=settings)
+    else:
+        recorded = description.scenario(source)
+        note_unused_nodes(recorded.with_size(clusters[max(sizes)]), cluster_findings)
+    policies = policies or [recorded.default_policy()]
+    scenarios = dict(zip(policies, recorded.with_policies(policies), strict=True))
+    if description is None:
+        note_ignored_requests(source, policies, "--cluster", on_nodes=False)
+    for scenario in scenarios.values():
+        scenario.note_omissions(source.bad)
+    trials = BatchInputs(source, recorded.settings)
+    if any(scenario.policy == AGENTS for scenario in scenarios.values()) and min(sizes) >= trials.largest:
         _note_rejected_jobs(trials, source, clusters, sizes)
     print_findings(source.bad, cluster_findings, rows="jobs")
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
 
-    recorded_cluster = full_cluster if clusters else None
-    validation = validate_recorded_cluster(Scenario(source, recorded_cluster, settings, policies[0]))
+    validation = validate_recorded_cluster(scenarios[policies[0]])
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]
-        figures = trials.run(run["input"], clusters.get(size, size), run["policy"], run["clairvoyant"])
+        scenario = scenarios[run["policy"]].with_workload(trials.get(run["input"]))
+        figures = batch_figures(scenario.with_size(clusters.get(size, size))._replace(clairvoyant=run["clairvoyant"]))
         return {**figures, "node_count": clusters[size].node_count} if clusters else figures
 
     axes: dict[str, Sequence[Any]] = {
@@ -303,19 +311,17 @@ def _node_wise(
     inputs: list[int],
     strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    from sim.planning.cluster import read_cluster
+    from node.cli.sim.loader import load_nodes
     from sim.planning.sweep import grid
     from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
-    from sim.text_files import Findings
     from sim.traces.history import read_tasks
 
     for policy in policies:
         check_policy(policy)
     visits, findings = read_tasks(pods, mapping, strict)
-    cluster_findings = Findings(cluster)
     trials = NodeInputs(visits)
-    full_cluster = read_cluster(cluster, cluster_findings)
+    full_cluster, cluster_findings = load_nodes(cluster)
     print_findings(findings, cluster_findings)
     clusters = {share: _scale(full_cluster, share) for share in shares}
     ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}

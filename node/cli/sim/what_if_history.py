@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from node.cli.output import print_table
 from node.cli.progress import progress_line
-from node.cli.sim.agents_policy import applicable_settings, note_split_jobs, print_validation, record_rejected_jobs
+from node.cli.sim.agents_policy import print_validation
 from node.cli.sim.inputs import print_findings
 from node.cli.sim.plan import PROGRESS_S
-from node.cli.sim.scenario_files import ANY_SIZE
+from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
 
 if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live
@@ -21,15 +21,12 @@ if TYPE_CHECKING:
 
 def read_history(path: str, live: Live) -> Scenario:
     """Return the scenario of a batch trace on the snapshot's nodes and settings."""
-    from sim.planning.scenario import Scenario
-    from sim.purchase.live import batch_capacity
+    from node.cli.sim.loader import describe_live
     from sim.traces.batch import read_batch
 
     source = read_batch(path, ANY_SIZE)
-    nodes, settings = batch_capacity(live, source.bad)
-    scenario = Scenario(source, nodes, applicable_settings(source, settings, source.bad, on_nodes=True))
-    note_split_jobs(source, nodes.types)
-    record_rejected_jobs(scenario.queue(), source, source.bad)
+    scenario = describe_live(live, source.bad).scenario(source)
+    note_queue_assumptions(scenario)
     source.bad.check_share()
     return scenario
 

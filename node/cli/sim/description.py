@@ -1,0 +1,66 @@
+"""The description of a cluster that all `sim` commands share. `loader.py` reads it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from node.cli.sim.agents_policy import Settings, applicable_settings
+from scheduler.model.config import SchedulerConfig
+from sim.planning.cluster import Cluster
+from sim.planning.live_snapshot import Live
+from sim.planning.scenario import Scenario
+from sim.planning.what_if import Changes
+from sim.purchase.live import batch_capacity, service_replicas
+from sim.text_files import Findings
+from sim.traces.batch import NO_RULES, SlurmRules
+from sim.traces.batch_trace import BatchTrace
+
+
+class Description(NamedTuple):
+    """A cluster's nodes, overcommit ratios, settings and scheduler configuration."""
+
+    nodes: Cluster
+    """The nodes with their physical sizes."""
+    findings: Findings
+    settings: Settings = ()
+    config: SchedulerConfig = SchedulerConfig()
+    slurm: SlurmRules = NO_RULES
+    live: Live | None = None
+    ratio_changes: Changes = Changes()
+    """The ratios that replace those of the nodes in `live`, which can differ from node to node."""
+
+    def with_ratios(self, cpu: float | None, memory: float | None) -> Description:
+        """Return the description with these overcommit ratios on all nodes. None leaves a ratio unchanged."""
+        config = self.config
+        changes = self.ratio_changes
+        if cpu is not None:
+            config = replace(config, cpu_ratio_permille=round(cpu * 1000))
+            changes = replace(changes, cpu_ratio=cpu)
+        if memory is not None:
+            config = replace(config, memory_ratio_permille=round(memory * 1000))
+            changes = replace(changes, memory_ratio=memory)
+        return self._replace(config=config, ratio_changes=changes)
+
+    def batch_nodes(self, *, has_jobs: bool = True) -> Cluster:
+        """Return the nodes with the capacity that they may commit, minus the requests of running services."""
+        if self.live is not None:
+            nodes, _ = batch_capacity(self.live, self.findings, self.ratio_changes, has_jobs=has_jobs)
+            return nodes
+        nodes = Cluster(tuple(node_type.overcommitted(self.config) for node_type in self.nodes.types))
+        if nodes != self.nodes:
+            self.findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
+        return nodes
+
+    def scenario(self, source: BatchTrace) -> Scenario:
+        """Return the scenario of a trace on this cluster, and record the assumptions with those of the trace."""
+        has_jobs = bool(len(source.workload))
+        settings = applicable_settings(source, self.settings, source.bad, on_nodes=True) if has_jobs else ()
+        return Scenario(
+            source=source,
+            cluster=self.batch_nodes(has_jobs=has_jobs),
+            settings=settings,
+            queue_policy=self.config.queue_policy,
+            config=self.config,
+            services=service_replicas(self.live) if self.live else (),
+        )
