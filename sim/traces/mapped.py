@@ -12,8 +12,8 @@ zero-based index. This mapping reads Azure's public VM trace:
 There are three kinds of trace:
 
 - Tasks use `arrive`, `leave` or `duration`, `cpu` and `memory`.
-- Batch jobs use `submit`, `processors`, either `run` or `start` and `end`, and optionally `estimate` and `user`. Rows
-  with the same `id`, submission time and start time count once.
+- Batch jobs use `submit`, `processors`, either `run` or `start` and `end`, and optionally `wait`, `estimate` and
+  `user`. Rows with the same `id`, submission time and start time count once.
 - Event traces have one row for each start and each end of a task. A task keeps the request that it had at its start.
 
 This mapping reads Google's event trace:
@@ -160,10 +160,12 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     partition: TraceColumn | None = None
     qos: TraceColumn | None = None
     keep: Keep | None = None
+    wait: TraceColumn | None = None
 
 
 UNITS: dict[str, dict[str, float]] = {
-    **dict.fromkeys(("arrive", "leave", "duration", "time", "submit", "start", "end", "run", "estimate"), TIMES),
+    **dict.fromkeys(("arrive", "leave", "duration", "time"), TIMES),
+    **dict.fromkeys(("submit", "wait", "start", "end", "run", "estimate"), TIMES),
     "cpu": CPUS,
     "memory": MEMORIES,
     "gpus": COUNTS,
@@ -192,6 +194,8 @@ def read_mapping(path: str | Path) -> Mapping:
             raise BadTrace(str(path), f"{name}: this key is required when {kinds[0]} is set")
     if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
         raise BadTrace(str(path), "run: set either run, or both start and end, when submit is set")
+    if mapping.wait is not None and mapping.start is not None:
+        raise BadTrace(str(path), "wait: set either wait or start, because each determines the other")
     if mapping.event is not None and not mapping.id:
         raise BadTrace(str(path), "id: this key is required to match the events of a task")
     for name, units in UNITS.items():
@@ -318,6 +322,7 @@ class _FieldReaders:
         self.units = {name: column.unit for name, column in usage_columns.items() if column}
         self.submit = reader_for("submit")
         self.start = reader_for("start")
+        self.wait = reader_for("wait")
         self.run = reader_for("run")
         self.estimate = reader_for("estimate")
         self.end = reader_for("end")
@@ -604,6 +609,8 @@ class _JobParser:
         submit_s = self._submit(row)
         requested = self._processors(row)
         start_s = values.start(row) if values.start else inf
+        if values.wait:
+            start_s = submit_s + values.wait(row)
         run_s = values.run(row) if values.run else self._duration_s(row, start_s)
         if not isfinite(submit_s):
             raise ValueError("submit: the value is empty or after the end of the trace")

@@ -85,6 +85,7 @@ class _Reader:
         self.has_pipes = False
         self.ran: list[tuple[float, float, int]] = []
         self.unestimated = 0
+        self.has_extra_fields = False
         self.waits: dict[Job, float] = {}
         self.memory_kib: dict[Job, float] = {}
         self.unserved: dict[tuple[float, float], Unserved] = {}
@@ -190,11 +191,13 @@ class _Reader:
         if fields[0][0] in ";#":
             self._header(line)
             return None
-        if len(fields) == 1:
+        is_csv = len(fields) == 1
+        if is_csv:
             fields = re.split(r"[,;]", line.strip().rstrip(",;").replace('"', ""))  # Saved by a spreadsheet.
             self.has_pipes = self.has_pipes or "|" in line
         try:
-            _check_field_count(len(fields))
+            if len(fields) < FIELDS or is_csv or self._has_standard_lines():
+                _check_field_count(len(fields))
             submit_s = _number(fields[SUBMIT_FIELD])
             run_s = _number(fields[RUN_FIELD])
             requested_s = _number(fields[LIMIT_FIELD])
@@ -205,6 +208,9 @@ class _Reader:
         except ValueError as error:
             self.bad.add(number, str(error), bool(self.workload))
             return None
+        if len(fields) > FIELDS:
+            self.has_extra_fields = True
+            self.bad.assume(f"the fields after the {FIELDS} standard ones are ignored")
         if self.is_fofoca_history:
             start_s = submit_s + _number(fields[WAIT_FIELD])
             self.ran.append((start_s, start_s + run_s, allocated))
@@ -215,6 +221,10 @@ class _Reader:
         else:
             self._note_unserved(fields)
         return parsed
+
+    def _has_standard_lines(self) -> bool:
+        """Return whether the first job had no extra fields. A longer line is then damaged."""
+        return bool(self.workload or self.left_out_ids) and not self.has_extra_fields
 
     def _note_unserved(self, fields: list[str]) -> None:
         """Record a skipped job as demand if it was cancelled after a long wait, or as unknown without that evidence."""
