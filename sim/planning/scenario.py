@@ -150,11 +150,11 @@ class Scenario(Record):
         if omitted:
             better = engines.fastest_engine((engine, FOFOCA_QUEUE, AGENT_SIMULATION), features)
             advice = {FOFOCA_QUEUE: f"--policy {AGENTS}", AGENT_SIMULATION: "`fofoca sim run --homes 1`"}
-            note = f"the {engine.name} ignores {', '.join(sorted(omitted))}"
+            note = f"the {engine.name} ignores {engines.format_features(omitted)}"
             findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
         disabled = features & engine.honours & self._disabled_features
         if disabled:
-            findings.assume(f"{', '.join(sorted(disabled))} is ignored, so that all replays run the same jobs")
+            findings.assume(f"the replays ignore {engines.format_features(disabled)}, so that all run the same jobs")
 
     def with_policies(self, policies: Sequence[str]) -> list[Scenario]:
         """Return the scenario under each policy. If the agents' queue places jobs on nodes, its rivals do so too."""

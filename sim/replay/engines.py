@@ -34,8 +34,14 @@ def _features(kinds: str, fields: str) -> frozenset[str]:
 _GROUPS = "account association qos"
 _LIMITED = f"user {_GROUPS}"
 
-REQUESTS = _features("job", "memory_mib gpus gpu_model nodes cpu_milli")
-"""The job fields that need individual nodes."""
+REQUESTS = {
+    "job.memory_mib": "memory",
+    "job.gpus": "GPUs",
+    "job.gpu_model": "GPU models",
+    "job.nodes": "node counts",
+    "job.cpu_milli": "fractions of cores",
+}
+"""The job fields that need individual nodes, with their names in messages."""
 DROPS_JOBS = (
     _features(_LIMITED, "submitted_jobs_max")
     | _features(_GROUPS, "user_submitted_jobs_max")
@@ -51,7 +57,7 @@ _RESTARTS = frozenset({"partition.requeue", "job.requeued"})
 PLANNER = Engine("planner", frozenset({"scheduler.queue_policy", "node.failures"}))
 FAST_QUEUE = Engine(
     "fast queue",
-    REQUESTS
+    frozenset(REQUESTS)
     | _features("job", "user account partition qos")
     | _features("node", "speed")
     | _features("partition", "constraints time_limit_max_s priority users accounts open default tier billing qos")
@@ -135,6 +141,14 @@ def request_features(jobs: Sequence[Details]) -> set[str]:
         if any(getattr(details, field) for details in jobs):
             features.add(feature)
     return features
+
+
+def format_features(features: Collection[str]) -> str:
+    names = sorted(feature for feature in features if feature not in REQUESTS)
+    requests = [name for feature, name in REQUESTS.items() if feature in features]
+    if requests:
+        names.append(f"the jobs' {', '.join(requests)}")
+    return ", ".join(names)
 
 
 def fastest_engine(engines: Iterable[Engine], features: Collection[str]) -> Engine:

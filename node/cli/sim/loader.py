@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-import msgspec
-
 from node.cli.sim import snapshot_client
 from node.cli.sim.agents_policy import read_settings, to_settings
 from node.cli.sim.description import Description
@@ -82,7 +80,7 @@ def describe_live(live: Live, findings: Findings) -> Description:
     ((rules, _),) = counts.most_common(1)
     if len({(other.policy, other.queue_policy) for other in counts}) > 1:
         findings.assume(f"the nodes have different policies, and all use {rules.policy} and {rules.queue_policy} here")
-    fields = msgspec.structs.asdict(rules)
+    fields = {field: getattr(rules, field) for field in rules.__struct_fields__}
     if rules.policy not in PLACEMENT_POLICIES:
         findings.assume(f"best-fit replaces the placement policy {rules.policy}, because a snapshot never loads code")
         del fields["policy"]

@@ -129,6 +129,8 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
     places_pods = nodes is not None or pods is not None or (cluster is not None and trace is None)
     inapplicable: tuple[str, ...] = BATCH_OPTIONS if places_pods else NODE_OPTIONS
     if not places_pods:
+        if options["overcommit"] is not None and cluster is None:
+            raise CommandError("--overcommit requires a node list. Add --cluster CLUSTER.toml or --nodes NODES.csv.")
         inapplicable = tuple(name for name in inapplicable if name not in SHARED_OPTIONS)
     for name in inapplicable:
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
@@ -254,8 +256,6 @@ def _describe(
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
     if cluster is None:
-        if overcommit is not None:
-            raise CommandError("--overcommit requires a node list. Add --cluster CLUSTER.toml.")
         return None
     if processors is not None:
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")

@@ -32,7 +32,7 @@ def import_site(conf: str, assoc: str | None, qos: str | None) -> SlurmSite:
     tree = AccountTree(accounting)
     imported, differences = site_settings(conf, dump=None, qos=qos, tree=tree)
     settings = imported | {key: fields for key, fields in tree.settings.items() if key not in imported}
-    if assoc is None:
+    if not tree.names("association"):
         for fields in settings.values():
             fields.pop("members_only", None)
             fields.pop("require_association", None)
