@@ -95,6 +95,7 @@ class Meters(Component):
                 job = self._jobs.get(id_.job)
                 if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
                     self._set_stored(job, id_, _decode(row))
+                    job.set_started(id_.index, self._live[id_].started_unix_s)
                 elif job is not None:
                     self._stored.add(id_)
                     self._awaited.setdefault(job.id, {})[id_] = _decode(row)
@@ -114,6 +115,13 @@ class Meters(Component):
             self._undated[id_] = now + self._config.usage_interval_s
         else:
             self._add_time_before_restart(job, id_)  # A node's messages arrive only if the two clocks agree.
+
+    def store_start(self, fx: Effects, job: Job, id_: AllocationId) -> None:
+        """Write the start of a task on this host, which stays listed as running after a failover (`batch_grace.py`)."""
+        is_local = job.tasks[id_.index].node == self._me
+        if is_local and self._settings.policy.batch_lost_grace_s and id_ not in self._stored:
+            self._stored.add(id_)
+            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
 
     def _add_time_before_restart(self, job: Job, id_: AllocationId) -> None:
         started_unix_s = job.started_unix_s.get(id_.index) or self._live[id_].started_unix_s

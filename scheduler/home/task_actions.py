@@ -241,6 +241,7 @@ class TaskActions(Component):
         notify_step(fx, job, index, old=old, new=new, step=step, result=result)
         if step is Transition.START:
             self._meters.on_started(fx.now, job, id_)
+            self._meters.store_start(fx, job, id_)
         if step is Transition.CANCEL and old.node:  # The report of its start can still be in flight.
             self._await_exit(job, index, fx.now + job.spec.stop_grace_s + STOP_MARGIN_S)
         if new.state.final:

@@ -29,6 +29,8 @@ def test_batch_tasks_wait_for_an_unreachable_host(homes):
         assert set(await states(cluster, *jobs)) == {"running"}
         listed = await call(cluster, "n1", "GET", "jobs?tasks=live")
         assert {(row.state, row.node_list) for job in listed for row in lines(job)} == {("RUNNING", "n3")}
+        starts_unix_s = [task.get("started_unix_s") for job in listed for task in job["listed"]]
+        assert starts_unix_s == pytest.approx([run.started_unix_s for run in cluster.runs()], abs=2)
         cluster.network.heal()
         await trio.sleep(90)
         assert set(await states(cluster, *jobs)) == {"running"}
