@@ -6,9 +6,10 @@ never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from fofoca.documents import (
+    NodeShareDocument,
     PartialResultDocument,
     PartialTaskDocument,
     PreviousAttemptDocument,
@@ -89,11 +90,12 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
         else:
             state = "REQUEUED"
         earlier_task: PartialTaskDocument = {**line.task, "previous": line.task["previous"][:position]}
+        earlier_task = {**earlier_task, "layout": _layout_of(member_attempts)}
         if "time_limit_s" in attempt:
             earlier_task = {**earlier_task, "time_limit_s": attempt["time_limit_s"]}
         yield line.replace(
             state=state,
-            nodes=tuple(dict.fromkeys(other["node"] for other in member_attempts)),
+            nodes=_nodes_of(member_attempts),
             start_unix_s=result.get("started_unix_s", 0.0),
             end_unix_s=result.get("ended_unix_s", 0.0),
             result=result,
@@ -113,7 +115,9 @@ def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
         return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
     result = _of_all_members(_result_or_empty(worst), [task.get("result") for task in listed])
-    nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
+    nodes = () if job["state"] == "pending" else _nodes_of(listed)
+    if layout := _layout_of(listed):
+        worst = {**worst, "layout": layout}
     start_unix_s = job.get("started_unix_s", 0.0)
     if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
         start_unix_s = min(filter(None, (task.get("started_unix_s") for task in listed)), default=0.0)
@@ -127,6 +131,18 @@ def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
         attempt=worst.get("attempt", 0),
         task=worst,
     )
+
+
+def _layout_of(members: Sequence[TaskDocument | PreviousAttemptDocument]) -> list[NodeShareDocument]:
+    """Return an attempt's layout, which only its first member has."""
+    return members[0].get("layout", []) if members else []
+
+
+def _nodes_of(members: Sequence[TaskDocument | PreviousAttemptDocument]) -> tuple[str, ...]:
+    """Return all nodes of an attempt, including those whose members are still starting."""
+    if layout := _layout_of(members):
+        return tuple(share["node"] for share in layout)
+    return tuple(dict.fromkeys(member["node"] for member in members if member["node"]))
 
 
 def _of_all_members(
@@ -150,7 +166,7 @@ def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
         job,
         state_of(task["state"], result, task.get("frozen", False), _was_preempted(task)),
         index=task["index"],
-        nodes=(task["node"],) if task["node"] and has_started else (),
+        nodes=_nodes_of([task]) if has_started else (),
         start_unix_s=task.get("started_unix_s", 0.0) if has_started else 0.0,
         end_unix_s=result.get("ended_unix_s", 0.0) if is_finished else 0.0,
         result=result if is_finished else {},

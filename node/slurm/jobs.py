@@ -13,12 +13,14 @@ from fofoca.documents import (
     AskedDocument,
     GangComponentDocument,
     JobSummaryDocument,
+    NodeShareDocument,
     PartialResultDocument,
     PartialTaskDocument,
     TaskDocument,
 )
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
+from node.slurm.job_totals import Totals, allocated_totals, smallest_totals
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model import released_reasons
 from scheduler.model.job_id import element_id
@@ -176,10 +178,26 @@ class JobRow:
         return len(self.nodes) or self.asked.get("nodes") or 1
 
     @property
+    def layout(self) -> list[NodeShareDocument]:
+        """The share of each of the row's nodes, if the attempt has recorded them."""
+        if "layout" not in self.task:
+            return []
+        nodes = set(self.nodes)
+        return [share for share in self.task["layout"] if share["node"] in nodes]
+
+    def _flexible_totals(self) -> Totals | None:
+        if "flexible" not in self.asked:
+            return None
+        shares = self.layout
+        return allocated_totals(shares) if shares else smallest_totals(self.asked)
+
+    @property
     def requested_cpus(self) -> int:
         """The number of cores requested across all nodes. Fractions of a core are rounded up."""
         if "nodes" not in self.asked and len(self.nodes) <= 1:
             return max(1, -(-self.asked.get("cpu_milli", 0) // 1000))
+        if flexible := self._flexible_totals():
+            return flexible.cpus
         if sizes := self._resized_members():
             return sum(max(1, -(-int(size.get("cpu_milli", 0)) // 1000)) for size in sizes)
         per_node = self.asked.get("tasks_per_node") or 1
@@ -209,6 +227,9 @@ class JobRow:
 
     def total_memory_bytes(self, *, requested: bool = False) -> int:
         """Return the allocated or requested memory across all nodes."""
+        flexible = self._flexible_totals()
+        if flexible and not self.asked.get("whole_node"):
+            return flexible.memory_bytes
         if not self.asked.get("whole_node") and (sizes := self._resized_members()):
             return sum(int(size.get("memory_bytes", 0)) for size in sizes)
         if self.asked.get("components") and not self.asked.get("whole_node"):
@@ -225,6 +246,8 @@ class JobRow:
         for request, count in self._requests():
             members = count * (self.asked.get("tasks_per_node") or 1)
             totals.update({name: amount * members for name, amount in request.get("extra", {}).items()})
+        if flexible := self._flexible_totals():
+            totals = Counter(flexible.extra)
         if not requested and self.is_exclusive and self.asked.get("directory"):
             for node in self.nodes:
                 gpus.update(self.job.get("node_gpus", {}).get(node, {}))
@@ -276,12 +299,16 @@ class JobRow:
     @property
     def tasks(self) -> int:
         """The number of Slurm tasks (processes) that the job requested."""
+        if flexible := self._flexible_totals():
+            return flexible.tasks
         return self.asked.get("tasks") or self.node_count * (self.asked.get("tasks_per_node") or 1)
 
     @property
     def memory_bytes(self) -> int:
-        """The job's memory per node."""
+        """The job's memory per node, or the mean if its nodes differ."""
         requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
+        if flexible := self._flexible_totals():
+            requested_bytes = flexible.memory_bytes // self.node_count
         whole_node = self.asked.get("whole_node", "")
         sizes = self._sizes()
         if whole_node in ("memory", "all") and sizes:
@@ -512,6 +539,11 @@ class JobRow:
 
     def _member_cpus_milli(self) -> list[int]:
         """Return the millicores that each of `members` requested. The components of a heterogeneous job differ."""
+        shares = self.layout
+        if shares and self.index is not None:  # Only the first member of an array element is listed.
+            return [sum(share["cpu_milli"] for share in shares)]
+        if len(shares) == len(self.members) and "flexible" in self.asked:
+            return [share["cpu_milli"] for share in shares]
         nodes = [
             component for component in self.asked.get("components") or () for _ in range(component.get("nodes", 1))
         ]

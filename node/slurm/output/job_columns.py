@@ -158,6 +158,13 @@ def _min_memory(line: JobRow) -> str:
     return memory(line.memory_per_cpu_bytes or line.asked.get("memory_bytes", 0))
 
 
+def _max_nodes(line: JobRow) -> str:
+    gang = line.asked.get("flexible")
+    if gang and not line.nodes:
+        return str(gang.get("nodes_max") or line.node_count)
+    return str(line.node_count)
+
+
 def _min_tmp_disk(line: JobRow) -> str:
     size = line.asked.get("tmp_bytes")
     return memory(size) if size else "0"
@@ -174,6 +181,8 @@ def allocated(line: JobRow) -> str:
 
 def requested(line: JobRow) -> str:
     """Format the job's request as TRES. A request for all memory counts as the node's memory."""
+    if "flexible" in line.asked and not line.asked.get("whole_node"):  # The layout can exceed the request.
+        line = line.replace(nodes=())
     return _tres(line, line.requested_cpus, line.total_memory_bytes(requested=True), line.total_extra(requested=True))
 
 
@@ -269,7 +278,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "wait4switch", "WAIT4SWITCH", lambda line: format_time(line.asked.get("switches_wait_s", 0))),
     ("", "batchflag", "BATCH_FLAG", lambda line: str(int(bool(line.asked.get("directory"))))),
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
-    ("", "maxnodes", "MAX_NODES", lambda line: str(line.node_count)),
+    ("", "maxnodes", "MAX_NODES", _max_nodes),
     ("", "profile", "PROFILE", lambda _: "NotSet"),
     ("", "requeue", "REQUEUE", lambda line: "0" if line.asked.get("on_lost") == "fail" else "1"),
     *(("", name, name.upper(), lambda _: "(null)") for name in ("mcslabel", "network")),

@@ -51,8 +51,6 @@ NumNodes={numnodes} NumCPUs={numcpus} NumTasks={numtasks} CPUs/Task={per_task} R
 ReqTRES={requested}
 AllocTRES={allocated}
 Socks/Node=* NtasksPerN:B:S:C={ntpernode}:0:*:* CoreSpec=*
-JOB_GRES={gres_of_job}
-  Nodes={here} CPU_IDs={cpu_ids} Mem={megabytes} GRES={gres_here}
 MinCPUsNode={mincpus} MinMemory{memory_scope}={memory} MinTmpDiskNode={mintmpdisk}
 Features={feature} DelayBoot=00:00:00
 Reservation={reserved}
@@ -137,16 +135,6 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     job = line.job
     spec = line.asked
     extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
-    last_cpu_id = max(1, line.cpus // line.node_count) - 1
-    node_details = {
-        "gres_of_job": extra.replace("gres/", "") or NONE,
-        "here": line.node_list,
-        "cpu_ids": f"0-{last_cpu_id}" if last_cpu_id else "0",
-        "megabytes": line.memory_bytes >> 20,
-        "gres_here": extra.replace("gres/", ""),
-    }
-    if not details or not line.nodes:
-        node_details = dict.fromkeys(node_details)  # Values of None omit these lines.
     array = f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else ""
     values = _Columns(
         job_columns.BY_NAME,
@@ -176,9 +164,27 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
         reserved=spec.get("reservation") or None,
         comment=spec.get("comment") or None,
         gres=extra or None,
-        **node_details,
     )
-    return _fill_template(JOB, values)
+    entry = _fill_template(JOB, values)
+    if details and line.nodes:
+        position = next(index for index, fields in enumerate(entry) if fields.startswith("MinCPUsNode="))
+        entry[position:position] = _node_details(line)
+    return entry
+
+
+def _node_details(line: JobRow) -> Entry:
+    """Return the job's generic resources, and one line for each group of nodes with equal shares."""
+    parts = [line.replace(nodes=(share["node"],)) for share in line.layout] or [line]
+    groups: dict[str, list[str]] = {}
+    for part in parts:
+        last_cpu_id = max(1, part.cpus // part.node_count) - 1
+        cpu_ids = f"0-{last_cpu_id}" if last_cpu_id else "0"
+        extra = {name: count // part.node_count for name, count in part.total_extra().items()}
+        resources = f"CPU_IDs={cpu_ids} Mem={part.memory_bytes >> 20} GRES={','.join(format_extras(extra))}"
+        groups.setdefault(resources, []).extend(part.nodes)
+    total = ",".join(format_extras(line.total_extra())) or NONE
+    node_lines = [f"  Nodes={compress_hosts(names)} {resources}" for resources, names in groups.items()]
+    return [f"JOB_GRES={total}", *node_lines]
 
 
 def step_entry(line: JobRow) -> Entry:

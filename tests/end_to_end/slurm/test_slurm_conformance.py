@@ -20,9 +20,6 @@ DOCS = Path(__file__).parents[3] / "docs/guides/slurm.md"
 OWN_WARNING = re.compile(r"(sbatch|srun|salloc): (--\S+ is ignored|the working directory is \S+, but each job has)")
 KNOWN_DIFFERENCES = {
     "Node whose memory is fully allocated": ["sinfo -h -n n3 -o '%t %C'"],
-    "Memory requested per core": [
-        "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
-    ],
     "Requeuing a finished job": ["scontrol requeue $fine 2>&1 | sed 's/[0-9][0-9]*/ID/'"],
     "Jobs that can never run": [
         "sbatch -n 1000 --wrap true",
@@ -43,6 +40,10 @@ KNOWN_DIFFERENCES = {
 """Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 
 
+NEEDS_SETTING = {
+    "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
+}
+"""Commands whose output matches only with `slurm_compatible`, which is off in this lab."""
 DEPENDS_ON_OTHER_JOBS = {
     "sacct -n -X -s R -S now-1hour -E now -o jobname | sort | uniq | head -5",
     "sshare -h -P -u $USER -o account,user",
@@ -88,7 +89,7 @@ def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]
     reference = read_reference(ANSWERS)
     known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
     assert set(answers) == set(reference)
-    compared = reference.keys() - known_to_differ - DEPENDS_ON_OTHER_JOBS
+    compared = reference.keys() - known_to_differ - NEEDS_SETTING - DEPENDS_ON_OTHER_JOBS
     differing = [
         case for case in compared if comparable_lines(case, answers[case]) != comparable_lines(case, reference[case])
     ]

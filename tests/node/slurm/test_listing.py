@@ -81,6 +81,27 @@ def test_array_has_line_per_started_element_and_one_for_pending_elements() -> No
     assert texts("%R", job("pending", waits_for="throttle")) == ["(JobArrayTaskLimit)"]
 
 
+def test_starting_gang_has_all_its_nodes() -> None:
+    assert texts("%N", job(listed=[task(0, "running"), task(1, "pending", "n2")], asked={"nodes": 2})) == ["n[1-2]"]
+
+
+@pytest.mark.parametrize("array", ["", "0"])
+def test_flexible_gang_shows_its_totals_and_its_layout(array: str) -> None:
+    amount = {"cpu_milli": 2000, "memory_bytes": 1 << 30}
+    spec = {**amount, "nodes": 1, "flexible": {"tasks": 4, "nodes_max": 4, "per_task": amount}}
+    assert texts("%D %C", job("pending", asked=spec)) == ["1 8"]
+    layout = [
+        {"node": node, "tasks": tasks, "cpu_milli": 2000 * tasks, "memory_bytes": tasks << 30}
+        for node, tasks in (("n1", 3), ("n2", 1))
+    ]
+    running = job(listed=[task(0, "running") | {"layout": layout}], asked=spec | {"array": array}, home="n1")
+    entry = show.job_entry(next(lines(running)), details=True)
+    assert "ReqTRES=cpu=8,mem=4G,node=1,billing=8" in entry
+    assert "AllocTRES=cpu=8,mem=4G,node=2,billing=8" in entry
+    assert "  Nodes=n1 CPU_IDs=0-5 Mem=3072 GRES=" in entry
+    assert "  Nodes=n2 CPU_IDs=0-1 Mem=1024 GRES=" in entry
+
+
 def test_gang_is_one_line_with_all_its_nodes() -> None:
     gang = job(listed=[task(r, "running", f"n{1 + r // 2}") for r in range(6)], asked={"nodes": 3, "tasks_per_node": 2})
     assert texts("%i %D %N %C", gang) == ["1001 3 n[1-3] 12"]
