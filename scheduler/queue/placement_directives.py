@@ -82,6 +82,9 @@ class PlacementDirectives(Component):
             self._unanswered.popitem(last=False)
         return number
 
+    def job_of(self, number: int) -> int:
+        return self._directives[number].job
+
     def add_surplus(self, number: int, node: str, size_bytes: int) -> None:
         """Count the memory that a directive's tasks need beyond their requests against their node's headroom."""
         self._view.add_surplus(self._key(number, node), size_bytes)

@@ -8,7 +8,7 @@ freezes jobs. The caller is responsible for requeuing the victims.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from scheduler.core.effects import Effects
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
+from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.placement.victims import minimal_subset
@@ -23,7 +24,9 @@ from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner, may_preempt
+from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.shared import Shared
+from sim.replay.processor_pool import PoolPlan
 
 
 class RunningJob(NamedTuple):
@@ -44,6 +47,24 @@ class _Victim(NamedTuple):
     tier: int
     minus_since_s: float
     job: int
+
+
+class _VictimReleases(ReleaseEstimates):
+    """Releases in which a victim counts from the time that `preemptible_s` returns for its order."""
+
+    def __init__(self, view: ClusterView, preemptible_s: Callable[[int], float]) -> None:
+        super().__init__(view)
+        self._preemptible_s = preemptible_s
+
+    def releases(self, node: Node) -> list[tuple[float, Resources]]:
+        releases = []
+        for key, (end_s, amount) in node.in_flight.items():
+            if isinstance(key, tuple):  # Running jobs are claims with a `claim_key`.
+                _, _, order, _ = key
+                end_s = min(end_s, self._preemptible_s(order))
+            if end_s < inf:
+                releases.append((end_s, amount))
+        return sorted(releases, key=lambda release: release[0])
 
 
 class InstantPreemption(PreemptionPlanner):
@@ -117,6 +138,19 @@ class InstantPreemption(PreemptionPlanner):
 
     # --- Internals
 
+    def _releases_for(self, queued: QueuedJob, now: float, due_s: float) -> ReleaseEstimates | None:
+        if not self.is_enabled or self._starts_soon(now, due_s) or isinstance(self._plan, PoolPlan):
+            return None
+        return _VictimReleases(self._view, lambda order: self._preemptible_s(queued, self._directives.job_of(order)))
+
+    def _preemptible_s(self, queued: QueuedJob, job: int) -> float:
+        """Return the time from which `queued` may preempt a job, or infinity if it may not."""
+        rule = self._settings.preemption
+        running = self._running.get(job)
+        if running is None or not running.is_preemptible or self._preempted.get(job, 0) >= rule.times_max:
+            return inf
+        return running.since_s + rule.run_min_s if may_preempt(queued, running.tier, (running.qos,)) else inf
+
     def _victims(
         self, name: str, amount: Resources, ready: list[_Victim], selected: Mapping[int, None]
     ) -> list[int] | None:
@@ -142,13 +176,10 @@ class InstantPreemption(PreemptionPlanner):
 
     def _preemptible(self, queued: QueuedJob, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
         """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""
-        rule = self._settings.preemption
         if not self.is_enabled:
             return
         for job, running in self._running.items():
-            old_enough = running.since_s + rule.run_min_s <= now_s
-            is_allowed = running.is_preemptible and may_preempt(queued, running.tier, (running.qos,))
-            if is_allowed and old_enough and self._preempted.get(job, 0) < rule.times_max:
+            if self._preemptible_s(queued, job) <= now_s:
                 yield _Victim(running.tier, -running.since_s, job), running.nodes
 
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:

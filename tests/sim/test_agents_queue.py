@@ -254,6 +254,13 @@ def test_higher_tier_preempts_youngest_job_after_minimum_run_time() -> None:
     assert schedule.policy == "fofoca, 1 preempted"
 
 
+def test_backfill_does_not_delay_a_job_that_will_preempt() -> None:
+    work = workload([(0, 9000, 8), (1, 600, 4), (10, 50, 16), (20, 3000, 4)])
+    details = [Details("ana"), *[Details("ben", "", "urgent")] * 3]
+    queue = AgentsQueue([Host("n1", 8), Host("n2", 8)], Rules(details.__getitem__, TIERS[:3] + TIERS[4:]))
+    assert replay_jobs(work, 16, "fofoca", planner=queue).starts_s[2:] == [601, 651]
+
+
 def test_processor_pool_is_planned_like_one_processor_nodes() -> None:
     work = lublin(jobs=400, processors=16, seed=4, load=0.9)
     details = [Details(f"u{user}") for user in work.users]
