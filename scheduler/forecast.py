@@ -23,6 +23,7 @@ from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment, members_in
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.flexible import search_in
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
@@ -77,7 +78,11 @@ def places_now(
     if gang is None:
         count = min(job.placeable, units)
         return view.place(request, constraints, count, seed, images, per_node=job.spec.placement.per_node)
-    nodes = view.place(request * gang.tasks_per_node, constraints, 1, seed, images, gang_nodes=gang.nodes)
+    nodes = view.place(job.spec.node_request, constraints, 1, seed, images, gang_nodes=gang.nodes)
+    if nodes and gang.is_flexible:
+        shape = gang.shape(request)
+        shares = shape.shares_on({node.name: node.free for node in filter(None, map(view.get, nodes))})
+        return {share.node: share.containers for share in shape.layout(shares)}
     return dict.fromkeys(nodes, gang.tasks_per_node)
 
 
@@ -109,7 +114,7 @@ def _earliest_capacity(
     spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates, preempts: bool
 ) -> tuple[float, tuple[str, ...]]:
     """Return when and on which nodes capacity for one task, or for a whole gang, is first expected to be free."""
-    amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
+    amount = spec.node_request
     nodes = [node for node in view.nodes() if node.usable and first_unmet(constraints, node.labels) is None]
 
     def free_s(size: Resources, node: Node) -> float:
@@ -117,6 +122,12 @@ def _earliest_capacity(
             return -inf
         return releases.earliest_free_s(node, size)
 
+    if search := search_in(constraints):
+        if preempts and (shares := search.when_idle(nodes)):
+            return -inf, tuple(shares)
+        openings = sorted(opening for node in nodes for opening in search.openings(node, releases.releases(node)))
+        start_s, shares = search.earliest(openings, view.get)
+        return start_s, tuple(shares)
     if members := members_in(constraints):
         start_s, chosen = earliest_assignment(members, nodes, free_s)
         return start_s, tuple(node.name for node in chosen)

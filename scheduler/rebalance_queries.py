@@ -174,8 +174,8 @@ def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, B
     empty_layout = Layout(replace(host, residents=()) for host in hosts)
     searches = []
     for spec in (job.spec, *parts.job_policy.in_other_partitions(job.record.owner, job.spec).values()):
-        nodes, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
-        demand = Demand(job_id, spec.request * per_node, parts.job_policy.constraints(spec, now), nodes)
+        nodes = spec.gang.nodes if spec.gang is not None else 1
+        demand = Demand(job_id, spec.node_request, parts.job_policy.constraints(spec, now), nodes)
         search = RoomSearch(layout, demand, may_wait=True)
         if search.fits_already():
             return {}

@@ -21,7 +21,8 @@ from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
-from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
+from scheduler.model.layout import RANK_STRIDE
+from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE, Limit
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
@@ -207,7 +208,13 @@ class WaitingView(msgspec.Struct, frozen=True):
 
 def _facts(job: Job, home: str) -> tuple[int, str, str, State, str, float, dict[State, int]]:
     record = job.record
-    return record.id, record.spec.name, home, job.state, record.owner, record.submitted_unix_s, job.counts()
+    return record.id, record.spec.name, home, job.state, record.owner, record.submitted_unix_s, _counts(job)
+
+
+def _counts(job: Job) -> dict[State, int]:
+    if job.gangs is None or job.spec.array is not None:
+        return job.counts()
+    return dict.fromkeys(State, 0) | Counter(_state(job, index) for index in job.shown_indices)
 
 
 def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> JobSummary:
@@ -266,7 +273,7 @@ def with_running(view: _View, indices: Collection[int]) -> _View:
 
 
 def _nodes(job: Job) -> tuple[str, ...]:
-    indices = job.indices if job.finished and len(job.indices) == 1 else job.live
+    indices = job.indices if job.finished and len(job.shown_indices) == 1 else job.live
     nodes = {job.task(index).node for index in indices}
     nodes.update(task_range.node for task_range in job.ranges.values())
     return tuple(sorted(nodes - {""}))
@@ -291,6 +298,9 @@ def _dependency_states(job: Job) -> tuple[str, ...]:
 
 def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
     """Return the indices of the tasks to list: the attempted but unfinished ones, or all that were ever attempted."""
+    if job.gangs is not None and tasks is not ShownTasks.NONE:
+        shown = filter(job.shown_indices.__contains__, sorted(job.tasks))
+        return (index for index in shown if tasks is ShownTasks.ALL or not _state(job, index).final)
     match tasks:
         case ShownTasks.NONE:
             return ()
@@ -368,12 +378,13 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
     """
     if not tasks and not states:
         return None
-    if tasks:
-        chosen: Iterable[int] = chain.from_iterable(
-            job.indices[low : high + 1] for low, high in job.find_positions(tasks)
-        )
+    chosen: Iterable[int]
+    if tasks and job.gangs is not None and tasks[0][0] >= RANK_STRIDE:  # These members are listed only on request.
+        chosen = sorted(index for index in job.unpacked if ranges_contain(tasks, index))
+    elif tasks:
+        chosen = chain.from_iterable(job.shown_indices[low : high + 1] for low, high in job.find_positions(tasks))
     else:
-        chosen = job.indices
+        chosen = job.shown_indices
     if not states:
         return chosen
     return (index for index in chosen if _state(job, index) in states)
@@ -388,7 +399,12 @@ def _state(job: Job, index: int) -> State:
     record = job.task(index)
     if phase_of(record) is Phase.WAITING and job.is_cancelled(index):
         return State.CANCELLED
-    return record.state
+    return _own_state(job, index, record)
+
+
+def _own_state(job: Job, index: int, record: TaskRecord) -> State:
+    stands_for_gang = job.gangs is not None and job.spec.array is not None and index in job.indices
+    return job.task_state(index) if stands_for_gang else record.state
 
 
 def job_view(
@@ -396,7 +412,7 @@ def job_view(
 ) -> JobView:
     """Return a job with `count` of its tasks (None for all), starting at offset `first` among the `chosen` tasks."""
     end = None if count is None else first + count
-    indices = islice(chosen, first, end) if chosen is not None else job.indices[first:end]
+    indices = islice(chosen, first, end) if chosen is not None else job.shown_indices[first:end]
     record = job.record
     schedule, _ = parse_run_key(record.key)
     return JobView(
@@ -409,7 +425,7 @@ def job_view(
 
 
 def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
-    state = record.state
+    state = _own_state(job, index, record)
     reason = record.reason
     if phase_of(record) is Phase.WAITING:
         if job.is_cancelled(index):
@@ -452,7 +468,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
         previous_limits_s=previous_limits_s,
-        layout=record.layout,
+        layout=record.layout if record.node else (),
     )
 
 

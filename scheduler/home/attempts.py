@@ -18,12 +18,13 @@ from scheduler.home.home_only_fields import with_short_array, without_home_only_
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.allocated import component_requests, task_request, task_spec, whole_node
+from scheduler.model.allocated import GPU, component_requests, whole_node
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
 from scheduler.model.resources import Resources
+from scheduler.model.shape import Layout
 from scheduler.model.spec.script import as_sent
 from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
@@ -93,7 +94,7 @@ class Attempts(Component):
         self.track(fx, id_, node)
         spec = self._jobs[id_.job].planning_spec
         end_s = fx.now + expected_run_s(spec, self._config)
-        amount = self._view.occupied_by(node, task_request(spec, id_.index))
+        amount = self._view.occupied_by(node, self._jobs[id_.job].request_of(id_.index))
         self._view.claim(("ask", id_), node, amount, end_s, tags_in_flight(id_.job, spec))
         peak_bytes = evicted_peak_bytes(spec, self._jobs[id_.job].task(id_.index))
         self._view.add_surplus(("ask", id_), peak_bytes - amount.memory_bytes)
@@ -130,8 +131,12 @@ class Attempts(Component):
 
     def make_admit_request(self, job: Job, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
         epoch, directive_id, rank, reserve_s, gang_nodes, expects_headroom = options
+        layout: Layout = ()
+        member = tasks[0][0] if tasks else 0
         if job.spec.gang is not None and not reserve_s:
-            gang_nodes = gang_nodes or _gang_nodes(job)
+            gang_nodes = gang_nodes or _gang_nodes(job, member)
+            layout = job.layout(member) if job.spec.gang.is_flexible else ()
+        gang_gpus = tuple(share.request.get(GPU) * share.containers for share in layout)
         restarts = []
         for index, attempt in tasks:
             if attempt > 1:
@@ -140,7 +145,9 @@ class Attempts(Component):
         spec = job.spec
         if tasks:
             first_index, first_attempt = tasks[0]
-            spec = with_short_array(task_spec(spec, first_index), (index for index, _ in tasks))
+            spec = with_short_array(
+                job.spec_for_node(first_index, spec), (job.spec.element_of(index) for index, _ in tasks)
+            )
             if job.record.own_time_limits:
                 spec = replace(spec, time_limit_s=job.record.time_limit_of(first_index, first_attempt))
         return Admit(
@@ -157,27 +164,30 @@ class Attempts(Component):
             timeline=self._job_ids.timeline_of(job.id),
             restarts=tuple(restarts),
             checkpoints=checkpoints_of(job, [index for index, _ in tasks]),
-            awaits_gang=self.uses_barrier(job),
+            awaits_gang=self.uses_barrier(job, member),
             memory_peaks=self._memory_peaks(job, tasks),
             expects_headroom=expects_headroom,
-            gang_cores=self._gang_cores(job.spec, gang_nodes),
+            gang_cores=self._gang_cores(job.spec, gang_nodes, layout),
+            gang_tasks=tuple(share.tasks for share in layout),
+            gang_gpus=gang_gpus if any(gang_gpus) else (),
         )
 
-    def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
+    def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
         """Return the cores on each node of a batch script's gang, or () if they are equal or unknown."""
-        can_differ = spec.gang is not None and (spec.gang.components or spec.queueing.exclusive)
+        can_differ = spec.gang is not None and (layout or spec.gang.components or spec.queueing.exclusive)
         if spec.script is None or not can_differ:
             return ()
         # Every node's request has the same list. Counting it for each one would take quadratic time.
-        inputs = (spec, nodes, self._view.version, self._view.capacity_version)
+        inputs = (spec, nodes, layout, self._view.version, self._view.capacity_version)
         if inputs != self._gang_cores_inputs:
-            self._cached_gang_cores = self._count_gang_cores(spec, nodes)
+            self._cached_gang_cores = self._count_gang_cores(spec, nodes, layout)
             self._gang_cores_inputs = inputs
         return self._cached_gang_cores
 
-    def _count_gang_cores(self, spec: JobSpec, nodes: tuple[str, ...]) -> tuple[int, ...]:
+    def _count_gang_cores(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
         has_all_cores = spec.queueing.exclusive and whole_node(spec) != "memory"
         requests = [request for count, request in component_requests(spec) for _ in range(count)]
+        requests += [share.request * share.containers for share in layout]
         cores = []
         for index, name in enumerate(nodes):
             cpu_milli = (requests[index] if requests else spec.request).cpu_milli
@@ -193,9 +203,9 @@ class Attempts(Component):
         peaks = ((index, evicted_peak_bytes(job.spec, job.task(index))) for index, _ in tasks)
         return tuple((index, size_bytes) for index, size_bytes in peaks if size_bytes)
 
-    def uses_barrier(self, job: Job) -> bool:
-        """Return whether a job's commands wait until all its nodes are ready (see `gang_barrier.py`)."""
-        return job.spec.gang is not None and job.spec.gang.nodes > 1
+    def uses_barrier(self, job: Job, index: int) -> bool:
+        """Return whether a gang's commands wait until all its nodes are ready (see `gang_barrier.py`)."""
+        return job.spec.gang is not None and max(job.spec.gang.nodes, len(job.layout(index))) > 1
 
     def _response_deadline_s(self, fx: Effects) -> float:
         return fx.now + self.response_timeout_s
@@ -299,13 +309,15 @@ class Attempts(Component):
 
     def _send_admit_requests(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         """Send admission requests, grouped so that a job's spec is sent once for all tasks with the same options."""
-        groups: dict[tuple[int, int, AdmitOptions, float | None], list[tuple[int, int]]] = {}
+        groups: dict[tuple[int, int, AdmitOptions, float | None, int], list[tuple[int, int]]] = {}
         for id_ in ids:
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
             limit_s = self._jobs[id_.job].record.time_limit_of(id_.index, id_.attempt)
-            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s)
+            job = self._jobs[id_.job]
+            element = job.spec.element_of(id_.index) if job.gangs is not None else 0
+            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s, element)
             groups.setdefault(group, []).append((id_.index, id_.attempt))
-        for (job_id, boot_epoch, options, _), tasks in groups.items():
+        for (job_id, boot_epoch, options, _, _), tasks in groups.items():
             job = self._jobs[job_id]
             for start in range(0, len(tasks), BATCH_MAX):
                 batch = tuple(tasks[start : start + BATCH_MAX])
@@ -328,8 +340,10 @@ def _as_sent(spec: JobSpec) -> JobSpec:
     return replace(spec, script=as_sent(spec.script))
 
 
-def _gang_nodes(job: Job) -> tuple[str, ...]:
+def _gang_nodes(job: Job, index: int) -> tuple[str, ...]:
     """Return the nodes of a gang in rank order, or () if some members have no node yet."""
+    if job.gangs is not None:
+        return tuple(share.node for share in job.layout(index))
     gang = job.spec.gang
     assert gang is not None
     nodes = tuple(job.task(first).node for first in range(0, gang.size, gang.tasks_per_node))

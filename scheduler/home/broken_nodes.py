@@ -21,8 +21,7 @@ from scheduler.model.messages import TasksFailHere
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, Result
 from scheduler.placement.engine import fit_count
-from scheduler.placement.fit import fits
-from scheduler.placement.topology import choose_gang_nodes
+from scheduler.placement.gang_nodes import fits_when_idle
 
 AVOID_BELOW = 0.1
 REPORT_BELOW = 0.001
@@ -227,12 +226,7 @@ class BrokenNodes(HomeComponent):
     def _is_feasible_without(self, fx: Effects, job: Job, excluded: set[str]) -> bool:
         elsewhere = Constraint("node", Operator.NOT_IN, tuple(sorted(excluded)))
         constraints = (*self._job_policy.constraints(job.spec, fx.now), elsewhere)
-        gang = job.spec.gang
-        if gang is None:
-            return self._view.is_feasible(job.spec.request, constraints)
-        amount = job.spec.request * gang.tasks_per_node
-        nodes = [node for node in self._view.nodes() if self._view.is_feasible_on(node.name, amount, constraints)]
-        return bool(choose_gang_nodes(nodes, gang.nodes, constraints, lambda size, node: fits(size, node.largest)))
+        return fits_when_idle(self._view, job.spec, constraints)
 
 
 def failed_start_nodes(job: Job, index: int) -> set[str]:

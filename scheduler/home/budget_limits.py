@@ -27,7 +27,7 @@ def returns_to_queue(policy: JobPolicy, job: Job, index: int) -> bool:
     """Return whether a task whose attempt has reached its time limit is requeued."""
     if not can_requeue(job.spec):
         return False
-    if job.spec.gang is not None and job.has_finished_task:
+    if job.has_finished_member(index):
         return False
     has_own_limit = job.record.time_limit_of(index, job.tasks[index].attempt) != job.spec.time_limit_s
     return not has_own_limit and policy.is_time_shortened(job.record.owner, job.spec)

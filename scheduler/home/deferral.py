@@ -5,6 +5,7 @@ from __future__ import annotations
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Reservation
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.gang_nodes import fits_when_idle
 from scheduler.settings.job_policy import JobPolicy
 
 ENDS_TRIED_MAX = 20
@@ -31,8 +32,4 @@ def just_after_s(policy: JobPolicy, unix_s: float) -> float:
 
 
 def _has_enough_nodes(spec: JobSpec, policy: JobPolicy, view: ClusterView, start_s: float) -> bool:
-    constraints = policy.constraints(spec, start_s)
-    if spec.gang is None:
-        return view.is_feasible(spec.request, constraints)
-    feasible_nodes = view.label_values("node", spec.request * spec.gang.tasks_per_node, constraints)
-    return len(feasible_nodes) >= spec.gang.nodes
+    return fits_when_idle(view, spec, policy.constraints(spec, start_s))

@@ -73,9 +73,10 @@ def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
     if job.is_cancelled(index) and index not in job.tasks:
         state = State.CANCELLED
     else:
-        state = job.task(index).state
+        state = job.task_state(index)
     begun_s = None if state is State.PENDING else now
-    ended = state.final and index not in (job.stopping or ())
+    members = job.members(index) if job.gangs is not None else (index,)
+    ended = state.final and not any(member in (job.stopping or ()) for member in members)
     return JobProgress(known=True, begun_s=begun_s, ended=ended, succeeded=state is State.SUCCEEDED)
 
 

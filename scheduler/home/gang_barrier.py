@@ -7,6 +7,8 @@ and informs a restarted home.
 
 from __future__ import annotations
 
+from itertools import chain
+
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import GangBarrier, Job
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION
@@ -17,29 +19,27 @@ from scheduler.model.task import AllocationId
 
 def member_is_ready(fx: Effects, job: Job, index: int) -> None:
     """Handle a member that waits at the barrier, and open the barrier if it was the last one."""
-    if job.gang_barrier is GangBarrier.OPEN:
+    barrier = job.barrier_of(index)
+    if barrier.is_open:
         _start(fx, job, index)
-    elif not job.waiting and _are_all_ready(job):
-        job.gang_barrier = GangBarrier.OPEN
-        for member in job.live:
+    elif _are_all_ready(job, job.members(index), barrier):
+        barrier.is_open = True
+        for member in job.live_members(index):
             _start(fx, job, member)
 
 
-def _are_all_ready(job: Job) -> bool:
+def _are_all_ready(job: Job, members: range, barrier: GangBarrier) -> bool:
     """Continue at the rank that was missing last time, so that a wide gang is not scanned for each of its members."""
-    for index in range(job.ready_members, len(job.indices)):
-        if index in job.live and not _is_ready(job, index):
-            job.ready_members = index
+    for rank in chain(range(barrier.ready_members, len(members)), range(barrier.ready_members)):
+        if not _is_ready(job, members[rank]):
+            barrier.ready_members = rank
             return False
-    # The earlier ranks may have been seen during a previous attempt.
-    missing = [index for index in job.live if not _is_ready(job, index)]
-    job.ready_members = min(missing, default=0)
-    return not missing
+    return True
 
 
 def _is_ready(job: Job, index: int) -> bool:
     is_waiting = job.conditions.get(index, NO_CONDITION).activity == AWAITING_GANG
-    return is_waiting or job.tasks[index].state is State.RUNNING
+    return is_waiting or job.task(index).state is not State.PENDING
 
 
 def _start(fx: Effects, job: Job, index: int) -> None:

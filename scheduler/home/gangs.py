@@ -7,7 +7,7 @@ cannot deadlock.
 
 A node that refuses is replaced with another node from the local view, at most twice. After that, or when the
 reservations are about to expire, the placement is aborted and the gang returns to the leader's queue. After a timeout,
-the next reservations last longer.
+the next reservations last longer. An attempt with a recorded layout (see `gang_phases.py`) replaces no nodes.
 
 If a member fails, the other members are stopped. If a member is lost, or fails in a job that has retries left, the
 whole gang is requeued, provided that no member has finished yet. It restarts only after the members on reachable nodes
@@ -16,36 +16,44 @@ have exited, because they may still write to the job's files during their grace 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, repeat
+from operator import attrgetter
 
 import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.job_constraints import next_task_constraints
-from scheduler.home.jobs import GangBarrier, Job
+from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.allocated import task_request
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
 from scheduler.model.job import OnLost
+from scheduler.model.layout import Slots
 from scheduler.model.messages import DirectiveDeclined, PlaceGang
+from scheduler.model.ranges import Ranges
+from scheduler.model.shape import Layout, natural_sort_key
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import fits
+from scheduler.placement.flexible import Shares
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.topology import choose_nodes, rule_in, topology_constraints
 
 REPLACEMENTS_MAX = 2
+DIRECT_GANGS_MAX = 32
+"""The number of an array's gangs that the home places in one event. The queue leader places the rest."""
 NO_RESULTS: Mapping[int, Result | None] = {}
 AGREEMENT_SHARE = 0.5
 """All nodes must agree within this fraction of the reservation time.
 
 The rest allows for resending lost start requests.
 """
+GangKey = tuple[int, int]
+"""The ID of a job, and the index of rank 0 of one of its gangs."""
 
 
 @dataclass(slots=True)
@@ -66,48 +74,55 @@ class _GangPlacement:
 class Gangs(HomeComponent):
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions)
-        self._placements: dict[int, _GangPlacement] = {}
+        self._placements: dict[GangKey, _GangPlacement] = {}
         self._timeouts: dict[int, int] = {}
-        self._exiting: dict[int, tuple[set[AllocationId], float]] = {}
+        self._exiting: dict[GangKey, tuple[set[AllocationId], float]] = {}
         """For each requeued gang, the members that are still stopping, and the earliest time of its restart."""
         self._timers.handle(gang_timeout=self.on_gang_timeout)
 
     # --- Placement
 
     def place_now(self, fx: Effects, job: Job) -> None:
-        """Place a gang without involving the queue leader, if the local cluster view has enough nodes with capacity."""
-        gang = _gang(job)
-        nodes = self._choose(job, gang.nodes, exclude=())
-        if len(nodes) == gang.nodes:
-            options = self._attempts.direct_options(nodes, job.spec.request * gang.tasks_per_node)
-            placed_by = f"by its home node{self._view.describe_headroom(nodes)}"
-            self._begin(fx, job, nodes, placed_by=placed_by, leader="", options=options)
+        """Place a job's gangs without involving the queue leader, while the local cluster view has capacity."""
+        for _ in range(min(job.placeable, DIRECT_GANGS_MAX)):
+            shares = self._choose_shares(job)
+            if not shares:
+                return
+            options = self._attempts.direct_options(
+                shares, _gang(job).shape(job.spec.request).amount(max(shares.values()))
+            )
+            placed_by = f"by its home node{self._view.describe_headroom(shares)}"
+            self._begin(fx, job, shares, placed_by=placed_by, leader="", options=options)
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
-        nodes = list(directive.nodes)
-        if not self._is_suitable(job, nodes):  # The leader's view of these nodes can be outdated.
-            nodes = self._choose(job, _gang(job).nodes, exclude=())
-        if len(set(nodes)) != _gang(job).nodes:
+        gang = _gang(job)
+        shares = dict(zip(directive.nodes, directive.shares or repeat(Slots(gang.tasks_per_node)), strict=False))
+        if not self._is_suitable(job, directive.nodes):  # The leader's view of these nodes can be outdated.
+            shares = self._choose_shares(job)
+        if not gang.shape(job.spec.request).accepts(list(shares.values())):  # The job may have been updated.
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
         options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
-        self._begin(fx, job, nodes, f"by queue leader {leader}{directive.reason}", leader, options)
+        self._begin(fx, job, shares, f"by queue leader {leader}{directive.reason}", leader, options)
 
-    def _begin(
-        self, fx: Effects, job: Job, nodes: list[str], placed_by: str, leader: str, options: AdmitOptions
-    ) -> None:
+    def _begin(self, fx: Effects, job: Job, shares: Shares, placed_by: str, leader: str, options: AdmitOptions) -> None:
         gang = _gang(job)
-        self._exiting.pop(job.id, None)
-        job.gang_barrier = GangBarrier.CLOSED if self._attempts.uses_barrier(job) else GangBarrier.UNKNOWN
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         reserve_s *= gang.reservation_factor
         options = options._replace(reserve_s=reserve_s)
-        nodes = _in_natural_order(gang, nodes)
-        self._placements[job.id] = _GangPlacement(leader, options, nodes, dict.fromkeys(range(gang.size)))
-        self._timers.set(("gang_timeout", job.id), fx.now + AGREEMENT_SHARE * reserve_s)
-        for node in nodes:
-            for _ in range(gang.tasks_per_node):
-                self._task_actions.request_attempt(fx, job, node, f"placed on {node} {placed_by}", options)
+        nodes = _in_natural_order(gang, list(shares))
+        layout = gang.shape(job.spec.request).layout({node: shares[node] for node in nodes})
+        members = _take_members(job, layout)
+        for index, node in members.items():
+            self._task_actions.request_task(fx, job, index, node, f"placed on {node} {placed_by}", options)
+        first = min(members)
+        key = _key(job, first)
+        self._exiting.pop(key, None)
+        self._placements[key] = _GangPlacement(leader, options, nodes, dict.fromkeys(members))
+        self._timers.set(("gang_timeout", key), fx.now + AGREEMENT_SHARE * reserve_s)
+        barrier = job.barrier_of(first)
+        barrier.is_open = False if self._attempts.uses_barrier(job, first) else None
+        barrier.ready_members = 0
 
     # --- Responses from nodes
 
@@ -116,25 +131,25 @@ class Gangs(HomeComponent):
 
         The gang starts once capacity is reserved for all of its tasks.
         """
-        state = self._placements.get(job.id)
+        state = self._placements.get(_key(job, id_.index))
         if state is None or state.starting:
             # A late response to the reservation request must not acknowledge the start request.
             return
         self._attempts.on_response(node, id_)
         state.missing.pop(id_.index, None)
         if not state.missing:
-            self._start(fx, job, state)
+            self._start(fx, job, id_.index, state)
 
     def admitted(self, job: Job, index: int) -> None:
         """Record that a node has accepted the request to start one task of a gang.
 
         The gang's placement is complete once all of its tasks are accepted.
         """
-        state = self._placements.get(job.id)
+        state = self._placements.get(_key(job, index))
         if state is not None and state.starting:
             state.missing.pop(index, None)
             if not state.missing:
-                self.forget(job)
+                self._forget(_key(job, index))
                 self._timeouts.pop(job.id, None)
 
     def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str, *, may_have_run: bool) -> None:
@@ -143,12 +158,15 @@ class Gangs(HomeComponent):
         If the gang is already starting, the refusal is handled as the loss of a task. `may_have_run` means that the
         node no longer has the record of these attempts.
         """
-        state = self._placements.get(job.id)
+        state = self._placements.get(_key(job, indices[0]))
         gang = _gang(job)
         if state is None or state.starting:
             # Other members may already have started, or even finished.
             never_started = [index for index in indices if not (may_have_run and index in job.resumed)]
-            self.lost(fx, job, indices[0], reason, may_restart(job, never_started))
+            self.lost(fx, job, indices[0], reason, may_restart(job, indices[0], never_started))
+            return
+        if job.gangs is not None:
+            self._abort_placement(fx, job, indices[0], reason)
             return
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []
@@ -158,7 +176,7 @@ class Gangs(HomeComponent):
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
         remaining_nodes = [node for position, node in enumerate(state.nodes) if position not in positions]
         if len(substitutes) < len(positions) or not self._is_suitable(job, remaining_nodes + substitutes):
-            self._abort_placement(fx, job, reason)
+            self._abort_placement(fx, job, indices[0], reason)
             return
         state.replacements += 1
         for position, node in zip(positions, substitutes, strict=True):
@@ -177,28 +195,29 @@ class Gangs(HomeComponent):
             )
             state.missing[id_.index] = None
 
-    def _start(self, fx: Effects, job: Job, state: _GangPlacement) -> None:
+    def _start(self, fx: Effects, job: Job, member: int, state: _GangPlacement) -> None:
         state.starting = True
-        self._timers.cancel(("gang_timeout", job.id))
+        self._timers.cancel(("gang_timeout", _key(job, member)))
         options = state.options._replace(reserve_s=0.0, gang_nodes=tuple(state.nodes), expects_headroom=False)
-        for index in job.live:
+        for index in job.live_members(member):
             state.missing[index] = None
             record = job.tasks[index]
             self._attempts.send_admit_request(fx, AllocationId(job.id, index, record.attempt), record.node, options)
 
-    def on_gang_timeout(self, fx: Effects, job_id: int) -> None:
+    def on_gang_timeout(self, fx: Effects, key: GangKey) -> None:
         """Return a gang to the queue because some of its nodes have not reserved capacity in time."""
-        state = self._placements.get(job_id)
+        job_id, first = key
+        state = self._placements.get(key)
         job = self._jobs.get(job_id)
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
             silent = sorted({job.tasks[index].node for index in state.missing})
-            self._abort_placement(fx, job, f"timed out waiting for {', '.join(silent[:3])}")
+            self._abort_placement(fx, job, first, f"timed out waiting for {', '.join(silent[:3])}")
 
-    def _abort_placement(self, fx: Effects, job: Job, reason: str) -> None:
+    def _abort_placement(self, fx: Effects, job: Job, member: int, reason: str) -> None:
         """Release all reservations and return the gang to the leader's queue."""
         job.refusals += 1
-        self._requeue_all(fx, job, reason, self._task_actions.retry_pause_s(job))
+        self._requeue_all(fx, job, member, reason, self._task_actions.retry_pause_s(job))
 
     # --- Exits
 
@@ -216,16 +235,16 @@ class Gangs(HomeComponent):
             self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
-        elif may_retry and not job.has_finished_task:
+        elif may_retry and not job.has_finished_member(index):
             if not is_setup_failure:
-                for member in list(job.live):
+                for member in job.live_members(index):
                     job.put(member, msgspec.structs.replace(job.tasks[member], retried=job.tasks[member].retried + 1))
             tries = job.tasks[index].tries
             pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
-            self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
+            self._requeue_all(fx, job, index, result.describe(), pause_s, {index: result})
         else:
             self._task_actions.advance(fx, job, index, Transition.FAIL, reason=result.describe(), result=result)
-            self._cancel_others(fx, job, f"rank {index} failed: {result.describe()}")
+            self._cancel_others(fx, job, index, f"rank {job.spec.rank_of(index)} failed: {result.describe()}")
 
     def lost(
         self, fx: Effects, job: Job, index: int, reason: str, may_retry: bool, result: Result | None = None
@@ -237,30 +256,51 @@ class Gangs(HomeComponent):
         """
         if index not in job.live:
             return  # Already stopped when another member on its node was lost.
-        if may_retry and not job.has_finished_task:
-            self._requeue_all(fx, job, reason, pause_s=0.0, results={index: result}, may_have_run=index in job.resumed)
+        if may_retry and not job.has_finished_member(index):
+            self._requeue_all(
+                fx, job, index, reason, pause_s=0.0, results={index: result}, may_have_run=index in job.resumed
+            )
         else:
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
-            self._cancel_others(fx, job, f"rank {index} was lost: {reason}")
+            self._cancel_others(fx, job, index, f"rank {job.spec.rank_of(index)} was lost: {reason}")
 
     def member_exited(self, fx: Effects, job: Job, id_: AllocationId) -> None:
         """Queue a requeued gang once the last member of its previous attempt has exited."""
-        exiting, restart_s = self._exiting.get(job.id, (set(), 0.0))
+        exiting, restart_s = self._exiting.get(_key(job, id_.index), (set(), 0.0))
         if id_ in exiting:
             exiting.remove(id_)
             if not exiting:
-                for index in filter(job.is_delayed, range(_gang(job).size)):
+                for index in filter(job.is_delayed, job.members(id_.index)):
                     self._timers.set(("retry", (job.id, index)), max(fx.now, restart_s))
 
-    def forget(self, job: Job) -> None:
-        self._exiting.pop(job.id, None)
-        if self._placements.pop(job.id, None) is not None:
-            self._timers.cancel(("gang_timeout", job.id))
+    def on_cancelled(self, job: Job, chosen: Ranges) -> None:
+        """Drop the state of the gangs at the array positions `chosen`, or of all gangs if that is empty."""
+        if job.spec.gang is not None:
+            for job_id, first in [*self._placements, *self._exiting]:
+                if job_id == job.id and job.is_among(first, chosen):
+                    self._forget((job_id, first))
+
+    def repair(self, fx: Effects, job: Job, reason: str) -> None:
+        """Handle each gang that has lost the records of some members as if a running member had been lost."""
+        for index in {job.spec.element_of(index): index for index in reversed(job.live)}.values():
+            members = job.members(index)
+            is_complete = all(job.task(member).node for member in members)
+            if job.gangs is not None:
+                attempts = {job.task(member).attempt for member in (*members, *job.live_members(index))}
+                is_complete = is_complete and len(attempts) == 1
+            if not is_complete and (job.gangs is not None or not job.has_finished_task):
+                self.lost(fx, job, index, reason, may_restart(job, index, never_started=()))
+
+    def _forget(self, key: GangKey) -> None:
+        self._exiting.pop(key, None)
+        if self._placements.pop(key, None) is not None:
+            self._timers.cancel(("gang_timeout", key))
 
     def _requeue_all(
         self,
         fx: Effects,
         job: Job,
+        any_member: int,
         reason: str,
         pause_s: float,
         results: Mapping[int, Result | None] = NO_RESULTS,
@@ -271,27 +311,31 @@ class Gangs(HomeComponent):
 
         `results` has the results of the members that have exited.
         """
-        state = self._placements.get(job.id)
+        key = _key(job, any_member)
+        live = job.live_members(any_member)
+        state = self._placements.get(key)
         if state is not None and state.options.epoch and state.leader:
             fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
-        self.forget(job)
+        self._forget(key)
         # After a restart of the home, a member that has not reported yet is only known to be requested.
         has_run = may_have_run or any(result is not None and result.started_unix_s for result in results.values())
-        has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in job.live)
+        has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in live)
         exiting = set()
         if has_run:
-            for member in job.live:
+            for member in live:
                 record = job.tasks[member]
                 if member not in results and self._view.alive(record.node):
                     exiting.add(AllocationId(job.id, member, record.attempt))
         if exiting:
-            self._exiting[job.id] = exiting, fx.now + pause_s
+            self._exiting[key] = exiting, fx.now + pause_s
             pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too
-        for index in list(job.live):
+        for index in live:
             self._stop(job, index)
             requested = phase_of(job.tasks[index]) is Phase.REQUESTED
             step = Transition.REFUSE if requested else Transition.RETRY
             self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index), is_lost=has_run)
+        queued = live if job.gangs is None else [job.spec.element_of(any_member)]
+        for index in queued:
             self._task_actions.retry_later(fx, job, index, pause_s)
 
     def _release_others(self, fx: Effects, job: Job, ended: int) -> None:
@@ -299,16 +343,20 @@ class Gangs(HomeComponent):
 
         The script ran in rank `ended`. The other members only reserved capacity for it.
         """
-        self.forget(job)
-        for index in list(job.live):
+        self._forget(_key(job, ended))
+        for index in job.live_members(ended):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Transition.SUCCEED, reason=f"rank {ended} has finished")
+            self._task_actions.advance(
+                fx, job, index, Transition.SUCCEED, reason=f"rank {job.spec.rank_of(ended)} has finished"
+            )
 
-    def _cancel_others(self, fx: Effects, job: Job, reason: str) -> None:
-        self.forget(job)
-        for index in list(job.live):
+    def _cancel_others(self, fx: Effects, job: Job, ended: int, reason: str) -> None:
+        self._forget(_key(job, ended))
+        for index in job.live_members(ended):
             self._stop(job, index)
             self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
+        if job.gangs is not None:
+            return  # The waiting tasks belong to other gangs.
         for index in job.clear_waiting():
             self._timers.cancel(("retry", (job.id, index)))
             self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
@@ -319,9 +367,17 @@ class Gangs(HomeComponent):
         record = job.tasks[index]
         self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
 
+    def _choose_shares(self, job: Job) -> Shares:
+        gang = _gang(job)
+        names = self._choose(job, gang.nodes, exclude=())
+        if not names or not gang.is_flexible:
+            return dict.fromkeys(names, Slots(gang.tasks_per_node))
+        nodes = filter(None, map(self._view.get, names))
+        return gang.shape(job.spec.request).shares_on({node.name: node.free for node in nodes})
+
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
-        """Choose `count` nodes from the local view, each with capacity for `tasks_per_node` members, or none."""
-        amount = job.spec.request * _gang(job).tasks_per_node
+        """Choose `count` nodes from the local view, or none. A flexible gang can get more."""
+        amount = job.spec.node_request
         constraints = next_task_constraints(job, self._job_policy.constraints(job.spec, self._wall.now), self._view)
         images = image_prefixes(job.spec.image_digest)
         return list(self._view.place(amount, constraints, 1, job.id, images, gang_nodes=count, avoid=set(exclude)))
@@ -337,30 +393,45 @@ class Gangs(HomeComponent):
         return bool(choose_nodes(nodes, len(names), rule_in(topology_constraints(job.spec.gang))))
 
 
-def may_restart(job: Job, never_started: Sequence[int]) -> bool:
+def may_restart(job: Job, member: int, never_started: Sequence[int]) -> bool:
     """Return whether a gang may start again after some of its members failed to start.
 
     Unless the barrier is closed, the other members may have started already. A job that must run at most once then
     restarts only if no member that runs a command is among those others.
     """
-    if job.spec.on_lost is not OnLost.FAIL or job.gang_barrier is GangBarrier.CLOSED:
+    if job.spec.on_lost is not OnLost.FAIL or job.barrier_of(member).is_open is False:
         return True
-    with_command = range(1 if job.spec.has_leader else _gang(job).size)
+    members = job.members(member)
+    with_command = members[:1] if job.spec.has_leader else members
     return all(index in never_started for index in with_command)
 
 
 def _in_natural_order(gang: Gang, nodes: Sequence[str]) -> list[str]:
     """Sort the nodes of each component, so that the ranks follow the order of the node names."""
     remaining = iter(nodes)
-    counts = [component.nodes for component in gang.components] or [gang.nodes]
+    counts = [component.nodes for component in gang.components] or [len(nodes)]
     ordered = []
     for count in counts:
-        ordered += sorted(islice(remaining, count), key=_natural_sort_key)
+        ordered += sorted(islice(remaining, count), key=natural_sort_key)
     return ordered
 
 
-def _natural_sort_key(node: str) -> list[str | int]:
-    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", node, flags=re.ASCII)]
+def _take_members(job: Job, layout: Layout) -> dict[int, str]:
+    """Remove the next gang from a job's waiting tasks, and return the node of each member."""
+    shares = [share for share in layout for _ in range(share.containers)]
+    if job.gangs is None:
+        return {job.next_index(): share.node for share in shares}
+    members = job.spec.member_indices(job.next_index(), len(shares))
+    # A member may have been dormant during some attempts, so all continue from the highest counters.
+    records = [job.task(index) for index in members]
+    counters = {name: max(map(attrgetter(name), records)) for name in ("attempt", "tries", "retried", "preempted")}
+    for index, record, share in zip(members, records, shares, strict=True):
+        job.put(index, msgspec.structs.replace(record, layout=layout if index == members[0] else (share,), **counters))
+    return {index: share.node for index, share in zip(members, shares, strict=True)}
+
+
+def _key(job: Job, member: int) -> GangKey:
+    return job.id, job.spec.element_of(member)
 
 
 def _gang(job: Job) -> Gang:

@@ -35,7 +35,7 @@ from scheduler.home.broken_nodes import BrokenNodes
 from scheduler.home.budget_limits import is_too_short
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
 from scheduler.home.fast_path import FastPath
-from scheduler.home.gangs import Gangs, may_restart
+from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.intake import Intake
 from scheduler.home.job_ids import JobIds
@@ -294,9 +294,8 @@ class Home(Component):
         lost.
         """
         reason = "part of the job's record was lost from the ledger"
-        if job.waiting and job.live and not job.has_finished_task:
-            self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, never_started=()))
-        if job.waiting and job.has_finished_task:  # A task that was just lost counts too.
+        self.gangs.repair(fx, job, reason)
+        if job.gangs is None and job.waiting and job.has_finished_task:  # A task that was just lost counts too.
             self._cancel(fx, job, reason)
 
     # --- User requests
@@ -412,8 +411,7 @@ class Home(Component):
         canceller = "" if by == job.record.owner else by
         stored_reason = f"cancelled by {by}" if canceller else reason
         job.cancel(stored_reason, self._wall.unix_s(fx.now), chosen, canceller)
-        if not chosen:
-            self.gangs.forget(job)
+        self.gangs.on_cancelled(job, chosen)
         put_job(fx, job.record)
         indices = tuple((job.indices[first], job.indices[last]) for first, last in chosen)
         notify_job(fx, job, NoticeKind.JOB_CANCELLED, cancellation_text(reason, by), by=by, tasks=indices)

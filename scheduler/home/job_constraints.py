@@ -33,7 +33,7 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
         failed = _nodes_with_failures(job)
         constraints = (*_prefer_others(failed - handled), *constraints)
         handled |= failed
-    if job.spec.service is not None or job.spec.gang is not None:
+    if job.spec.service is not None or (job.spec.gang is not None and job.spec.array is None):
         constraints = with_memory_need(job.spec, job.tasks.values() or [job.task(0)], constraints)
     elif job.has_retries:
         constraints = with_memory_need(job.spec, job.next_retries(EXCLUDED_MAX), constraints)
@@ -56,7 +56,7 @@ def with_memory_need(
     peak_bytes = max((evicted_peak_bytes(spec, record) for record in records), default=0)
     if not peak_bytes:
         return constraints
-    tasks_per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
+    tasks_per_node = spec.gang.tasks_per_node if spec.gang is not None and spec.gang.per_task is None else 1
     preference = prefer_headroom(bounded_memory_bytes(spec, peak_bytes * PEAK_FACTOR) * tasks_per_node)
     if spec.kind is JobKind.SERVICE and (spec.files.has_writable_volume or spec.deploy.private_paths):
         return (*constraints, preference)
@@ -66,8 +66,8 @@ def with_memory_need(
 def _required_headroom(job: Job) -> tuple[Constraint, ...]:
     peak_bytes = max(awaited_peak_bytes(job.spec, record) for record in job.next_retries(EXCLUDED_MAX))
     gang = job.spec.gang
-    # The peak of one component does not apply to the others.
-    if not peak_bytes or (gang is not None and gang.components):
+    # The peak of one component or layout does not apply to the others.
+    if not peak_bytes or (gang is not None and (gang.components or gang.is_flexible)):
         return ()
     tasks_per_node = gang.tasks_per_node if gang is not None else 1
     return (await_peak(peak_bytes * tasks_per_node),)

@@ -233,7 +233,7 @@ class JobWatches(Component):
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes.setdefault(index, {})[home, (watch.job, watch.task)] = watch.task_by_task
             if index is not None and job.changed_tasks is None:
-                job.changed_tasks = set(job.stopping or ())
+                job.changed_tasks = _stopping_tasks(job)
             if has_exited(job):
                 self._expire_watchers_later(fx, job.id)
         fx.send(home, status)
@@ -331,7 +331,7 @@ class JobWatches(Component):
         watched.sent = self._status_fingerprint(job)
         indices = [None, *sorted(job.changed_tasks or ())] if only_changed else list(watched.homes)
         if job.changed_tasks is not None:
-            job.changed_tasks = set(job.stopping or ())  # Their exit may not change their records.
+            job.changed_tasks = _stopping_tasks(job)  # Their exit may not change their records.
         for index in indices:
             for (home, (id_, task)), task_by_task in watched.homes.get(index, {}).items():
                 fx.send(home, self.status(WatchJob(id_, job.record.owner, task_by_task, NOTHING_YET, task), fx.now))
@@ -345,3 +345,8 @@ class JobWatches(Component):
     @staticmethod
     def _status_fingerprint(job: Job) -> tuple[bool, int, int]:
         return job.begun_s is not None, job.succeeded_count, len(job.tasks) - len(job.live) - len(job.stopping or ())
+
+
+def _stopping_tasks(job: Job) -> set[int]:
+    stopping = job.stopping or ()
+    return set(stopping if job.gangs is None else map(job.spec.element_of, stopping))

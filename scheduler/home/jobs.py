@@ -7,7 +7,6 @@ No event for one task iterates over all tasks of the job.
 
 from __future__ import annotations
 
-import enum
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,9 +18,11 @@ import msgspec
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
 from scheduler.home.failure_streaks import FailureStreaks, Streak
-from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
+from scheduler.home.gang_phases import GangPhases
+from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
+from scheduler.model.allocated import member_spec, task_request, task_spec
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.environment import base_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -36,6 +37,8 @@ from scheduler.model.ranges import (
     subtract_ranges,
     union_ranges,
 )
+from scheduler.model.resources import Resources
+from scheduler.model.shape import Layout
 from scheduler.model.task import AllocationId, Endpoint, Failure, Resize, Result, TaskRecord
 from scheduler.model.task_range import RangeId
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
@@ -104,12 +107,14 @@ class UnfitNode:
         return self.failed_start is not None and self.failed_start.unfit
 
 
-class GangBarrier(enum.Enum):
-    """The state of a gang's latest start (see `gang_barrier.py`). While it is CLOSED, no command has run."""
+@dataclass(slots=True)
+class GangBarrier:
+    """The state of a gang's latest start (see `gang_barrier.py`)."""
 
-    UNKNOWN = enum.auto()
-    CLOSED = enum.auto()
-    OPEN = enum.auto()
+    is_open: bool | None = None
+    """While this is False, no command has run. None means that the gang has no barrier, or that its home restarted."""
+    ready_members: int = 0
+    """The number of leading ranks that have been seen at the barrier."""
 
 
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:
@@ -150,9 +155,9 @@ class Job:
     """The nodes on which the job's cohort fails repeatedly. The job prefers other nodes."""
     avoided_nodes: dict[str, Streak] = field(default_factory=dict)
     """The `failing_nodes` that the job does not use at all (see `broken_nodes.py`)."""
-    gang_barrier: GangBarrier = GangBarrier.UNKNOWN
-    ready_members: int = 0
-    """The number of leading ranks that have been seen at the gang's barrier."""
+    barriers: dict[int, GangBarrier] | None = None
+    gangs: GangPhases | None = None
+    """Set if `JobSpec.has_layouts`. The job's counters and `indices` then refer to whole gangs."""
     refusals: int = 0
     exclusive_demand: ExclusiveDemand = AS_REQUESTED
     paused_until_s: float = 0.0
@@ -202,6 +207,7 @@ class Job:
         if self.record.failed_dependencies:
             self.failed_dependencies = dict.fromkeys(self.record.failed_dependencies)
         self.indices = self.spec.indices()
+        self.gangs = GangPhases() if self.spec.has_layouts else None
         self._untried = UntriedTasks(len(self.indices), locked=self.waits_per_task)
         if len(self.indices) >= PACKED_TASKS_MIN:
             self.tasks = PackedRecords(self.indices)
@@ -219,7 +225,8 @@ class Job:
         stored = (former.queueing.after[position] for position in record.settled)
         settled = tuple(positions[dependency] for dependency in stored if dependency in positions)
         self.record = msgspec.structs.replace(record, settled=settled)
-        if (spec.indices(), spec.queueing.corresponding) != (self.indices, former.queueing.corresponding):
+        has_other_tasks = spec.indices() != self.indices or spec.has_layouts != former.has_layouts
+        if has_other_tasks or spec.queueing.corresponding != former.queueing.corresponding:
             self.record = msgspec.structs.replace(self.record, released=())
             self.released_ranges = ()
             self.__post_init__()
@@ -249,11 +256,72 @@ class Job:
         return msgspec.structs.replace(spec, time_limit_s=limit_s)
 
     def is_unfinished(self, index: int) -> bool:
-        return not (self.task(index).state.final or self.is_cancelled(index))
+        return not (self.task_state(index).final or self.is_cancelled(index))
 
     def task(self, index: int) -> TaskRecord:
         """Return a task's record, which is empty if the task was never attempted."""
         return self.tasks.get(index, UNATTEMPTED)
+
+    def task_state(self, index: int) -> State:
+        """Return the state of one of `indices`, which can stand for a whole gang."""
+        if self.gangs is None:
+            return self.task(index).state
+        return state_of(self.gangs.phases.get(index, Phase.WAITING))
+
+    def request_of(self, index: int, attempt: int = 0) -> Resources:
+        """Return the request of a task's attempt, by default the latest. It does not follow a resize of the attempt."""
+        layout = self.task(index).layout_of(attempt) if self.gangs is not None else ()
+        return task_request(self.spec, index, layout)
+
+    def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
+        """Return the job's current or updated spec as it applies to a live task."""
+        if self.gangs is None:
+            return task_spec(spec, index)
+        return member_spec(spec, self.task(index).layout[0], self.layout(index))
+
+    # --- Gangs, which any of their members identifies
+
+    def layout(self, index: int) -> Layout:
+        """Return the layout of a gang's current attempt, or () if it has none."""
+        first = self.task(self.spec.element_of(index))
+        return first.layout if first.node else ()
+
+    def members(self, index: int) -> range:
+        """Return the indices of a gang's members. A task outside a gang is its only member."""
+        gang = self.spec.gang
+        if gang is None:
+            return range(index, index + 1)
+        count = gang.size
+        if gang.nodes_max and (gang.per_task is not None or not gang.tasks):
+            layout = self.layout(index)
+            count = len(layout) * layout[0].containers if layout else count
+        return self.spec.member_indices(index, count)
+
+    def live_members(self, index: int) -> list[int]:
+        if self.gangs is not None:
+            return list(self.gangs.live.get(self.spec.element_of(index), ()))
+        return list(self.live) if self.spec.gang is not None else [index]
+
+    def has_finished_member(self, index: int) -> bool:
+        if self.gangs is not None:
+            return self.spec.element_of(index) in self.gangs.outcomes
+        return self.spec.gang is not None and self.has_finished_task
+
+    def barrier_of(self, index: int) -> GangBarrier:
+        self.barriers = self.barriers or {}
+        return self.barriers.setdefault(self.spec.element_of(index), GangBarrier())
+
+    @property
+    def shown_indices(self) -> Sequence[int]:
+        """The tasks that users see in a list, which are the elements of an array or the members of a gang."""
+        return self.indices if self.gangs is None or self.spec.array is not None else self.members(0)
+
+    # --- Records
+
+    @property
+    def attempted(self) -> Mapping[int, object]:
+        """The `indices` that have a record."""
+        return self.tasks if self.gangs is None else self.gangs.phases
 
     @property
     def unpacked(self) -> Mapping[int, TaskRecord]:
@@ -264,19 +332,27 @@ class Job:
 
     def succeeded(self) -> Iterator[int]:
         """Yield the indices of the succeeded tasks, in any order."""
+        if self.gangs is not None:
+            yield from self.gangs.in_phase(Phase.SUCCEEDED)
+            return
         yield from (index for index, record in self.unpacked.items() if record.state is State.SUCCEEDED)
         if isinstance(self.tasks, PackedRecords):
             yield from self.tasks.packed()
 
     def put(self, index: int, record: TaskRecord) -> None:
-        old = self.tasks.get(index)
-        if old is not None:
-            self._counts[phase_of(old)] -= 1
+        phase = phase_of(record)
+        counted_index = index
+        if self.gangs is not None:
+            counted_index = self.spec.element_of(index)
+            self.gangs.put(counted_index, index, phase, self._counts)
+        else:
+            old = self.tasks.get(index)
+            if old is not None:
+                self._counts[phase_of(old)] -= 1
+            self._counts[phase] += 1
         self.tasks[index] = record
         if self.changed_tasks is not None:
-            self.changed_tasks.add(index)
-        phase = phase_of(record)
-        self._counts[phase] += 1
+            self.changed_tasks.add(counted_index)
         if record.tries_before_loss is not None:
             self.missing = self.missing or {}
             self.missing.setdefault(index, 0.0)
@@ -301,7 +377,7 @@ class Job:
 
     def load_tasks(self, records: dict[int, TaskRecord]) -> None:
         """Add the task records from the ledger. Most are those of succeeded array tasks, which are added at once."""
-        if isinstance(self.tasks, PackedRecords):
+        if isinstance(self.tasks, PackedRecords) and self.gangs is None:
             first_try_successes = {
                 index: (record, record.result)
                 for index, record in records.items()
@@ -380,7 +456,7 @@ class Job:
     @property
     def untouched(self) -> int:
         """The number of tasks that were never attempted, excluding individually cancelled ones."""
-        return len(self.indices) - len(self.tasks) - self._cancelled_untried
+        return len(self.indices) - len(self.attempted) - self._cancelled_untried
 
     @property
     def unattempted_ranges(self) -> tuple[Ranges, Ranges]:
@@ -404,6 +480,8 @@ class Job:
 
         It counts the individually placed tasks, plus the tasks that each batch on a node (task range) runs at once.
         """
+        if self.gangs is not None:
+            return len(self.gangs.live)
         if not self.ranges:
             return len(self.live)
         return len(self.live) + sum(bound.slots for bound in self.ranges.values())
@@ -436,7 +514,7 @@ class Job:
             return 0
         pending = self._untried.open_count + len(self._retries)
         spec = record.spec
-        if spec.gang is not None:
+        if spec.gang is not None and self.gangs is None:
             return 1 if pending == spec.gang.size else 0
         throttle = spec.array.throttle if spec.array else 0
         return min(pending, max(0, throttle - self.slots)) if throttle else pending
@@ -461,9 +539,9 @@ class Job:
         Raises OperationNotAllowed if they are only a part of a gang.
         """
         chosen = self.find_positions(tasks)
-        if size(chosen) == len(self.indices):
+        if size(chosen) == len(self.shown_indices):
             return ()
-        if chosen and self.spec.gang is not None:
+        if chosen and self.spec.array is None:
             raise OperationNotAllowed(
                 f"Cannot select individual tasks of job {self.id}: it is a gang, whose tasks start and stop together."
             )
@@ -471,10 +549,10 @@ class Job:
 
     def find_positions(self, tasks: Ranges) -> Ranges:
         """Return the positions of the tasks with these indices. Raises UnknownJob if none of them exists."""
-        chosen = positions_in(self.indices, tasks)
+        chosen = positions_in(self.shown_indices, tasks)
         if tasks and not chosen:
             first = self.indices[0]
-            last = self.indices[-1]
+            last = self.shown_indices[-1]
             valid = f"{first} to {last}" if last > first else str(first)
             raise UnknownJob(f"Job {self.id} has no such task. Valid task indices: {valid}.")
         return chosen
@@ -484,6 +562,8 @@ class Job:
 
         `chosen` contains zero-based positions in the job's list of task indices.
         """
+        if self.gangs is not None:
+            index = self.spec.element_of(index)
         return not chosen or ranges_contain(chosen, self.indices.index(index))
 
     def live_among(self, chosen: Ranges) -> list[int]:
@@ -579,8 +659,8 @@ class Job:
 
     def resume(self) -> None:
         """Rebuild the in-memory lists of tasks that wait for a first attempt or a retry, after an agent restart."""
-        is_complete = len(self.tasks) == len(self.indices)
-        positions = map(self.indices.index, self.tasks)
+        is_complete = len(self.attempted) == len(self.indices)
+        positions = map(self.indices.index, self.attempted)
         if is_complete:
             tried = [(0, len(self.indices) - 1)]
         else:
@@ -589,7 +669,8 @@ class Job:
         self._cancelled_untried = size(self.record.cancelled_tasks)
         if self.record.released:
             self.release_tasks(self.record.released)
-        self._retries = sorted(index for index, record in self.unpacked.items() if phase_of(record) is Phase.WAITING)
+        waiting = (index for index, record in self.unpacked.items() if phase_of(record) is Phase.WAITING)
+        self._retries = sorted(waiting if self.gangs is None else self.gangs.in_phase(Phase.WAITING))
         self.apply_holds()
         self.resumed.update(self.live)
 
@@ -631,7 +712,7 @@ class Job:
         unattempted = 0 if self.record.cancelled else self.untouched
         if unattempted or self.live:
             return False
-        return not self.tasks or sum(self._counts.get(phase, 0) for phase in FINAL) == len(self.tasks)
+        return not self.tasks or sum(self._counts.get(phase, 0) for phase in FINAL) == len(self.attempted)
 
     def counts(self) -> dict[State, int]:
         """Return the number of tasks in each state, including unattempted tasks."""

@@ -74,6 +74,10 @@ _STATE_OF_PHASE = {phase: State.PENDING if phase in _PENDING else State(phase.va
 _PHASE_OF_STATE = {state: phase for phase, state in _STATE_OF_PHASE.items() if phase not in _PENDING}
 
 
+def state_of(phase: Phase) -> State:
+    return _STATE_OF_PHASE[phase]
+
+
 def phase_of(record: TaskRecord) -> Phase:
     if record.state is not State.PENDING:
         return _PHASE_OF_STATE[record.state]
@@ -150,7 +154,14 @@ def _has_run(record: TaskRecord, result: Result | None, follows_first_rank: bool
 
 
 def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
-    attempt = PreviousAttempt(record.attempt, record.node, reason, result, record.preempted_unix_s or msgspec.UNSET)
+    attempt = PreviousAttempt(
+        record.attempt,
+        record.node,
+        reason,
+        result,
+        record.preempted_unix_s or msgspec.UNSET,
+        layout=record.layout or msgspec.UNSET,
+    )
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 
 

@@ -331,7 +331,7 @@ class QueueClient(Component):
                 estimate_s=occupancy_s(spec, self._config),
                 nodes=spec.gang.nodes if spec.gang else 0,
                 per_node=spec.gang.tasks_per_node if spec.gang else 1,
-                attempt=job.task(0).attempt + 1 if spec.gang else 0,
+                attempt=job.task(0).attempt + 1 if spec.gang and spec.array is None else 0,
                 images=image_locality.image_prefixes(spec.image_digest),
                 draws=demands,
                 owner=job.record.owner,

@@ -73,9 +73,10 @@ class Requeues(HomeComponent):
         steps during its grace period, and its next attempt cannot overlap with it.
         """
         record = job.tasks[index]
-        follows_script = job.spec.has_leader and index > 0 and 0 in job.live
+        first = job.spec.element_of(index)
+        follows_script = job.spec.has_leader and index != first and first in job.live
         if follows_script:
-            self.requeue(fx, job, index=0, reason=reason, again=again)
+            self.requeue(fx, job, index=first, reason=reason, again=again)
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
             put_task(fx, job.id, index, job.tasks[index])
@@ -122,7 +123,7 @@ class Requeues(HomeComponent):
                 self._handovers.attempt_ended(node, id_)
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not job.tasks[id_.index].leaving:
-                members = list(job.live) if job.spec.gang is not None else [id_.index]
+                members = job.live_members(id_.index)
                 at_limit = self._is_at_preemption_limit(job, members)
                 if at_limit or self._is_partial_gang(job, members):
                     declined.setdefault(at_limit, []).append(id_)
@@ -140,7 +141,7 @@ class Requeues(HomeComponent):
     def _is_partial_gang(job: Job, members: list[int]) -> bool:
         """Return whether the job is a gang in which some task has finished or is not running yet."""
         running = all(phase_of(job.tasks[index]) is Phase.RUNNING for index in members)
-        return job.spec.gang is not None and (job.has_finished_task or not running)
+        return job.spec.gang is not None and (job.has_finished_member(members[0]) or not running)
 
     def _preempt(self, fx: Effects, job: Job, index: int, reason: str) -> None:
         record = job.tasks[index]

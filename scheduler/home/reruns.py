@@ -19,7 +19,7 @@ from scheduler.model.spec.queueing import After, Unmet
 def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
     """Map each index that succeeded to the job or rerun that has its result. A gang counts only as a whole."""
     runs = [job, *jobs.reruns_of(job)]
-    if job.spec.gang is not None:
+    if job.spec.gang is not None and job.gangs is None:
         runs = [next((run for run in runs if run.state is State.SUCCEEDED), job)]
     run_by_index = {}
     for run in reversed(runs):  # An earlier success overwrites a later one.
@@ -34,7 +34,7 @@ def active_tasks(runs: Iterable[Job]) -> dict[int, Job]:
     active = {}
     for run in runs:
         if not run.finished and not run.record.cancelled:
-            unfinished = (index for index in run.indices if not run.task(index).state.final)
+            unfinished = (index for index in run.indices if not run.task_state(index).final)
             active.update({index: run for index in unfinished if not run.is_cancelled(index)})
     return active
 

@@ -183,7 +183,7 @@ class RestartPolicy(HomeComponent):
         self._unfit_nodes.exclude(fx, job, job.tasks[index].node, reason)
         if result is not None and result.not_started:
             job.unfit[job.tasks[index].node].failed_start = result
-        again = job.spec.gang is None or may_restart(job, never_started=(index,))
+        again = job.spec.gang is None or may_restart(job, index, never_started=(index,))
         self._reschedule(fx, job, index, reason, result, again=again)
 
     def _requeue_at_limit(self, fx: Effects, job: Job, index: int, result: Result) -> None:
@@ -195,8 +195,7 @@ class RestartPolicy(HomeComponent):
         self, fx: Effects, job: Job, index: int, reason: str, result: Result | None, *, again: bool
     ) -> None:
         """Give up the attempt of a task or of its whole gang, without counting it toward `attempts_max`."""
-        members = list(job.live) if job.spec.gang is not None else [index]
-        for member in members:
+        for member in job.live_members(index):
             job.put(member, msgspec.structs.replace(job.tasks[member], leaving=reason, again=again))
         self.attempt_lost(fx, job, index, reason, result)
 
@@ -253,7 +252,7 @@ class RestartPolicy(HomeComponent):
 
     def _may_move(self, fx: Effects, job: Job, index: int) -> bool:
         """Return whether to treat a failure before a command's start as a fault of the node."""
-        if job.spec.gang is not None and (job.has_finished_task or not may_restart(job, (index,))):
+        if job.spec.gang is not None and (job.has_finished_member(index) or not may_restart(job, index, (index,))):
             return False
         return self._broken_nodes.may_start_elsewhere(fx, job, index)
 

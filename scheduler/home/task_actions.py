@@ -84,7 +84,12 @@ class TaskActions(Component):
         self, fx: Effects, job: Job, node: str, reason: str, options: AdmitOptions = DEFAULT_OPTIONS
     ) -> AllocationId:
         """Record a new attempt for the job's next task, and request its admission on `node`."""
-        index = job.next_index()
+        return self.request_task(fx, job, job.next_index(), node, reason, options)
+
+    def request_task(
+        self, fx: Effects, job: Job, index: int, node: str, reason: str, options: AdmitOptions
+    ) -> AllocationId:
+        """Record and request a new attempt for a task that is no longer among the job's waiting tasks."""
         self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
         id_ = AllocationId(job.id, index, job.tasks[index].attempt)
         if job.spec.queueing.deadline_unix_s:
@@ -214,7 +219,7 @@ class TaskActions(Component):
         result = result and self._meters.with_terms(job, id_, result)
         is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
-        follows_first_rank = job.spec.gang is not None and index > 0
+        follows_first_rank = job.spec.rank_of(index) > 0
         new = advance(
             old,
             step,

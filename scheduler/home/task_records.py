@@ -53,7 +53,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
 
     def __setitem__(self, index: int, record: TaskRecord) -> None:
         was_packed = self._has_packed(index)
-        if record.state is not State.SUCCEEDED or record.result is None:
+        if record.state is not State.SUCCEEDED or record.result is None or index not in self._indices:
             assert not was_packed, "a succeeded task must stay succeeded"
             self.others[index] = record
             return

@@ -37,7 +37,7 @@ class TopologyWaits(Component):
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
-        if job is None or job.finished or job.live:
+        if job is None or job.finished or (job.live and not job.placeable):
             return
         gang = job.spec.gang
         if gang is not None and gang.within_wait_s:

@@ -26,12 +26,12 @@ from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.meters import Meters
-from scheduler.model.allocated import task_request, task_spec
 from scheduler.model.errors import JobBusy, LimitExceeded, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.ranges import Ranges, ranges_contain
+from scheduler.model.spec.gang import GangAmount
 from scheduler.model.task import AllocationId
 from scheduler.settings.quotas import exceeded_quotas
 from scheduler.settings.shared import Component, Shared
@@ -143,7 +143,7 @@ class JobUpdates(Component):
             )
 
     def _check_time_limit(self, job: Job, event: UpdateJob, running: Mapping[AllocationId, str]) -> None:
-        if event.tasks and job.spec.gang is not None:
+        if event.tasks and job.spec.gang is not None and job.spec.array is None:
             raise OperationNotAllowed(
                 f"Cannot change the time limit of individual tasks of job {job.id}: it is a gang. Update the whole job."
             )
@@ -166,10 +166,9 @@ class JobUpdates(Component):
 
     def _pending_tasks(self, job: Job, event: UpdateJob) -> list[int]:
         """Return the selected pending tasks of an array, if the update changes only their time limit."""
-        if (
-            job.spec.gang is not None
-            or msgspec.structs.replace(event.spec, time_limit_s=job.spec.time_limit_s) != job.spec
-        ):
+        if (job.spec.gang is not None and job.spec.array is None) or msgspec.structs.replace(
+            event.spec, time_limit_s=job.spec.time_limit_s
+        ) != job.spec:
             return []
         selected = (
             job.indices[position] for low, high in job.find_positions(event.tasks) for position in range(low, high + 1)
@@ -189,7 +188,8 @@ class JobUpdates(Component):
         return pending
 
     def _affected_attempts(self, job: Job, tasks: Ranges, *, required: bool) -> dict[AllocationId, str]:
-        indices = [index for index in job.live if not tasks or ranges_contain(tasks, index)]
+        selected_by = job.spec.element_of if job.spec.array is not None else job.spec.rank_of
+        indices = [index for index in job.live if not tasks or ranges_contain(tasks, selected_by(index))]
         if tasks and required and not indices:
             raise OperationNotAllowed(
                 f"None of the selected tasks of job {job.id} is running. "
@@ -252,17 +252,18 @@ class JobUpdates(Component):
         self._settle(fx, job_id, update)
 
     def _send_pending(self, fx: Effects, job_id: int, update: _PendingUpdate) -> None:
-        by_node: dict[tuple[str, float | None], list[tuple[int, int]]] = {}
+        by_node: dict[tuple[str, float | None, int], list[tuple[int, int]]] = {}
         for id_, node in update.waiting.items():
             current_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
             if update.timed and not update.rolling_back:
                 limit_s = update.spec.time_limit_s
             else:
                 limit_s = current_s
-            by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
-        for (node, limit_s), tasks in by_node.items():
+            element = update.spec.element_of(id_.index) if update.spec.has_layouts else 0
+            by_node.setdefault((node, limit_s, element), []).append((id_.index, id_.attempt))
+        for (node, limit_s, _), tasks in by_node.items():
             first_index, _ = tasks[0]
-            spec = without_home_only_fields(task_spec(update.spec, first_index))
+            spec = without_home_only_fields(self._jobs[job_id].spec_for_node(first_index, update.spec))
             spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
             fx.send(node, UpdateTasks(job_id, update.revision, spec, tuple(tasks)))
         if by_node:
@@ -294,7 +295,7 @@ class JobUpdates(Component):
 
     def _commit_update(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         for id_ in update.applied:
-            self._meters.on_resized(fx, id_, task_request(update.spec, id_.index))
+            self._meters.on_resized(fx, id_, job.spec_for_node(id_.index, update.spec).request)
         if update.timed:
             job.record = msgspec.structs.replace(job.record, own_time_limits=_time_limit_overrides(job, update))
         if update.whole_job:
@@ -347,7 +348,10 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:
     """Return the parts of a spec that determine its set of tasks and their per-task dependency."""
-    return spec.gang, spec.script and spec.script.tasks, spec.queueing.corresponding
+    gang = spec.gang
+    if gang is not None and gang.per_task is not None:
+        gang = msgspec.structs.replace(gang, per_task=GangAmount(), per_gpu=GangAmount())
+    return gang, spec.script and spec.script.tasks, spec.queueing.corresponding
 
 
 def _is_queue_only_change(former: JobSpec, spec: JobSpec) -> bool:

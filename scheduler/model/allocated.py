@@ -1,6 +1,7 @@
 """Compute the resources that a task gets if they differ from its job's request.
 
 An exclusive task gets more than it requested, and each member of a heterogeneous gang has its component's size.
+A member of a flexible gang has the size that its attempt's layout records.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE, Resources
+from scheduler.model.shape import Layout, NodeShare
+from scheduler.model.spec.gang import Gang
 
 GPU = "gpu"
 
@@ -53,8 +56,9 @@ def occupied(spec: JobSpec, amount: Resources, node: tuple[int, int] | None) -> 
     The tasks of an exclusive gang share what the job gets on their node.
     """
     if node is not None:
-        amount = exclusive_amount(spec, spec.request, Resources(*node))
-    members = spec.gang.tasks_per_node if spec.gang is not None and spec.queueing.exclusive else 1
+        amount = exclusive_amount(spec, amount if spec.has_layouts else spec.request, Resources(*node))
+    gang = spec.gang
+    members = gang.tasks_per_node if gang is not None and gang.per_task is None and spec.queueing.exclusive else 1
     return amount.cpu_milli // members, amount.memory_bytes // members
 
 
@@ -66,8 +70,10 @@ def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
     return [(component.nodes, component.request) for component in components]
 
 
-def task_request(spec: JobSpec, index: int) -> Resources:
-    """Return the request of the task with this index."""
+def task_request(spec: JobSpec, index: int, layout: Layout = ()) -> Resources:
+    """Return the request of the task with this index. `layout` is from the task's record."""
+    if layout:
+        return layout[0].request
     if spec.gang is not None:
         end_index = 0
         for node_count, request in component_requests(spec):
@@ -78,8 +84,32 @@ def task_request(spec: JobSpec, index: int) -> Resources:
 
 
 def task_spec(spec: JobSpec, index: int) -> JobSpec:
-    """Return the spec with the request of one task. Limits are raised to that request where necessary."""
-    request = task_request(spec, index)
+    """Return the spec with the request of one task of a job without layouts."""
+    return with_request(spec, task_request(spec, index))
+
+
+def member_spec(spec: JobSpec, share: NodeShare, layout: Layout) -> JobSpec:
+    """Return the spec of a gang's containers on one node, with the counts of the attempt's whole layout."""
+    gang = spec.gang
+    if gang is None or not gang.is_flexible:
+        return spec
+    tasks = sum(node.tasks for node in layout)
+    script = spec.script and replace(spec.script, tasks=tasks)
+    if gang.per_task is None:
+        return replace(spec, gang=Gang(nodes=len(layout), tasks=tasks), script=script)
+    # An amount that does not depend on the layout follows updates of the job.
+    request = share.request
+    scaled = gang.per_task.request + gang.per_gpu.request
+    if not scaled.cpu_milli:
+        request = replace(request, cpu_milli=spec.request.cpu_milli)
+    if not scaled.memory_bytes:
+        request = replace(request, memory_bytes=spec.request.memory_bytes)
+    fixed_gang = Gang(nodes=len(layout)) if len(layout) > 1 else None
+    return replace(with_request(spec, request), gang=fixed_gang, script=script)
+
+
+def with_request(spec: JobSpec, request: Resources) -> JobSpec:
+    """Return the spec with another request. Limits are raised to that request where necessary."""
     if request is spec.request:
         return spec
     cpu_milli = spec.limit.cpu_milli

@@ -23,6 +23,7 @@ from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
+from scheduler.model.shape import Shape
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.gang import Gang
@@ -90,6 +91,7 @@ class Operator(enum.StrEnum):
     STORES = "stores"  # The node is the first value, because it stores the user volumes that follow.
     DOMAINS = "domains"  # Limits the label's different values among a gang's nodes. Every single node satisfies it.
     SIZES = "sizes"  # The values are the sizes of a gang's components. Every single node satisfies it.
+    SHAPE = "shape"  # The value is the shape of a flexible gang. Every single node satisfies it.
 
     @property
     def depends_on_tasks(self) -> bool:
@@ -255,6 +257,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """An identifier that the jobs of one workflow share, or "". Users cannot set this field."""
     origin: Origin | None = None
     """The job that this rerun of a script continues. Users cannot set this field."""
+    unused_shape: Shape | None = None
+    """The shape that the job would have with `Policy.slurm_compatible`. Users cannot set this field."""
 
     @property
     def original_job(self) -> int:
@@ -293,8 +297,20 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         The elements of a batch script's array do so automatically if they use the host's file system and network,
         because a task then leaves no state in the container.
         """
+        if self.gang is not None:
+            return False
         is_script_array = self.is_batch_script and self.array is not None and not self.files.has_work_directory
         return self.reuse or (is_script_array and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
+
+    @property
+    def node_request(self) -> Resources:
+        """The least that one task, or a gang, needs on each of its nodes."""
+        if self.gang is None:
+            return self.request
+        if not self.gang.is_flexible:
+            return self.request * self.gang.tasks_per_node
+        shape = self.gang.shape(self.request)
+        return shape.amount(shape.smallest_share)
 
     @property
     def has_layouts(self) -> bool:
@@ -437,6 +453,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     def time_limit_of(self, index: int, attempt: int) -> float | None:
         if not self.own_time_limits:
             return self.spec.time_limit_s
+        if self.spec.has_layouts:
+            index = self.spec.element_of(index)
         limits = {number: limit_s for task, number, limit_s in self.own_time_limits if task == index}
         task_limit_s = limits.get(0, self.spec.time_limit_s)  # Attempt 0 stands for all later attempts.
         return limits.get(attempt, task_limit_s)

@@ -19,6 +19,7 @@ import msgspec
 
 from scheduler.model.condition import Condition
 from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.layout import Slots
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.service import FinalExit, Instances
@@ -384,6 +385,8 @@ class PlaceGang(Item, frozen=True, tag="muster"):
     reason: Text = ""
     partition: Text = ""
     """For a job with several partitions, the one in which it starts."""
+    shares: tuple[Slots, ...] = ()
+    """For a flexible gang, the share of each of the nodes."""
 
     @property
     def count(self) -> int:

@@ -6,12 +6,13 @@ capacity. `layout.py` then chooses among the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model.layout import NO_SLOTS, Counts, Slots
+from scheduler.model.layout import NO_SLOTS, Counts, Slots, spread
 from scheduler.model.resources import NOTHING, Resources
 
 
@@ -41,6 +42,8 @@ class Shape(NamedTuple):
     tasks_per_node_max: int
     per_gpu: Resources = NOTHING
     tasks_per_gpu: int = 0
+    has_task_containers: bool = False
+    """Whether each task has its own container. Otherwise each node has one."""
 
     def slots(self, capacity: Resources) -> Slots:
         """Return how many of the gang's tasks and GPUs fit into a capacity, or NO_SLOTS if a node needs more."""
@@ -64,12 +67,46 @@ class Shape(NamedTuple):
         return largest_of((self.per_node, self.per_task * self.tasks_of(share), self.per_gpu * share.gpus))
 
     @property
-    def smallest_amount(self) -> Resources:
-        """The resources that each node of every layout provides."""
+    def smallest_share(self) -> Slots:
+        """The share that each node of every layout has at least."""
         counts = self.counts
         on_other_nodes = (counts.most_nodes - 1) * self.tasks_per_node_max
-        tasks = max(counts.tasks_per_node_min, counts.tasks - on_other_nodes)
-        return self.amount(Slots(tasks, min(1, counts.gpus)))
+        return Slots(max(counts.tasks_per_node_min, counts.tasks - on_other_nodes), min(1, counts.gpus))
+
+    def total(self, nodes: int) -> Resources:
+        """Return the resources of a layout on this many nodes. The most uneven layout is used, which needs the most."""
+        counts = self.counts
+        least = Slots(counts.tasks_per_node_min, min(1, counts.gpus))
+        others = nodes - 1
+        rest = Slots(max(least.tasks, counts.tasks - others * least.tasks), counts.gpus - others * least.gpus)
+        return self.amount(rest) + self.amount(least) * others
+
+    def shares_on(self, capacities: Mapping[str, Resources]) -> dict[str, Slots]:
+        """Return the shares of the chosen nodes, in rank order."""
+        names = sorted(capacities, key=natural_sort_key)
+        shares = spread(self.counts, [self.slots(capacities[name]) for name in names])
+        return dict(zip(names, shares, strict=True))
+
+    def accepts(self, shares: Sequence[Slots]) -> bool:
+        """Return whether these shares form one of the gang's layouts."""
+        counts = self.counts
+        tasks = [share.tasks for share in shares]
+        return (
+            counts.nodes_min <= len(shares) <= counts.nodes_max
+            and counts.tasks_per_node_min <= min(tasks) <= max(tasks) <= self.tasks_per_node_max
+            and counts.tasks in (0, sum(tasks))
+            and counts.gpus == sum(share.gpus for share in shares)
+        )
+
+    def layout(self, shares: Mapping[str, Slots]) -> Layout:
+        if self.has_task_containers:
+            return tuple(NodeShare(name, tasks, self.per_task, tasks) for name, (tasks, _) in shares.items())
+        return tuple(NodeShare(name, self.tasks_of(share), self.amount(share)) for name, share in shares.items())
+
+
+def natural_sort_key(node: str) -> list[str | int]:
+    """Return the key that orders a gang's nodes, in which n2 precedes n10."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", node, flags=re.ASCII)]
 
 
 def count_fitting(amount: Resources, capacity: Resources, count_max: int) -> int:

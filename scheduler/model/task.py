@@ -280,3 +280,10 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """Set while the latest attempt is missing: it was lost with an unreachable host, and continues if that returns."""
     layout: Layout = ()
     """The latest attempt's layout, if `JobSpec.has_layouts`. Rank 0 has all nodes, and other ranks only their own."""
+
+    def layout_of(self, attempt: int) -> Layout:
+        """Return the layout of an earlier attempt, or else that of the latest one."""
+        for previous in self.previous:
+            if previous.attempt == attempt and previous.layout:
+                return previous.layout
+        return self.layout

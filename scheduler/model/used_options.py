@@ -19,6 +19,7 @@ _SET_BY_THE_AGENT = (
     Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE, since=4),
     # Earlier releases ignore this field, so reruns remain possible during an upgrade.
     Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=RANGE),
+    Option("", "unused_shape", API_ONLY, "The shape that the policy did not allow.", fast=TEMPLATE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE, since=2),
     Option("", "attached", API_ONLY, "A client that reads the output.", since=2),
     Option("", "service", API_ONLY, "The service of an instance.", since=2),
@@ -62,6 +63,8 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
     """Raise VersionTooLow if the spec uses a feature that is newer than the cluster's active version."""
     if version.is_current:
         return
+    if spec.gang is not None and spec.array is not None:
+        version.require(8, "an array of multi-node jobs")
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
 

@@ -208,7 +208,13 @@ def _check_parts(spec: JobSpec) -> None:
     )
     if spec.gang is not None:
         gang.check(spec.gang, spec.request)
-        _require(spec.array is None, "gang", "with array", "A job cannot be both an array and a gang.")
+        _require(
+            spec.array is None or not spec.gang.components,
+            "gang",
+            "with array",
+            "A heterogeneous gang cannot be an array.",
+        )
+        _require(not spec.reuse, "gang", "with reuse", "The members of a gang cannot reuse containers.")
         _require(
             spec.on_lost is not OnLost.SINGLE,
             "gang",
@@ -223,7 +229,7 @@ def _check_parts(spec: JobSpec) -> None:
         )
         has_aftercorr = spec.queueing.corresponding is not None
         _require(
-            not has_aftercorr,
+            not has_aftercorr or spec.has_layouts,
             "gang",
             "with aftercorr",
             "A gang starts as a whole, so it cannot have a per-task dependency.",

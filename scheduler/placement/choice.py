@@ -8,6 +8,7 @@ that the engine proposes.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, counts_itself, is_satisfied
 from scheduler.placement.engine import NO_NODES, fit_count
 from scheduler.placement.fit import first_unmet, fits, meets
+from scheduler.placement.flexible import search_in
 from scheduler.placement.memory_need import (
     headroom_slots,
     needed_bytes,
@@ -157,7 +159,12 @@ class NodeChoice:
         return list(self._placed)
 
     def gang(self, count: int) -> list[str]:
-        """Return the `count` nodes of a gang, or [] if it does not fit. `request` is the amount for one node."""
+        """Return the `count` nodes of a gang, or [] if it does not fit. `request` is the amount for one node.
+
+        For a flexible gang, both are minimums.
+        """
+        if names := self._single_node():
+            return names
         if self.usable is None:
             candidates = [node for node in self.nodes.values() if self._can_join_gang(node)]
         else:
@@ -167,18 +174,35 @@ class NodeChoice:
         candidates.sort(key=self._sort_key)
         if any(rule.soft for rule in self.constraints):
             candidates.sort(key=lambda node: unmet_preferences(self.constraints, node))
-        chosen = choose_gang_nodes(candidates, count, self.constraints, self._has_capacity)
+        chosen = self._gang_among(candidates, count)
         # The topology ignores the order across domains, so it is applied to the preferred nodes alone if they suffice.
         for rule in self.constraints:
             if chosen and rule.soft:
                 preferred = [node for node in candidates if _node_meets(rule, node)]
-                better = choose_gang_nodes(preferred, count, self.constraints, self._has_capacity)
+                better = self._gang_among(preferred, count)
                 if better:
                     candidates = preferred
                     chosen = better
         if chosen and not self.engine.has_one_stage:
             chosen = self._gang_in_earliest_stage(candidates, chosen)
         return [node.name for node in chosen]
+
+    def _single_node(self) -> list[str]:
+        """Return the best node that holds a whole flexible gang, if any. The indexes find it without a scan."""
+        search = search_in(self.constraints)
+        if search is None or search.rule.is_mandatory:
+            return []
+        shape = search.shape
+        counts = shape.counts
+        if counts.nodes_min > 1 or counts.prefer_most_nodes or counts.tasks > shape.tasks_per_node_max:
+            return []
+        constraints = tuple(rule for rule in self.constraints if rule.operator is not Operator.SHAPE)
+        return dataclasses.replace(self, request=shape.total(1), constraints=constraints).best(1)
+
+    def _gang_among(self, candidates: list[Node], count: int) -> list[Node]:
+        if search := search_in(self.constraints):
+            return [self.nodes[name] for name in search.within(candidates, lambda node: self._capacity(node.name))]
+        return choose_gang_nodes(candidates, count, self.constraints, self._has_capacity)
 
     def _gang_in_earliest_stage(self, candidates: list[Node], chosen: list[Node]) -> list[Node]:
         """Return nodes of an earlier stage than `chosen`, if they suit the job's topology and preferences as well."""
@@ -192,8 +216,8 @@ class NodeChoice:
         stages = {node.name: self.engine.stage_of(self.request, node) for node in candidates}
         for stage in range(max(stages[node.name] for node in chosen)):
             preferred = [node for node in candidates if stages[node.name] <= stage]
-            better = choose_gang_nodes(preferred, len(chosen), self.constraints, self._has_capacity)
-            if better and drawbacks(better) <= drawbacks(chosen):
+            better = self._gang_among(preferred, len(chosen))
+            if len(better) == len(chosen) and drawbacks(better) <= drawbacks(chosen):
                 return better
         return chosen
 

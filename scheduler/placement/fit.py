@@ -93,7 +93,7 @@ def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
             return value in constraint.values
         case Operator.STORES:
             return value == constraint.values[0]
-        case Operator.DOMAINS | Operator.SIZES:
+        case Operator.DOMAINS | Operator.SIZES | Operator.SHAPE:
             return True
         case Operator.NOT_IN:
             return value not in constraint.values

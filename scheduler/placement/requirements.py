@@ -22,6 +22,7 @@ from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints
 from scheduler.placement.components import component_constraints
+from scheduler.placement.flexible import shape_constraints
 from scheduler.placement.topology import topology_constraints
 
 LIMITS = "limits"
@@ -124,7 +125,9 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
-    affinity_rules = affinity_constraints(spec) + topology_constraints(spec.gang) + component_constraints(spec)
+    affinity_rules = affinity_constraints(spec)
+    if spec.gang is not None:
+        affinity_rules += topology_constraints(spec.gang) + component_constraints(spec) + shape_constraints(spec)
     shares_network = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     published = spec.service.publish if spec.service is not None else ()

@@ -70,6 +70,7 @@ class BackfillPlan:
         self._largest_free: dict[NodeSet, Resources] = {}
         self._view_changes = -1
         self._pins: dict[int, Window] = {}
+        self._pinned_amounts: dict[int, dict[str, Resources]] = {}
         self.reservations: dict[int, BackfillReservation] = {}
         """The reservations by queue key."""
         self.releases_by_preemption: Callable[[QueuedJob, float, float], ReleaseEstimates | None] = lambda *_: None
@@ -191,7 +192,9 @@ class BackfillPlan:
             rule = rule_in(eq_class.constraints)
             if members := eq_class.members:
                 feasible_nodes = assign_nodes(members, feasible_nodes, lambda size, node: fits(size, node.largest))
-            if rule.is_mandatory:
+            if search := eq_class.search:
+                count = len(search.when_idle(feasible_nodes))
+            elif rule.is_mandatory:
                 count = rule.capacity(Counter(rule.domain_of(node.labels) for node in feasible_nodes))
             else:
                 count = len(feasible_nodes)
@@ -255,11 +258,11 @@ class BackfillPlan:
         due_s, names = earliest.shadow_window()
         window = self._pins.get(queued.key) or (max(now, due_s), names)
         peak_bytes = peak_in(queued.eq_class.constraints)
-        if window == reservation.held_window and not peak_bytes:
+        if window == reservation.held_window and not peak_bytes and not queued.eq_class.search:
             return
         shadow_s, names = reservation.held_window = window
         end_s = inf if self._is_conservative else shadow_s + queued.eq_class.estimate_s
-        amounts = queued.eq_class.amounts_on(names)
+        amounts = self._pinned_amounts.get(queued.key) or earliest.amounts_on(names)
         if peak_bytes:
             for node in filter(None, map(self._view.get, names)):
                 amounts[node.name] = required_free(amounts[node.name], peak_bytes, node)
@@ -291,11 +294,16 @@ class BackfillPlan:
         plans = filter(None, (self.reservations.get(key), self._by_preemption.get(key)))
         return min((plan.shadow_window()[0] for plan in plans), default=inf)
 
-    def pin(self, key: int, nodes: tuple[str, ...], since_s: float) -> None:
+    def pin(
+        self, key: int, nodes: tuple[str, ...], since_s: float, amounts: dict[str, Resources] | None = None
+    ) -> None:
         """Pin a job's reservation to the nodes on which tasks are being preempted for it.
 
-        Empty `nodes` removes the pin.
+        Empty `nodes` removes the pin. `amounts` has the layout of a flexible gang on these nodes, if it is known.
         """
+        self._pinned_amounts.pop(key, None)
+        if amounts:
+            self._pinned_amounts[key] = amounts
         if nodes:
             self._pins[key] = since_s, list(nodes)
         else:

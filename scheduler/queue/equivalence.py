@@ -11,6 +11,7 @@ from scheduler.model.job import Constraint
 from scheduler.model.messages import PendingJob
 from scheduler.model.resources import Resources
 from scheduler.placement.components import Members, members_in
+from scheduler.placement.flexible import LayoutSearch, search_in, shape_in
 from scheduler.queue.rank import Rank
 
 ANY_QOS = ("",)
@@ -20,6 +21,7 @@ class EquivalenceClass(NamedTuple):
     """The request that the jobs of one class share.
 
     `amount` is needed on one node or, for a gang, on each of `nodes` different nodes. `nodes` is 0 for other jobs.
+    For a flexible gang, both are minimums.
     """
 
     amount: Resources
@@ -48,6 +50,11 @@ class EquivalenceClass(NamedTuple):
         return members_in(self.constraints) if self.nodes else ()
 
     @property
+    def search(self) -> LayoutSearch | None:
+        """The search for a flexible gang's layout."""
+        return search_in(self.constraints) if self.nodes else None
+
+    @property
     def untimed(self) -> EquivalenceClass:
         """The same request without its run time."""
         return self._replace(estimate_s=0.0)
@@ -58,7 +65,10 @@ class EquivalenceClass(NamedTuple):
 
 
 def equivalence_class(pending: PendingJob) -> EquivalenceClass:
-    amount = pending.request * pending.per_node if pending.nodes else pending.request
+    amount = pending.request
+    if pending.nodes:
+        shape = shape_in(pending.constraints)
+        amount = amount * pending.per_node if shape is None else shape.amount(shape.smallest_share)
     victims = ANY_QOS if pending.victims is None else pending.victims
     if pending.tier <= 0:
         victims = ()

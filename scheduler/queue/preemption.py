@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from math import inf
 
 from scheduler.core.effects import Effects
@@ -25,6 +24,7 @@ from scheduler.model.settings import PreemptMode
 from scheduler.placement.choice import unmet_preferences
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import fits
+from scheduler.placement.flexible import LayoutSearch
 from scheduler.placement.node import UNKNOWN, Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.backfill import BackfillPlan
@@ -130,20 +130,19 @@ class PreemptionPlanner(Component):
         if queued.job in self._preemptions or self._starts_soon(fx.now, due_s) or queued.key in self._failed_searches:
             return False
         suitable = self._suitable_nodes(queued, fx.now)
-        if suitable:
-            nodes = self.choose_nodes(queued, count, partial(self._cost, queued, fx.now))
-        else:
-            nodes = {}
+        cost_of = partial(self._cost, queued, fx.now)
+        chosen = self.choose_nodes(queued, count, cost_of) if suitable else {}
+        nodes = {name: cost_of(amount, self._view.get(name) or UNKNOWN) != NO_COST for name, amount in chosen.items()}
         if not any(nodes.values()):
             self._failed_searches[queued.key] = _FailedSearch(queued, fx.now + PAUSE_S, suitable)
             return False
         number = next(self._directives.numbers)
         amounts = {
             name: self._plan.needed_free(queued, amount, self._view.get(name) or UNKNOWN, fx.now)
-            for name, amount in queued.eq_class.amounts_on(nodes).items()
+            for name, amount in chosen.items()
         }
         self._preemptions[queued.job] = _Preemption(queued, number, nodes, amounts, fx.now, fx.now + RESPONSE_TIMEOUT_S)
-        self._plan.pin(queued.key, tuple(nodes), fx.now)
+        self._plan.pin(queued.key, tuple(nodes), fx.now, chosen if queued.eq_class.search else None)
         for node, must_preempt in nodes.items():
             if must_preempt:
                 self._requests.send(node, queued.job)
@@ -154,6 +153,10 @@ class PreemptionPlanner(Component):
         if now < queued.rank.since_s + self._settings.preemption.run_min_s:
             return now  # Nodes do not report the tasks that are still too young to be preempted.
         nodes = self._plan.eligible_nodes(queued.eq_class.constraints).values()
+        if search := queued.eq_class.search:
+            releases = self._releases_for(queued, now) or self._plan.releases
+            openings = sorted(opening for node in nodes for opening in search.openings(node, releases.releases(node)))
+            return search.earliest(openings, self._view.get)[0]
         times_s = sorted(self._first_chance_on_s(queued, node) for node in nodes)
         needed = max(1, queued.eq_class.nodes)
         return times_s[needed - 1] if len(times_s) >= needed else inf
@@ -162,7 +165,8 @@ class PreemptionPlanner(Component):
         """End the backoff of the jobs that could now use one of these nodes, before backfill gives it to others."""
         for key, search in list(self._failed_searches.items()):
             suitable = self._suitable_nodes(search.queued, now, names)
-            if not suitable <= search.suitable:
+            may_have_more_slots = suitable and search.queued.eq_class.search
+            if may_have_more_slots or not suitable <= search.suitable:
                 del self._failed_searches[key]
             search.suitable -= set(names) - suitable
 
@@ -172,8 +176,8 @@ class PreemptionPlanner(Component):
         Preemption for the job can continue on other nodes.
         """
         preemption = self._preemptions.get(job)
-        if preemption is not None and preemption.queued.eq_class.members:
-            self.forget(job)  # The order of the nodes determines their amounts, so none can be removed.
+        if preemption is not None and (preemption.queued.eq_class.members or preemption.queued.eq_class.search):
+            self.forget(job)  # The amounts depend on all the nodes, so none can be removed.
         elif preemption is not None and node in preemption.nodes:
             self._drop_node(preemption, node)
 
@@ -261,10 +265,10 @@ class PreemptionPlanner(Component):
         nodes = eligible.values() if names is None else filter(None, map(eligible.get, names))
         return {node.name for node in nodes if self._cost(queued, now, queued.eq_class.amount, node) is not None}
 
-    def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, bool]:
+    def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, Resources]:
         """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.
 
-        The result maps each node to whether tasks must be preempted on it. It is empty if there are too few nodes.
+        The result maps each node to the amount that the job needs there. It is empty if there are too few nodes.
         """
         candidates: list[tuple[tuple[int, tuple[bool, ...], int, int], str]] = []
         for node in self._plan.eligible_nodes(queued.eq_class.constraints).values():
@@ -276,21 +280,19 @@ class PreemptionPlanner(Component):
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}
-        # Only `NO_COST` is negative.
-        must_preempt = {name: main_cost >= 0 for (main_cost, _, _, _), name in sorted(candidates)}
-        if not queued.eq_class.nodes:
-            return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
-        rule = rule_in(queued.eq_class.constraints)
-        nodes = filter(None, map(self._view.get, must_preempt))
-        if queued.eq_class.members:
-            return self._choose_for_components(queued, cost_of, list(nodes))
-        chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)
-        return {node.name: must_preempt[node.name] for node in chosen}
-
-    def _choose_for_components(self, queued: QueuedJob, cost_of: CostFunction, nodes: list[Node]) -> dict[str, bool]:
-        members = queued.eq_class.members
-        chosen = assign_nodes(members, nodes, lambda size, node: cost_of(size, node) is not None)
-        return {node.name: cost_of(size, node) != NO_COST for size, node in zip(members, chosen, strict=False)}
+        eq_class = queued.eq_class
+        names = [name for _, name in sorted(candidates)]
+        if not eq_class.nodes:
+            return eq_class.amounts_on(names[: min(count, NODES_MAX)])
+        rule = rule_in(eq_class.constraints)
+        nodes = list(filter(None, map(self._view.get, names)))
+        if search := eq_class.search:
+            return _cheapest_layout(search, nodes, cost_of)
+        if eq_class.members:
+            chosen = assign_nodes(eq_class.members, nodes, lambda size, node: cost_of(size, node) is not None)
+        else:
+            chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)
+        return eq_class.amounts_on(node.name for node in chosen)
 
     def _cost(self, queued: QueuedJob, now: float, amount: Resources, node: Node) -> Cost | None:
         """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).
@@ -333,3 +335,23 @@ def may_preempt(queued: QueuedJob, tier: int, qos: tuple[str, ...]) -> bool:
     if tier >= job_tier:
         return False
     return victims == ANY_QOS or all(name in victims for name in qos)
+
+
+def _cheapest_layout(search: LayoutSearch, nodes: list[Node], cost_of: CostFunction) -> dict[str, Resources]:
+    """Return the amounts of a flexible gang that uses the free slots, and then frees the cheapest and largest nodes."""
+
+    def is_free(amount: Resources, node: Node) -> bool:
+        return cost_of(amount, node) == NO_COST
+
+    def can_free(amount: Resources, node: Node) -> bool:
+        return cost_of(amount, node) is not None
+
+    free = {node.name: search.slots_where(is_free, node) for node in nodes}
+    attainable = {node.name: search.slots_where(can_free, node) for node in nodes}
+
+    def sort_key(node: Node) -> tuple[int, int, int]:
+        slots = attainable[node.name]
+        main_cost, _ = cost_of(search.shape.amount(slots), node) or NO_COST
+        return main_cost, -slots.gpus, -slots.tasks
+
+    return search.amounts(search.with_least_freed(sorted(nodes, key=sort_key), free, attainable))

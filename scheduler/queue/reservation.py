@@ -10,15 +10,18 @@ Where a better-ranked job holds a node, the job runs beside it, after it, or in 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import accumulate
 from math import inf
 from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
+from scheduler.model.layout import NO_SLOTS
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment
-from scheduler.placement.fit import first_unmet, needed_beside
+from scheduler.placement.fit import first_unmet, free_beside, needed_beside
+from scheduler.placement.flexible import Opening, Shares
 from scheduler.placement.memory_need import peak_in, required_free
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
@@ -194,6 +197,10 @@ class BackfillReservation:
             self._window = self._find_window()
         return self._window
 
+    def amounts_on(self, names: list[str]) -> dict[str, Resources]:
+        """Return the capacity to hold on the nodes of `shadow_window`, or on those to which the job is pinned."""
+        return self.queued.eq_class.amounts_on(names)
+
     def _find_window(self) -> Window:
         due_s = self.due_s
         if due_s == inf:
@@ -239,7 +246,68 @@ class ComponentReservation(BackfillReservation):
         return due_s, [node.name for node in chosen]
 
 
+class FlexibleReservation(BackfillReservation):
+    """The reservation of a flexible gang. Each node has several times, at which it can take ever more tasks."""
+
+    def reset(self, scope: Scope) -> None:
+        super().reset(scope)
+        search = self.queued.eq_class.search
+        assert search is not None
+        self._search = search
+        self._by_node: dict[str, list[Opening]] = {}
+        self._openings: SortedList[Opening] = SortedList()
+        self._shares: Shares = {}
+
+    def _update_node(self, name: str) -> None:
+        super()._update_node(name)
+        node = self._view.get(name)
+        old = self._by_node.get(name, [])
+        new = self._openings_of(node) if node is not None and name in self.times else []
+        if new != old:
+            for opening in old:
+                self._openings.remove(opening)
+            self._openings.update(new)
+            self._by_node[name] = new
+            self._window = None
+
+    def _openings_of(self, node: Node) -> list[Opening]:
+        shape = self._search.shape
+        releases = self._releases.releases(node)
+        openings = self._search.openings(node, releases)
+        ahead = [hold for hold in self._all_holds.get(node.name, ()) if hold.restricts(self.queued)]
+        if not ahead:
+            return [(max(time_s, self.scope.not_before_s), name, slots) for time_s, name, slots in openings]
+        # The job can also use what the better-ranked jobs leave.
+        candidates = {slots for _, _, slots in openings}
+        for capacity in accumulate((released for _, released in releases), initial=node.free):
+            left = capacity
+            for hold in ahead:
+                left = free_beside(hold.amount, left)
+                candidates.add(shape.slots(left))
+        times = {slots: self._free_s(shape.amount(slots), node) for slots in sorted(candidates - {NO_SLOTS})}
+        return [(time_s, node.name, slots) for slots, time_s in times.items() if time_s < inf]
+
+    @property
+    def due_s(self) -> float:
+        shadow_s, _ = self.shadow_window()
+        return shadow_s
+
+    def _find_window(self) -> Window:
+        due_s, self._shares = self._search.earliest(self._openings, self._view.get)
+        return due_s, list(self._shares)
+
+    def amounts_on(self, names: list[str]) -> dict[str, Resources]:
+        _, planned_names = self.shadow_window()
+        if names is planned_names:
+            return self._search.amounts(self._shares)
+        # The layout on pinned nodes depends on what is freed there, so they are held for their largest shares.
+        nodes = filter(None, map(self._view.get, names))
+        return self._search.amounts({node.name: self._search.shape.slots(node.largest) for node in nodes})
+
+
 def reservation_type(eq_class: EquivalenceClass) -> type[BackfillReservation]:
+    if eq_class.search:
+        return FlexibleReservation
     if eq_class.members:
         return ComponentReservation
     is_confined = eq_class.nodes and rule_in(eq_class.constraints).is_mandatory

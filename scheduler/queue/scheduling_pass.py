@@ -184,6 +184,8 @@ class SchedulingPass(Component):
         queued = entry.queued
         eq_class = queued.eq_class
         count = min(self._budget, self._waitlist.units_left(entry))
+        if eq_class.nodes:
+            count = min(count, 1)  # The search for heads returns to an array for its next gang.
         if eq_class.nodes or is_contested or eq_class.is_deferred:
             placements = self._plan.place(queued, count, fx.now)
         else:
@@ -314,6 +316,8 @@ class SchedulingPass(Component):
         job, _, eq_class, images = entry.queued
         if entry.pending.wanted != 1:
             return ""
+        if eq_class.search:
+            return ""  # The next best nodes for its smallest share would explain nothing.
         usable = self._plan.usable if is_backfill or eq_class.nodes else None
         runners_up = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
         if is_backfill:
@@ -349,7 +353,13 @@ class SchedulingPass(Component):
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
         tasks = dict.fromkeys(placements, entry.pending.per_node)
-        if eq_class.members:
+        shares = {}
+        if search := eq_class.search:
+            shares = search.shape.shares_on({name: self._plan.usable[name] for name in placements})
+            layout = search.shape.layout(shares)
+            tasks = {share.node: share.containers for share in layout}
+            requests = {share.node: share.request for share in layout}
+        elif eq_class.members:
             requests = eq_class.amounts_on(tasks)
         else:
             requests = dict.fromkeys(tasks, entry.pending.request)
@@ -367,7 +377,8 @@ class SchedulingPass(Component):
             epoch=self._directives.epoch,
             directive_id=directive_id,
             job=job,
-            nodes=tuple(placements),
+            nodes=tuple(tasks),
+            shares=tuple(shares.values()),
             rank=rank.wire_form,
             reason=reason,
             partition=entry.pending.partition,

@@ -169,13 +169,11 @@ class YieldPlanner(Component):
         queued = entry.queued
         if self._config.queue_policy == "fcfs" and self._waitlist.queue.position(queued.job) > 0:
             return {}
-        victims: dict[tuple[str, Resources], list[PoolWorker]] = {}
 
         def cost(amount: Resources, node: Node) -> Cost | None:
             chosen = self._victims_on(now, queued, amount, node, behind.get(node.name, []))
             if chosen is None:
                 return None
-            victims[node.name, amount] = chosen
             if not chosen:
                 return NO_COST
             return (max(self._delay(now, worker) for worker in chosen), len(chosen))
@@ -184,7 +182,10 @@ class YieldPlanner(Component):
         nodes = self._preemption.choose_nodes(queued, max(1, count), cost)
         if nodes and not count:
             return self._victims_for_quota(now, entry, behind)
-        return {node: victims[node, amount] for node, amount in queued.eq_class.amounts_on(nodes).items()}
+        return {
+            node.name: self._victims_on(now, queued, nodes[node.name], node, behind.get(node.name, [])) or []
+            for node in filter(None, map(self._view.get, nodes))
+        }
 
     def _victims_on(
         self, now: float, queued: QueuedJob, amount: Resources, node: Node, workers: list[PoolWorker]

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from itertools import repeat
 from typing import NamedTuple
 
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.rebalance import Demand
 from scheduler.model.resources import WHOLE_NODE, Resources
 from scheduler.placement.affinity import RUNNING_TAGS
-from scheduler.placement.components import members_in
+from scheduler.placement.gang_nodes import gang_amounts
 from scheduler.placement.node import Node
-from scheduler.placement.topology import choose_gang_nodes
 from scheduler.rebalance.layout import Host, Layout, Step, affinity_rules
 from scheduler.rebalance.search import Goal, Search, estimate_moves, helpful_tasks, shortfall
 
@@ -48,10 +46,10 @@ class RoomSearch:
             return not self._lack(amount, self._hosts[node.name])
 
         nodes = [node for node in self._nodes() if can_run(self._demand.amount, node)]
-        chosen = choose_gang_nodes(nodes, self._demand.nodes, self._demand.constraints, can_run)
+        chosen = gang_amounts(nodes, self._demand.nodes, self._demand.amount, self._demand.constraints, can_run)
         if not chosen:
             return None
-        return Solution(self._demand, hosts=[self._hosts[node.name] for node in chosen], steps=[])
+        return Solution(self._demand, hosts=[self._hosts[name] for name in chosen], steps=[])
 
     def solve(self, steps_max: int) -> Solution | None:
         """Try the most promising node set, and then the sets that omit some of its nodes."""
@@ -84,10 +82,11 @@ class RoomSearch:
         """Return the job's hosts, each with the amount that it needs there."""
         demand = self._demand
         # A preference for few switches must not cost moves, so the cheapest nodes are offered alone first.
-        chosen = choose_gang_nodes(nodes[: demand.nodes], demand.nodes, demand.constraints, self._can_free)
-        chosen = chosen or choose_gang_nodes(nodes, demand.nodes, demand.constraints, self._can_free)
-        amounts = members_in(demand.constraints) or repeat(demand.amount)
-        return {self._hosts[node.name]: amount for node, amount in zip(chosen, amounts, strict=False)}
+        chosen = gang_amounts(nodes[: demand.nodes], demand.nodes, demand.amount, demand.constraints, self._can_free)
+        chosen = chosen or gang_amounts(nodes, demand.nodes, demand.amount, demand.constraints, self._can_free)
+        hosts = {self._hosts[name]: amount for name, amount in chosen.items()}
+        # This also stores the estimates for the final shares of a flexible gang.
+        return hosts if all(self._can_free(chosen[node.name], node) for node in nodes if node.name in chosen) else {}
 
     def _can_free(self, amount: Resources, node: Node) -> bool:
         if (amount, node.name) not in self._estimates:

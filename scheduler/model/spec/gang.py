@@ -136,7 +136,9 @@ class Gang(Part, frozen=True):
         tasks = self.tasks or self.gpus * self.tasks_per_gpu or self.tasks_per_node
         tasks_per_node_max = min(tasks, self.tasks_per_node_max or tasks)
         if self.per_task is None:
-            return Shape(counts, request, request, min(tasks_per_node_max, TASKS_PER_NODE_MAX))
+            return Shape(
+                counts, request, request, min(tasks_per_node_max, TASKS_PER_NODE_MAX), has_task_containers=True
+            )
         per_gpu = self.per_gpu.request if self.gpus else NOTHING
         return Shape(counts, request, self.per_task.request, tasks_per_node_max, per_gpu, self.tasks_per_gpu)
 
