@@ -21,7 +21,7 @@ from scheduler.listed_reasons import NO_NODE_REASONS, ListedReasons, NodeReasons
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.imposed_constraints import imposed_constraints
 from scheduler.settings.store import ClusterSettings, derived
-from scheduler.views import JobSummary, job_summary, job_view, with_running
+from scheduler.views import JobSummary, job_summary, job_view, listed_indices, with_running
 
 CACHED_BYTES_MAX = 32 << 20
 """The total size of the stored rows. Further rows are built for each reader."""
@@ -190,10 +190,7 @@ class JobRows:
     def _long_row(self, job: Job, tasks: ShownTasks, reasons: ListedReasons, ids: list[int]) -> LongRow:
         """Select the tasks now, so that each one is either listed or among the summary's unattempted tasks."""
         summary = self._with_aliases(job, ShownTasks.NONE, reasons, ids)
-        if tasks is ShownTasks.ALL:
-            indices = sorted(job.tasks)
-        else:
-            indices = sorted(index for index, record in job.unpacked.items() if not record.state.final)
+        indices = list(listed_indices(job, tasks))
         return LongRow(summary, self._parts_of(job, summary, indices[:TASKS_LISTED_MAX]))
 
     def _parts_of(self, job: Job, summary: JobSummary, indices: list[int]) -> Iterator[JobSummary]:

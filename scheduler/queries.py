@@ -31,6 +31,7 @@ from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources, format_amount
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
+from scheduler.model.spec.gang import check as check_gang
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
@@ -39,6 +40,7 @@ from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.queue_view import queue_view
 from scheduler.settings.associations import has_qos
+from scheduler.settings.fixed_layouts import settle_layout
 from scheduler.settings.inherited import without_inherited
 from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.quotas import (
@@ -151,6 +153,11 @@ class Queries(LedgerQueries, WorkloadQueries):
             count=count,
         )
         return with_running(view, self._parts.home.batch_grace.presumed_running(job))
+
+    def has_task(self, job_id: int, index: int) -> bool:
+        """Return whether a job has a task, including the members of earlier attempts. Raises UnknownJob."""
+        job = self._parts.home.job(job_id)
+        return index in job.shown_indices or index in job.tasks
 
     def task_states(self, job_id: int, tasks: Ranges) -> Counter[State]:
         """Count the selected tasks of a job by state. Raises UnknownJob."""
@@ -383,6 +390,19 @@ class Queries(LedgerQueries, WorkloadQueries):
             expected_nodes=() if blocked else nodes,
         )
 
+    def with_settled_layout(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Fix a submitted job's layout if the policy or the cluster version requires that. Raises InvalidSpec."""
+        if spec.gang is None or spec.gang.per_task is None:
+            return spec
+        check_gang(spec.gang, spec.request)
+        return settle_layout(
+            spec,
+            requirements(self._as_queued(owner, spec, self._parts.clock.now)),
+            self._parts.view,
+            slurm_compatible=self.cluster_settings.policy.slurm_compatible,
+            must_fix=not self.version.allows(8),
+        )
+
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
         """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""
         spec = self.validate_for(owner, spec, self._parts.clock.unix_s(now))
@@ -464,8 +484,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         return warnings
 
     def _memory_warnings(self, spec: JobSpec) -> list[JobWarning]:
-        tasks_per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
-        amount = spec.request * tasks_per_node
+        amount = spec.node_request
         most_bytes = self._parts.view.physical_shortage(amount, requirements(spec))
         if not most_bytes:
             return []

@@ -21,7 +21,6 @@ from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
-from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE, Limit
 from scheduler.model.report import Report
@@ -229,7 +228,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         reason = PendingReason(reason.kind, start_failure, code="failed-start")
     free, held = job.unattempted_ranges
     ended_unix_s = job.ended_unix_s if job.finished else 0.0
-    listed = islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
+    listed = islice(listed_indices(job, tasks), TASKS_LISTED_MAX)
     task_views = tuple(_task_view(job, index, job.task(index), pending_reason="") for index in listed)
     schedule, _ = parse_run_key(record.key)
     return JobSummary(
@@ -296,7 +295,7 @@ def _dependency_states(job: Job) -> tuple[str, ...]:
     return tuple(states.get(position, "pending") for position in range(len(job.spec.queueing.after)))
 
 
-def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
+def listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
     """Return the indices of the tasks to list: the attempted but unfinished ones, or all that were ever attempted."""
     if job.gangs is not None and tasks is not ShownTasks.NONE:
         shown = filter(job.shown_indices.__contains__, sorted(job.tasks))
@@ -379,7 +378,8 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
     if not tasks and not states:
         return None
     chosen: Iterable[int]
-    if tasks and job.gangs is not None and tasks[0][0] >= RANK_STRIDE:  # These members are listed only on request.
+    if tasks and tasks[0][0] > job.shown_indices[-1] and tasks[0][0] in job.tasks:
+        # The other ranks of an array's gangs, and dormant ranks, are listed only on request.
         chosen = sorted(index for index in job.unpacked if ranges_contain(tasks, index))
     elif tasks:
         chosen = chain.from_iterable(job.shown_indices[low : high + 1] for low, high in job.find_positions(tasks))

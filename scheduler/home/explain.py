@@ -14,6 +14,7 @@ import msgspec
 
 from scheduler.core.clock import format_time
 from scheduler.home.dependencies import rerun_hint
+from scheduler.home.explain_layouts import describe_missing_slots, describe_unused_shape
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -41,6 +42,8 @@ from scheduler.placement.diagnosis import (
     ReservedNodeMap,
 )
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.flexible import LayoutSearch, search_in
+from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
@@ -148,6 +151,9 @@ def explain(
             queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
             components = _describe_components(job, view, reserved, when_idle=False)
             node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
+            if job.spec.unused_shape is not None and diagnosis.fitting < job.spec.unused_shape.counts.nodes_min:
+                search = LayoutSearch(job.spec.unused_shape, rule_in(requirements(job.spec)))
+                node_causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
             causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
         summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
     else:
@@ -238,7 +244,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
 
 def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap, *, when_idle: bool = False) -> Diagnosis:
     """Diagnose the placement of one task, or of a gang's tasks for one node."""
-    amount = job.spec.request * (job.spec.gang.tasks_per_node if job.spec.gang is not None else 1)
+    amount = job.spec.node_request
     constraints = next_task_constraints(job, requirements(job.spec), diagnoses.view)
     if when_idle:
         constraints = tuple(rule for rule in constraints if rule not in address_constraints(job.spec))
@@ -263,16 +269,21 @@ def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
     return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses.view)
 
 
-def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap, *, when_idle: bool) -> str:
-    """Describe why a heterogeneous gang does not fit now, or on idle nodes. Return "" if it fits or is uniform."""
-    if job.spec.gang is None or not job.spec.gang.components:
-        return ""
+def _permitted_nodes(job: Job, view: ClusterView, reserved: ReservedNodeMap) -> list[Node]:
     required = requirements(job.spec)
-    nodes = (
-        node
-        for node in view.nodes()
-        if node.usable and node.name not in reserved and first_unmet(required, node.labels) is None
-    )
+    nodes = (node for node in view.nodes() if node.usable and node.name not in reserved)
+    return [node for node in nodes if first_unmet(required, node.labels) is None]
+
+
+def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap, *, when_idle: bool) -> str:
+    """Describe why a heterogeneous or flexible gang does not fit now, or on idle nodes. Return "" otherwise."""
+    gang = job.spec.gang
+    if gang is None or not (gang.components or gang.is_flexible):
+        return ""
+    required = next_task_constraints(job, requirements(job.spec), view)
+    nodes = _permitted_nodes(job, view, reserved)
+    if search := search_in(required):
+        return describe_missing_slots(search, nodes, when_idle=when_idle)
     if assign_nodes(
         members_in(required), nodes, lambda size, node: fits(size, node.largest if when_idle else node.free)
     ):

@@ -202,7 +202,7 @@ async def history(context: RequestContext) -> EndedPage:
 
 def _never_placed(jobs: Mapping[int, Job]) -> dict[int, int]:
     """Return the number of tasks without an attempt for each finished job."""
-    return {job.id: len(job.indices) - len(job.tasks) for job in jobs.values() if job.finished}
+    return {job.id: len(job.indices) - len(job.attempted) for job in jobs.values() if job.finished}
 
 
 async def _archived_tasks(
@@ -231,7 +231,7 @@ async def _archived_tasks(
         if len(tasks) > count:
             return tasks, (tasks[-1].job, tasks[-1].index)
         last_id = max(jobs)
-        end = (last_id, jobs[last_id].indices[-1])
+        end = (last_id, max(jobs[last_id].indices[-1], max(jobs[last_id].unpacked, default=0)))
     return tasks, end if len(matches) == query.jobs.limit else None
 
 

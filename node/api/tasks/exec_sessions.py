@@ -32,7 +32,7 @@ from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, CallRequest, CallResponse, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
-from node.api.tasks.task_logs import ordinal_of
+from node.api.tasks.task_logs import find_task
 from node.base.errors import (
     Busy,
     CallerError,
@@ -339,8 +339,8 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
     Raises UnknownJob if the caller may not see the job, and NotFound if the task is not running.
     """
     job, index = services.jobs.machine.element(job) or (job, index)
-    view = get_visible_job(services, caller, job)
-    task = services.jobs.machine.job(job, first=ordinal_of(view, index), count=1).tasks[0]
+    get_visible_job(services, caller, job)
+    task = find_task(services, job, index)
     if task.state is not State.RUNNING:
         raise NotFound(f"Task {job}.{index} is not running (state: {task.state}).")
     return task.node, AllocationId(job, index, task.attempt)

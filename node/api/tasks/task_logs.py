@@ -39,7 +39,7 @@ from node.base.errors import NotFound, PeerRefused, PeerUnreachable
 from node.containers.runtime.protocol import STREAMS
 from scheduler.model.spec.queueing import UNIX_MAX_S
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId, Result
-from scheduler.views import JobView, TaskView
+from scheduler.views import TaskView
 
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
@@ -78,7 +78,7 @@ async def show(context: RequestContext) -> Response:
     """Return a task's output. Headers give the next offset, whether more output will follow, and any gaps."""
     index = chosen_task(context)
     attempt_text = context.text("attempt") or "0"
-    ordinal = ordinal_of(context.job, index)
+    find_task(context.services, context.job.id, index)
     if attempt_text == PREVIOUS:
         attempt = 0
     else:
@@ -95,7 +95,7 @@ async def show(context: RequestContext) -> Response:
         lines=context.integer("tail") if "tail" in context.request.query_params else None,
         stamped=context.flag("timestamps"),
     )
-    log = _TaskLog(context.services, ordinal, log_request, single_attempt)
+    log = _TaskLog(context.services, log_request, single_attempt)
     if single_attempt:
         log.choose(attempt_text)
     with context.services.long_polls.by(context.principal.name):
@@ -116,12 +116,11 @@ def _headers(piece: LogPiece, newest: int) -> dict[str, str]:
     return headers
 
 
-def ordinal_of(job: JobView, index: int) -> int:
-    """Return the position of the task with this index among the job's tasks. Raises NotFound."""
-    try:
-        return job.spec.indices().index(index)
-    except ValueError:
-        raise NotFound(f"Job {job.id} has no task {index}.") from None
+def find_task(services: Services, job_id: int, index: int) -> TaskView:
+    """Return the task with this index of one of this home's jobs. Raises NotFound."""
+    if not services.jobs.machine.has_task(job_id, index):
+        raise NotFound(f"Job {job_id} has no task {index}.")
+    return services.jobs.machine.job(job_id, count=1, tasks=((index, index),)).tasks[0]
 
 
 class _Attempt(NamedTuple):
@@ -146,10 +145,9 @@ def _attempts(task: TaskView) -> list[_Attempt]:
 class _TaskLog:
     """Serves one request for a task's output, moving from one attempt to the next as needed."""
 
-    def __init__(self, services: Services, ordinal: int, log_request: ReadLog, single_attempt: bool) -> None:
+    def __init__(self, services: Services, log_request: ReadLog, single_attempt: bool) -> None:
         """If `single_attempt` is true, only the requested attempt is read."""
         self._services = services
-        self._ordinal = ordinal
         self._request = log_request
         self._single_attempt = single_attempt
         self._attempt = log_request.allocation.attempt
@@ -159,7 +157,7 @@ class _TaskLog:
 
     @property
     def task(self) -> TaskView:
-        return self._services.jobs.machine.job(self._request.allocation.job, first=self._ordinal, count=1).tasks[0]
+        return find_task(self._services, self._request.allocation.job, self._request.allocation.index)
 
     def choose(self, attempt_text: str) -> None:
         """Select the attempt that the caller specified. Raises NotFound if it is not stored."""

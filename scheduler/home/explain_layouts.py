@@ -1,0 +1,41 @@
+"""Explain why a flexible gang does not fit, and when `slurm_compatible` would start a job with a fixed layout."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+from scheduler.model.formatting import pluralize
+from scheduler.placement.flexible import LayoutSearch
+from scheduler.placement.node import Node
+
+
+def describe_missing_slots(search: LayoutSearch, nodes: Sequence[Node], *, when_idle: bool) -> str:
+    """Describe why a flexible gang does not fit on these nodes now, or when they are idle. Return "" if it fits."""
+    capacity_of = attrgetter("largest" if when_idle else "free")
+    slots = {node.name: search.shape.slots(capacity_of(node)) for node in nodes}
+    if search.choose(nodes, slots):
+        return ""
+    counts = search.shape.counts
+    node_range = f"{counts.most_nodes} {pluralize('node', counts.most_nodes)}"
+    if counts.nodes_min < counts.most_nodes:
+        node_range = f"{counts.nodes_min} to {node_range}"
+    if search.rule.is_mandatory:
+        node_range += f" {search.rule.describe()}"
+    when = "even when the nodes are idle" if when_idle else "now"
+    for noun, total, field in (("tasks", counts.tasks, "tasks"), ("GPUs", counts.gpus, "gpus")):
+        largest_first = sorted(map(attrgetter(field), slots.values()), reverse=True)
+        fitting = sum(largest_first[: counts.most_nodes])
+        if fitting < total:
+            return f"the job needs {total} {noun} on {node_range}, but only {fitting} fit {when}"
+    return f"the job needs {node_range}, but no such set of nodes can hold its tasks {when}"
+
+
+def describe_unused_shape(search: LayoutSearch, nodes: Sequence[Node]) -> list[str]:
+    """Return a hint if the free capacity would hold the job in the shape that the policy did not allow."""
+    shares = search.within(nodes, attrgetter("free"))
+    if not shares:
+        return []
+    return [
+        f"with the policy slurm_compatible, such a job could be spread over the free capacity of {len(shares)} nodes"
+    ]

@@ -1,0 +1,80 @@
+"""Give a flexible request the fixed layout that releases up to 0.7 chose at submission, where that is still needed.
+
+Without `Policy.slurm_compatible`, scripts can rely on equal shares on the fewest nodes of their range. Below cluster
+version 8, other agents understand no other form.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+
+from msgspec.structs import replace
+
+from scheduler.model.allocated import with_request
+from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.layout import Slots
+from scheduler.model.shape import Shape
+from scheduler.model.spec.gang import Gang, GangComponent
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.flexible import search_in
+from scheduler.placement.gang_nodes import suitable_nodes
+from scheduler.placement.topology import choose_nodes
+
+
+def settle_layout(
+    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, *, slurm_compatible: bool, must_fix: bool
+) -> JobSpec:
+    """Return a spec whose gang has `per_task` in the form in which it is queued.
+
+    `constraints` include those of the job's partition. With `must_fix`, the result is never flexible.
+    """
+    gang = spec.gang
+    search = search_in(constraints)
+    assert gang is not None
+    assert search is not None
+    prefers_fixed = gang.range_is_optional and not slurm_compatible
+    gang = replace(gang, range_is_optional=False)
+    if not (prefers_fixed or must_fix):
+        return replace(spec, gang=gang)
+    shape = gang.shape(spec.request)
+    nodes = suitable_nodes(view, spec, constraints)
+    slots = {node.name: search.shape.slots(node.largest) for node in nodes}
+    nodes_max = min(len(nodes), shape.counts.most_nodes) if must_fix else gang.nodes
+    for count in range(gang.nodes, nodes_max + 1):
+        share = _even_share(shape, count)
+        able = [node for node in nodes if slots[node.name].tasks >= share.tasks and slots[node.name].gpus >= share.gpus]
+        if choose_nodes(able, count, search.rule):
+            return replace(_fixed(spec, gang, [share] * count), unused_shape=search.shape if prefers_fixed else None)
+    shares = sorted(search.choose(nodes, slots).values(), reverse=True)
+    if not shares and (must_fix or not nodes):  # Suitable nodes may join later.
+        return _fixed(spec, gang, [_even_share(shape, gang.nodes)] * gang.nodes)
+    return _fixed(spec, gang, shares) if must_fix else replace(spec, gang=replace(gang, prefer_most_nodes=False))
+
+
+def _even_share(shape: Shape, nodes: int) -> Slots:
+    counts = shape.counts
+    return Slots(max(counts.tasks_per_node_min, -(-counts.tasks // nodes)), -(-counts.gpus // nodes))
+
+
+def _fixed(spec: JobSpec, gang: Gang, shares: list[Slots]) -> JobSpec:
+    shape = gang.shape(spec.request)
+    components = []
+    for amount, equal in groupby(map(shape.amount, shares)):
+        sizes = {"cpu_milli": amount.cpu_milli, "memory_bytes": amount.memory_bytes}
+        components.append(GangComponent(nodes=len(list(equal)), extra=dict(amount.extra), **sizes))
+    fixed = Gang(
+        nodes=len(shares),
+        within=gang.within,
+        domains_max=gang.domains_max,
+        prefer_within=gang.prefer_within,
+        within_wait_s=gang.within_wait_s,
+        components=tuple(components) if len(components) > 1 else (),
+        including=gang.including,
+    )
+    smallest = Slots(min(share.tasks for share in shares), min(share.gpus for share in shares))
+    script = spec.script and replace(spec.script, tasks=gang.tasks or sum(map(shape.tasks_of, shares)))
+    spec = replace(with_request(spec, shape.amount(smallest)), script=script)
+    if len(shares) > 1:
+        return replace(spec, gang=fixed)
+    on_named_node = [Constraint("node", Operator.IN, (name,)) for name in gang.including]
+    return replace(spec, gang=None, constraints=(*spec.constraints, *on_named_node))
