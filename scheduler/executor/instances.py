@@ -99,10 +99,12 @@ class InstanceAnnouncer(Component):
     def linger_s(self, local: LocalAllocation) -> float:
         """Return the seconds by which to delay stopping a container, so that it can finish its current requests.
 
-        The delay is 0 unless the container is a ready, healthy instance of a service.
+        The delay is 0 unless the container is a ready, healthy instance of a service, or the previous agent may have
+        announced it as one.
         """
         serves = local.allocation.spec.service is not None and _state(local) is InstanceState.READY
-        return SITE_LINGER_S if serves and not local.unhealthy else 0.0
+        may_serve = local.allocation.id in self._unconfirmed and not local.stopping
+        return SITE_LINGER_S if (serves or may_serve) and not local.unhealthy else 0.0
 
     def on_leaving(self, local: LocalAllocation, now: float) -> None:
         """Announce that a ready instance is about to stop, and track which nodes have received that."""
@@ -216,9 +218,9 @@ def _final_exit(local: LocalAllocation) -> FinalExit | None:
 
 
 def _is_state_known(local: LocalAllocation) -> bool:
-    """Return whether a container is running, and either has a health check result or has no health check."""
+    """Return whether a container is running, and is stopping, has a health check result or has no health check."""
     has_verdict = local.condition.health in (HealthState.HEALTHY, HealthState.UNHEALTHY)
-    return local.running and (has_verdict or not is_checked(local.allocation.spec, local.condition))
+    return local.running and (local.stopping or has_verdict or not is_checked(local.allocation.spec, local.condition))
 
 
 def _state(local: LocalAllocation) -> InstanceState:

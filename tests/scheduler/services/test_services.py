@@ -13,6 +13,7 @@ from scheduler.core.effects import Effects
 from scheduler.model.condition import Condition, HealthState
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded, UnknownService
 from scheduler.model.events import (
+    CancelJob,
     ContainerCondition,
     DeployService,
     Drain,
@@ -557,6 +558,24 @@ def test_agent_restart_does_not_affect_routing():
             seen.append(len(cluster.serving(other)))
         assert set(seen) == {3}
     assert [instance.job for instance in cluster.show().instances] == before
+
+
+def test_instance_that_is_stopped_before_a_new_agents_first_health_check_leaves_the_routes_first():
+    cluster = ServiceCluster()
+    cluster.deploy(1, replicas=3)
+    cluster.until(lambda: cluster.healthy(1))
+    host = cluster.world.hosts["n2"]
+    (container,) = host.containers.values()
+    host.crash()
+    host.start()
+    cluster.run(1.0)  # Unlike `advance`, this reports no health.
+    home = cluster.world.hosts[container.allocation.home]
+    home.post(CancelJob(container.allocation.id.job, home.unix()))
+    cluster.run(3.0)
+    assert container.result is None
+    assert [node for node, _ in cluster.agent("n1").served()[KEY] if node == "n2"] == []
+    cluster.run(5.0)
+    assert container.result is not None
 
 
 def test_drain_never_reduces_serving_instances():
