@@ -16,6 +16,7 @@ from scheduler.core.timers import Timers
 from scheduler.executor.executor import Executor
 from scheduler.home.explain import Explanation, explain
 from scheduler.home.home import Home
+from scheduler.home.partition_reasons import with_other_partitions
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import State
@@ -118,6 +119,7 @@ class Components:
                 settings=policy.settings,
                 reserved=reserved,
             )
+            explanation = with_other_partitions(explanation, job, policy, self.diagnoses)
         except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
             self.on_unexplained(job_id, bug)
             return Explanation(job_id, job.state, UNEXPLAINED, job.waiting, nodes=0, fitting=0)

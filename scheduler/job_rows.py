@@ -228,7 +228,10 @@ class JobRows:
         if settings.empty:
             return summary
         spec = job.spec
-        former_partitions = {terms.partition for terms in job.record.former_terms} - {spec.queueing.partition}
+        former_partitions = {terms.partition for terms in job.record.former_terms}
+        if spec.array is not None:
+            former_partitions.update(spec.queueing.partitions)
+        former_partitions.discard(spec.queueing.partition)
         return replace(
             summary,
             slurm_compatible=settings.policy.slurm_compatible,

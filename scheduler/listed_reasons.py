@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.home.explain import main_unschedulable_reason, unschedulable_reasons
 from scheduler.home.jobs import Job
+from scheduler.home.partition_reasons import in_all_partitions
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.settings import Reservation
 from scheduler.placement.diagnosis import DiagnosisCache
@@ -66,7 +67,8 @@ class ListedReasons:
     def shape_of(self, job: Job) -> Shape:
         spec = job.spec
         job_id = job.id if spec.placement.depends_on_siblings else 0  # Such a job shares its shape with no other.
-        key = (spec.request, requirements(spec), spec.gang, job_id, exclude_unfit_nodes(job))
+        choice = (spec.queueing.partitions, job.record.owner, spec.time_limit_s) if spec.queueing.partitions else ()
+        key = (spec.request, requirements(spec), spec.gang, job_id, exclude_unfit_nodes(job), choice)
         return self._shapes.setdefault(key, Shape())
 
     def find(self, shape: Shape, job: Job) -> NodeReasons:
@@ -81,7 +83,9 @@ class ListedReasons:
         if self._scans >= DIAGNOSED_SHAPES_MAX or exclude_unfit_nodes(job):
             return NO_NODE_REASONS
         self._scans += 1
-        self._unschedulable[shape] = NodeReasons(main_unschedulable_reason(job, self._diagnoses))
+        options = in_all_partitions(self._policy, job)
+        reasons = [main_unschedulable_reason(option, self._diagnoses) for option in options]
+        self._unschedulable[shape] = NodeReasons(reasons[0] if all(reasons) else "")
         return self._unschedulable[shape]
 
     def _blocking_reservations(self, shape: Shape, job: Job) -> tuple[str, ...]:
@@ -92,6 +96,7 @@ class ListedReasons:
         key = (names, shape)
         if key not in self._is_blocked:
             reserved = self._policy.reserved_nodes(job.spec, now)
-            is_unschedulable = bool(unschedulable_reasons(job, self._diagnoses, reserved))
+            options = in_all_partitions(self._policy, job)
+            is_unschedulable = all(unschedulable_reasons(option, self._diagnoses, reserved) for option in options)
             self._is_blocked[key] = is_unschedulable and not unschedulable_reasons(job, self._diagnoses)
         return names if self._is_blocked[key] else ()

@@ -18,6 +18,7 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.unfit_nodes import describe_failed_start
 from scheduler.home.user_holds import is_blocked
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
+from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
@@ -56,6 +57,8 @@ class TaskView(msgspec.Struct, frozen=True):
     previous_limits_s: dict[int, float | None] = {}
     """The time limits of earlier attempts that differ from the task's, by attempt."""
     layout: Layout = ()
+    own_terms: dict[int, FormerTerms] = {}
+    """By attempt, the terms that differ from what the job and `former_terms` imply."""
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -445,6 +448,8 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
     if record.result is not None and state.final:
         since_unix_s = record.result.started_unix_s
     limit_s = job.record.time_limit_of(index, record.attempt)
+    if record.node and record.terms is not None and record.terms.element is not None:
+        limit_s = record.terms.element.time_limit_s
     previous_limits_s = {}
     for previous in record.previous:
         earlier_limit_s = previous_limit_s(job, index, previous)
@@ -469,7 +474,22 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         evictions=tuple(evictions(record)),
         previous_limits_s=previous_limits_s,
         layout=record.layout if record.node else (),
+        own_terms=_own_terms(job, record, since_unix_s),
     )
+
+
+def _own_terms(job: Job, record: TaskRecord, since_unix_s: float) -> dict[int, FormerTerms]:
+    starts_unix_s = {
+        previous.attempt: previous.result.started_unix_s for previous in record.previous if previous.result
+    }
+    if record.node:
+        starts_unix_s[record.attempt] = since_unix_s
+    own_terms = {}
+    for attempt, started_unix_s in starts_unix_s.items():
+        terms = differing_terms(job.record, record.terms_of(attempt), started_unix_s)
+        if terms is not None and terms not in job.record.former_terms:
+            own_terms[attempt] = terms
+    return own_terms
 
 
 def held_task(held: Occupant, home_status: str) -> HeldTask:

@@ -30,6 +30,7 @@ from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.fit import has_headroom
 from scheduler.placement.node import Membership
+from scheduler.settings.inherited import with_terms
 from scheduler.settings.shared import Component, Shared
 
 RESPONSE_RETRIES = 10
@@ -92,7 +93,7 @@ class Attempts(Component):
         Until then, the attempt's resources count as taken in the local cluster view.
         """
         self.track(fx, id_, node)
-        spec = self._jobs[id_.job].planning_spec
+        spec = with_terms(self._jobs[id_.job].planning_spec, self._jobs[id_.job].task(id_.index).terms)
         end_s = fx.now + expected_run_s(spec, self._config)
         amount = self._view.occupied_by(node, self._jobs[id_.job].request_of(id_.index))
         self._view.claim(("ask", id_), node, amount, end_s, tags_in_flight(id_.job, spec))
@@ -142,14 +143,15 @@ class Attempts(Component):
             if attempt > 1:
                 confirmed = [old.attempt for old in job.task(index).previous if not old.unconfirmed]
                 restarts.append((index, count_restarts(confirmed)))
-        spec = job.spec
+        spec = job.starting_spec
         if tasks:
             first_index, first_attempt = tasks[0]
+            spec = with_terms(job.spec, job.task(first_index).terms)
             spec = with_short_array(
                 job.spec_for_node(first_index, spec), (job.spec.element_of(index) for index, _ in tasks)
             )
             if job.record.own_time_limits:
-                spec = replace(spec, time_limit_s=job.record.time_limit_of(first_index, first_attempt))
+                spec = replace(spec, time_limit_s=job.time_limit_of(first_index, first_attempt))
         return Admit(
             job=job.id,
             owner=job.record.owner,
@@ -309,13 +311,14 @@ class Attempts(Component):
 
     def _send_admit_requests(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         """Send admission requests, grouped so that a job's spec is sent once for all tasks with the same options."""
-        groups: dict[tuple[int, int, AdmitOptions, float | None, int], list[tuple[int, int]]] = {}
+        groups: dict[tuple[int, int, AdmitOptions, float | None, object], list[tuple[int, int]]] = {}
         for id_ in ids:
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
             limit_s = self._jobs[id_.job].record.time_limit_of(id_.index, id_.attempt)
             job = self._jobs[id_.job]
             element = job.spec.element_of(id_.index) if job.gangs is not None else 0
-            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s, element)
+            variant = element, job.tasks[id_.index].terms
+            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s, variant)
             groups.setdefault(group, []).append((id_.index, id_.attempt))
         for (job_id, boot_epoch, options, _, _), tasks in groups.items():
             job = self._jobs[job_id]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import JobRecord
 from scheduler.model.messages import BindRange
 from scheduler.model.task_range import LONG_RUNNING_S, RangeId
@@ -32,6 +33,7 @@ class BoundRange:
     keep: int = 0
     """Only this many tasks from the start of the range may start."""
     reason: str = ""
+    terms: AttemptTerms | None = None
     record: JobRecord | None = None
     """The job's record at the time when the range was bound."""
     request: BindRange | None = None

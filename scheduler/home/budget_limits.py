@@ -17,6 +17,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec, PendingReason
 from scheduler.model.task import PreviousAttempt
+from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy, can_requeue
 
 REQUEUED_AT_LIMIT = "requeued at a time limit that a budget had shortened"
@@ -29,14 +30,16 @@ def returns_to_queue(policy: JobPolicy, job: Job, index: int) -> bool:
         return False
     if job.has_finished_member(index):
         return False
+    spec = with_terms(job.spec, job.tasks[index].terms)
     has_own_limit = job.record.time_limit_of(index, job.tasks[index].attempt) != job.spec.time_limit_s
-    return not has_own_limit and policy.is_time_shortened(job.record.owner, job.spec)
+    return not has_own_limit and policy.is_time_shortened(job.record.owner, spec)
 
 
 def record_reached_limit(fx: Effects, job: Job, index: int) -> None:
     """Store the time limit of a task's latest attempt. One entry for each limit is enough for a whole array."""
-    if not is_too_short(job, job.spec):
-        entry = (index, job.tasks[index].attempt, job.spec.time_limit_s)
+    spec = with_terms(job.spec, job.tasks[index].terms)
+    if not is_too_short(job, spec):
+        entry = (index, job.tasks[index].attempt, spec.time_limit_s)
         job.record = replace(job.record, own_time_limits=(*job.record.own_time_limits, entry))
         put_job(fx, job.record)
 
@@ -58,7 +61,7 @@ def previous_limit_s(job: Job, index: int, previous: PreviousAttempt) -> float |
 
     A shortened limit is stored only for the first task that reached it. For the others, the run time identifies it.
     """
-    limit_s = job.record.time_limit_of(index, previous.attempt)
+    limit_s = job.time_limit_of(index, previous.attempt)
     if previous.reason != REQUEUED_AT_LIMIT or limit_s != job.spec.time_limit_s:
         return limit_s
     result = previous.result

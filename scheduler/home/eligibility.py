@@ -30,7 +30,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
-from scheduler.home.partition_choice import leave_blocked_partition
+from scheduler.home.partition_choice import follow_partitions
 from scheduler.home.singletons import Singletons, singleton_name
 from scheduler.home.user_holds import (
     OPERATOR,
@@ -167,7 +167,7 @@ class Eligibility(Component):
         A timer is set if a reason depends on the time.
         """
         self._recheck_times.clear()
-        leave_blocked_partition(fx, self._job_policy, job)
+        follow_partitions(fx, self._job_policy, job)
         if job.spec.queueing.exclusive and not job.finished:
             job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
         was_blocked = bool(job.pending_reasons) and is_blocked(job)

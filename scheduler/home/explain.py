@@ -46,6 +46,7 @@ from scheduler.placement.flexible import LayoutSearch, search_in
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
+from scheduler.settings.inherited import positions_of
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
@@ -105,6 +106,8 @@ class Explanation(msgspec.Struct, frozen=True):
     """The reason why `quota` blocks the job."""
     causes: str = ""
     """The part of `summary` that states why tasks are waiting, or "" if the summary has no such part."""
+    other_partitions: tuple[str, ...] = ()
+    """The causes in each of the job's other partitions. The counts above describe only its current one."""
 
     @property
     def fits_no_node(self) -> bool:
@@ -129,6 +132,8 @@ def explain(
     describe_unavailable: DescribeUnavailable = lambda _job, _node, _now: "",
     settings: ClusterSettings | None = None,
     reserved: ReservedNodeMap = NO_RESERVED_NODES,
+    *,
+    names_leader: bool = True,
 ) -> Explanation:
     """Explain why one of this home's jobs is waiting, or where its tasks were placed.
 
@@ -149,6 +154,8 @@ def explain(
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
+            if not names_leader:
+                queue_text = []
             components = _describe_components(job, view, reserved, when_idle=False)
             node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
             if job.spec.unused_shape is not None and diagnosis.fitting < job.spec.unused_shape.counts.nodes_min:
@@ -353,7 +360,14 @@ def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
     The exclusion of nodes that recently failed to run the job is omitted, because those are listed by name.
     """
     unfit = {describe_missing(constraint) for constraint in exclude_unfit_nodes(job)}
-    return tuple(sorted((text, count) for text, count in diagnosis.excluded.items() if text not in unfit))
+    counts = {text: count for text, count in diagnosis.excluded.items() if text not in unfit}
+    spec = job.spec
+    if spec.queueing.inherited is not None:
+        positions = positions_of(spec.queueing.inherited.constraints, spec)
+        outside = sum(counts.pop(describe_missing(spec.constraints[position]), 0) for position in positions)
+        if outside:
+            counts[f"not in partition {spec.queueing.partition}"] = outside
+    return tuple(sorted(counts.items()))
 
 
 def _placed(job: Job, index: int) -> PlacedTask:

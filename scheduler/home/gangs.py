@@ -99,7 +99,7 @@ class Gangs(HomeComponent):
         shares = dict(zip(directive.nodes, directive.shares or repeat(Slots(gang.tasks_per_node)), strict=False))
         if not self._is_suitable(job, directive.nodes):  # The leader's view of these nodes can be outdated.
             shares = self._choose_shares(job)
-        if not gang.shape(job.spec.request).accepts(list(shares.values())):  # The job may have been updated.
+        if not gang.shape(job.starting_spec.request).accepts(list(shares.values())):  # It may have been updated.
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
         options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
@@ -111,7 +111,7 @@ class Gangs(HomeComponent):
         reserve_s *= gang.reservation_factor
         options = options._replace(reserve_s=reserve_s)
         nodes = _in_natural_order(gang, list(shares))
-        layout = gang.shape(job.spec.request).layout({node: shares[node] for node in nodes})
+        layout = gang.shape(job.starting_spec.request).layout({node: shares[node] for node in nodes})
         members = _take_members(job, layout)
         for index, node in members.items():
             self._task_actions.request_task(fx, job, index, node, f"placed on {node} {placed_by}", options)
@@ -373,12 +373,13 @@ class Gangs(HomeComponent):
         if not names or not gang.is_flexible:
             return dict.fromkeys(names, Slots(gang.tasks_per_node))
         nodes = filter(None, map(self._view.get, names))
-        return gang.shape(job.spec.request).shares_on({node.name: node.free for node in nodes})
+        return gang.shape(job.starting_spec.request).shares_on({node.name: node.free for node in nodes})
 
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
         """Choose `count` nodes from the local view, or none. A flexible gang can get more."""
-        amount = job.spec.node_request
-        constraints = next_task_constraints(job, self._job_policy.constraints(job.spec, self._wall.now), self._view)
+        amount = job.starting_spec.node_request
+        of_spec = self._job_policy.constraints(job.starting_spec, self._wall.now)
+        constraints = next_task_constraints(job, of_spec, self._view)
         images = image_prefixes(job.spec.image_digest)
         return list(self._view.place(amount, constraints, 1, job.id, images, gang_nodes=count, avoid=set(exclude)))
 

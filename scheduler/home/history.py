@@ -12,7 +12,7 @@ import msgspec
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.model.allocated import occupied, task_request
-from scheduler.model.job import terms_at
+from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
 
@@ -111,7 +111,7 @@ def _make_row(job: Job, index: int) -> EndedTask:
         sizes = [(_size(job, index, run), run.held_s) for run in runs]
         cpu_milli = round(sum(cpu * run_s for (cpu, _), run_s in sizes) / held_s)
         memory_bytes = round(sum(memory * run_s for (_, memory), run_s in sizes) / held_s)
-    terms = terms_at(record.former_terms, result.started_unix_s)
+    terms = differing_terms(record, last.terms or None, result.started_unix_s)
     payer = terms or spec.queueing
     return EndedTask(
         job=job.id,
@@ -127,7 +127,7 @@ def _make_row(job: Job, index: int) -> EndedTask:
         submitted_unix_s=record.submitted_unix_s,
         started_unix_s=result.started_unix_s,
         ended_unix_s=result.ended_unix_s,
-        time_limit_s=record.time_limit_of(index, task.attempt),
+        time_limit_s=job.time_limit_of(index, task.attempt),
         cpu_milli=cpu_milli,
         memory_bytes=memory_bytes,
         gang=spec.gang.size if spec.gang is not None else 0,
@@ -143,7 +143,9 @@ def _make_row(job: Job, index: int) -> EndedTask:
 
 def _request(job: Job, index: int, result: Result) -> Resources:
     """Return the request with which an attempt started."""
-    terms = terms_at(job.record.former_terms, result.started_unix_s)
+    task = job.tasks[index]
+    attempt = next((previous for previous in task.previous if previous.result == result), task)
+    terms = differing_terms(job.record, attempt.terms or None, result.started_unix_s)
     if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
         return terms.request
     return task_request(job.spec, index)

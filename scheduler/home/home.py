@@ -110,6 +110,7 @@ class Home(Component):
         self.job_ids = JobIds(shared.number)
         exclusive = ExclusiveJobs(shared.view, shared.settings)
         shared.job_policy.exclusive_demand = exclusive.demand
+        shared.job_policy.version = shared.version
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
         self._budget_timed: set[int] = set()

@@ -23,6 +23,7 @@ from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.allocated import member_spec, task_request, task_spec
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.environment import base_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -42,6 +43,7 @@ from scheduler.model.shape import Layout
 from scheduler.model.task import AllocationId, Endpoint, Failure, Resize, Result, TaskRecord
 from scheduler.model.task_range import RangeId
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
+from scheduler.settings.inherited import with_terms
 
 UNATTEMPTED = TaskRecord()
 QUOTED_TASKS_MAX = 100
@@ -77,6 +79,8 @@ class QueueStatus(msgspec.Struct, gc=False):
     preempting_nodes: int = 0
     start_s: float = inf
     is_uncontested: bool = False
+    directed_spec: JobSpec | None = None
+    """An array's spec in the partition of the directive that is being executed."""
 
 
 @dataclass(slots=True)
@@ -255,6 +259,25 @@ class Job:
         limit_s = max((spec.time_limit_s, *self.task_time_limits.values()), key=lambda limit_s: limit_s or inf)
         return msgspec.structs.replace(spec, time_limit_s=limit_s)
 
+    @property
+    def starting_spec(self) -> JobSpec:
+        """The spec for the attempts that are being placed."""
+        return self.queue_status.directed_spec or self.record.spec
+
+    def time_limit_of(self, index: int, attempt: int) -> float | None:
+        terms = self.task(index).terms_of(attempt)
+        if terms is not None and terms.element is not None:
+            return terms.element.time_limit_s
+        return self.record.time_limit_of(index, attempt)
+
+    def starting_terms(self, index: int) -> AttemptTerms | None:
+        """Return the terms for a task's next attempt."""
+        spec = self.starting_spec
+        if self.record.own_time_limits and self.task_time_limits:
+            limit_s = self.record.time_limit_of(index, self.task(index).attempt + 1)
+            spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
+        return AttemptTerms.of(spec)
+
     def is_unfinished(self, index: int) -> bool:
         return not (self.task_state(index).final or self.is_cancelled(index))
 
@@ -271,7 +294,7 @@ class Job:
     def request_of(self, index: int, attempt: int = 0) -> Resources:
         """Return the request of a task's attempt, by default the latest. It does not follow a resize of the attempt."""
         layout = self.task(index).layout_of(attempt) if self.gangs is not None else ()
-        return task_request(self.spec, index, layout)
+        return task_request(with_terms(self.spec, self.task(index).terms), index, layout)
 
     def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
         """Return the job's current or updated spec as it applies to a live task."""

@@ -10,6 +10,7 @@ import enum
 
 import msgspec
 
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import IllegalTransition
 from scheduler.model.job import State
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, PreviousAttempt, Result, TaskRecord
@@ -92,6 +93,7 @@ def advance(
     *,
     node: str = "",
     boot_epoch: int = 0,
+    terms: AttemptTerms | None = None,
     reason: str = "",
     result: Result | None = None,
     follows_first_rank: bool = False,
@@ -99,7 +101,7 @@ def advance(
 ) -> TaskRecord:
     """Return a task's record after a step. Raises IllegalTransition if the step is not allowed.
 
-    `node` and `boot_epoch` apply to REQUEST, and `result` applies to the steps that finish an attempt.
+    `node`, `boot_epoch` and `terms` apply to REQUEST, and `result` applies to the steps that finish an attempt.
     `follows_first_rank` is true for the members of a gang other than rank 0. `may_have_run` is true for a lost
     attempt that was requested before the home restarted, because the ledger does not record starts.
     """
@@ -115,6 +117,7 @@ def advance(
         attempt=record.attempt + 1 if step is Transition.REQUEST else record.attempt,
         node=_node_after(record, step, phase, node),
         boot_epoch=boot_epoch if step is Transition.REQUEST else record.boot_epoch,
+        terms=terms if step is Transition.REQUEST else record.terms,
         admitted=phase in (Phase.ADMITTED, Phase.RUNNING),
         reason=reason,
         result=result if phase in FINAL else None,
@@ -161,6 +164,7 @@ def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> t
         result,
         record.preempted_unix_s or msgspec.UNSET,
         layout=record.layout or msgspec.UNSET,
+        terms=record.terms or msgspec.UNSET,
     )
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 

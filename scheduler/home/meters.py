@@ -10,7 +10,7 @@ last interval, so the total does not depend on message delays, clock differences
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 
 import msgspec
@@ -20,9 +20,9 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, METER, Rows
 from scheduler.home.jobs import Job
 from scheduler.home.usage import Payer, UsageCounters, interval_usage
-from scheduler.model.allocated import task_request
+from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
-from scheduler.model.job import State, terms_at
+from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.task import AllocationId, Resize, Result
 from scheduler.model.usage import UsageTotals
@@ -60,9 +60,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Meter).decode
 
 
-def _payer(job: Job, attempt: Meter | Result) -> Payer:
+def _payer(job: Job, id_: AllocationId, attempt: Meter | Result) -> Payer:
     """Return the account, partition and QOS with which an attempt started. An update moves only waiting tasks."""
-    return terms_at(job.record.former_terms, attempt.started_unix_s) or job.spec.queueing
+    own = job.task(id_.index).terms_of(id_.attempt)
+    return differing_terms(job.record, own, attempt.started_unix_s) or job.spec.queueing
 
 
 class Meters(Component):
@@ -106,7 +107,7 @@ class Meters(Component):
         """Start an attempt's meter. Only its node has the start time of an attempt from before this home's restart."""
         reported_unix_s = job.started_unix_s.get(id_.index) if id_.index in job.resumed else None
         self._live.setdefault(id_, Meter(reported_unix_s or self._wall.unix_s(now)))
-        self._weights_of(_payer(job, self._live[id_]))
+        self._weights_of(_payer(job, id_, self._live[id_]))
         self._started_s[id_] = now - self._live[id_].counted_s
         if id_.index not in job.resumed:
             return
@@ -139,7 +140,7 @@ class Meters(Component):
         new_weights = {partition: billing_weights(self._settings, partition) for partition in self._weights}
         changed = {partition for partition, weights in new_weights.items() if weights != self._weights[partition]}
         live = self._live.items() if changed else ()
-        ids = [id_ for id_, meter in live if _payer(self._jobs[id_.job], meter).partition in changed]
+        ids = [id_ for id_, meter in live if _payer(self._jobs[id_.job], id_, meter).partition in changed]
         jobs = [self._close(fx, id_) for id_ in ids]
         self._weights = new_weights
         return jobs
@@ -192,7 +193,7 @@ class Meters(Component):
 
     def with_terms(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """Return a result with the attempt's billing weights, and with its mean request if it was resized."""
-        result = replace(result, weights=tuple(self._weights_of(_payer(job, result)).items()))
+        result = replace(result, weights=tuple(self._weights_of(_payer(job, id_, result)).items()))
         meter = self._live.get(id_) or self._awaited.get(job.id, {}).get(id_, _UNSTARTED)
         if meter.request is None or not result.held_s:
             return result
@@ -301,11 +302,11 @@ class Meters(Component):
         for id_ in self._awaited.pop(job_id, ()):
             self._forget(fx, id_)
 
-    def standing(self, job: Job) -> tuple[Resources | None, float]:
-        """Return the total request of a job's live tasks if any was resized, and their mean counted time."""
-        if not self._stored or not job.live:
+    def standing(self, job: Job, indices: Collection[int]) -> tuple[Resources | None, float]:
+        """Return the total request of these tasks if any was resized, and their mean counted time."""
+        if not self._stored or not indices:
             return None, 0.0
-        ids = (AllocationId(job.id, index, job.tasks[index].attempt) for index in job.live)
+        ids = (AllocationId(job.id, index, job.tasks[index].attempt) for index in indices)
         meters = {id_.index: self._live.get(id_, _UNSTARTED) for id_ in ids}
         counted_s = sum(meter.counted_s for meter in meters.values()) / len(meters)
         if all(meter.request is None for meter in meters.values()):
@@ -317,7 +318,7 @@ class Meters(Component):
         for id_, meter in self._live.items():
             job = self._jobs[id_.job]
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
-            payer = _payer(job, meter)
+            payer = _payer(job, id_, meter)
             amount = self._amount(job, id_.index, meter)
             used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result=None, attempts=0)
             yield job, payer, used
@@ -335,14 +336,14 @@ class Meters(Component):
     ) -> Meter:
         amount = self._amount(job, id_.index, meter, node)
         length_s = held_s - meter.counted_s
-        payer = _payer(job, result if result is not None and result.started_unix_s else meter)
+        payer = _payer(job, id_, result if result is not None and result.started_unix_s else meter)
         used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
         self._counters.add(fx, job, payer, used)
         return meter.until(held_s, amount) if result is None else meter
 
     @staticmethod
     def _request(job: Job, index: int, meter: Meter) -> Resources:
-        return meter.request or task_request(job.spec, index)
+        return meter.request or job.request_of(index)
 
     def _amount(self, job: Job, index: int, meter: Meter, node: str = "") -> Resources:
         """Return what an attempt holds. `node` is needed once its task was requeued, and thus has no node."""

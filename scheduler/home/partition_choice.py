@@ -1,7 +1,7 @@
-"""Let a job that lists several partitions wait in all of them, and move it to the one in which it starts.
+"""Let a job that lists several partitions wait in all of them.
 
-A job's spec always names one partition, whose limits, tier and billing apply. The spec is shared by all tasks, so a job
-moves only while none of them is placed.
+Each attempt records its partition. The job's spec names one too, for the API and for agents of release 0.7. An array
+names its preferred open partition, and any other job moves to the one in which it starts.
 """
 
 from __future__ import annotations
@@ -14,27 +14,34 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home.budget_limits import is_too_short
 from scheduler.home.jobs import Job
-from scheduler.model.job import FORMER_TERMS_MAX, JobSpec
+from scheduler.model.job import JobSpec
 from scheduler.model.settings import Partition
-from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.inherited import with_current_partition
+from scheduler.settings.job_policy import PRIORITY_MAX, JobPolicy
 
 
-def can_move(job: Job) -> bool:
-    if not job.spec.queueing.partitions or job.slots or job.finished or job.task_time_limits:
+def has_choice(policy: JobPolicy, job: Job) -> bool:
+    """Return whether a job's next attempt may start in another partition than that of its spec."""
+    if not job.spec.queueing.partitions or job.finished or job.task_time_limits:
         return False
-    return len(job.record.former_terms) < FORMER_TERMS_MAX  # Otherwise the partition of an early attempt is lost.
+    return not job.slots or chooses_per_element(policy, job)
+
+
+def chooses_per_element(policy: JobPolicy, job: Job) -> bool:
+    """Return whether the tasks of a job can run in different partitions, which release 0.7 could not take over."""
+    return job.spec.array is not None and policy.version.allows(8)
 
 
 def other_specs(policy: JobPolicy, job: Job) -> dict[str, JobSpec]:
     """Return the spec that a job would have in each of its other partitions in which it may start now."""
-    if not can_move(job):
+    if not has_choice(policy, job):
         return {}
     specs = policy.in_other_partitions(job.record.owner, job.spec)
     return {name: spec for name, spec in specs.items() if not is_too_short(job, spec)}
 
 
 def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:
-    """Store one of the specs from `other_specs`, or a spec with a new default time limit."""
+    """Store one of the specs from `other_specs`, or a spec that follows a change of the settings."""
     attempts = sum(task.attempt for task in job.tasks.values())
     job.record = job.record.before_update(spec, attempts, policy.wall.unix_s(fx.now))
     job.replace_spec(spec)
@@ -46,7 +53,7 @@ def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:
 def fit_time_limit(policy: JobPolicy, job: Job, spec: JobSpec) -> JobSpec:
     """Return an updated spec in another of the job's partitions, if only that one allows its new time limit."""
     partition = policy.settings.get(Partition, spec.queueing.partition)
-    if partition is None or spec.time_limit_s is None or not can_move(job):
+    if partition is None or spec.time_limit_s is None or not has_choice(policy, job):
         return spec
     if spec.time_limit_s <= (partition.time_limit_max_s or inf):
         return spec
@@ -54,9 +61,14 @@ def fit_time_limit(policy: JobPolicy, job: Job, spec: JobSpec) -> JobSpec:
     return next(iter(policy.in_other_partitions(job.record.owner, explicit).values()), spec)
 
 
-def leave_blocked_partition(fx: Effects, policy: JobPolicy, job: Job) -> None:
-    """Move a job out of a partition that is closed or whose limits it exceeds, if another one accepts it."""
-    if not can_move(job) or policy.may_start_in_partition(job.record.owner, job.spec):
+def follow_partitions(fx: Effects, policy: JobPolicy, job: Job) -> None:
+    """Apply the current settings of a job's partition, and leave it if it blocks the job and another one does not."""
+    if not job.spec.queueing.partition or job.finished:
+        return
+    spec = with_current_partition(policy.settings, job.spec)
+    if spec is not job.spec:
+        move(fx, policy, job, replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority))))
+    if not has_choice(policy, job) or policy.may_start_in_partition(job.record.owner, job.spec):
         return
     if specs := other_specs(policy, job):
         move(fx, policy, job, next(iter(specs.values())))

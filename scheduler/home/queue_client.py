@@ -15,7 +15,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
-from scheduler.home.partition_choice import can_move, move, other_specs
+from scheduler.home.partition_choice import chooses_per_element, has_choice, move, other_specs
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
@@ -34,6 +34,7 @@ from scheduler.model.task_range import occupancy_s
 from scheduler.placement import image_locality
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import claim_key
+from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
 from scheduler.settings.quotas import quota_demands
@@ -83,7 +84,9 @@ class QueueClient(Component):
             self._dequeue(job.id)
         elif job.id not in self._queued:
             self._enqueue(job)
-        if wanted != job.queue_status.wanted or (wanted and can_move(job) != (job.id in self._movable)):
+        if wanted != job.queue_status.wanted or (
+            wanted and has_choice(self._job_policy, job) != (job.id in self._movable)
+        ):
             self._send(job)
 
     def _enqueue(self, job: Job) -> None:
@@ -104,6 +107,8 @@ class QueueClient(Component):
     def resend(self, job: Job) -> None:
         """Report a queued job again, because its request may have changed although its task count has not."""
         if job.id in self._queued:
+            self._dequeue(job.id)
+            self._enqueue(job)
             self._send(job)
 
     def remove(self, job_id: int) -> None:
@@ -145,7 +150,7 @@ class QueueClient(Component):
         job.queue_status.directive_id = directive.directive_id
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         count = 0 if outdated else min(directive.count, job.placeable)
-        if count and not self._select_partition(fx, job, directive.partition):
+        if count and not self._select_partition(fx, job, directive):
             count = 0
         if count < directive.count:
             # The leader's state of the job is stale and no update is in flight, so report the job again.
@@ -156,20 +161,30 @@ class QueueClient(Component):
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
 
-    def _select_partition(self, fx: Effects, job: Job, name: str) -> bool:
-        """Move a job to the partition that the leader has chosen. Return False if it can no longer start there."""
-        if name in ("", job.spec.queueing.partition):
+    def _select_partition(self, fx: Effects, job: Job, directive: PlaceTasks | PlaceGang) -> bool:
+        """Adopt the partition that the leader has chosen. Return False if the job can no longer start there."""
+        if directive.partition in ("", job.spec.queueing.partition):
             return True
-        spec = other_specs(self._job_policy, job).get(name)
-        if spec is not None:
+        spec = other_specs(self._job_policy, job).get(directive.partition)
+        if spec is None:
+            return False
+        if not chooses_per_element(self._job_policy, job):
             move(fx, self._job_policy, job, spec)
-        return spec is not None
+            return True
+        # The nodes do not receive this partition's constraints, and they may have changed since the last report.
+        constraints = self._job_policy.partition_constraints(spec)
+        nodes = (node for node in map(self._view.get, directive.nodes) if node is not None and node.report is not None)
+        if any(first_unmet(constraints, node.labels) is not None for node in nodes):
+            return False
+        job.queue_status.directed_spec = spec
+        return True
 
     def directive_done(self, job: Job) -> None:
         """Acknowledge the queue leader's latest placement directive for a job.
 
         The acknowledgement is a report of how many of the job's tasks still wait.
         """
+        job.queue_status.directed_spec = None
         self._send(job)
 
     def on_pending_job_status(self, fx: Effects, leader: str, status: PendingJobStatus) -> None:
@@ -274,7 +289,7 @@ class QueueClient(Component):
     def _send(self, job: Job) -> None:
         job.queue_status.version += 1
         job.queue_status.wanted = job.placeable
-        if job.placeable and can_move(job):
+        if job.placeable and has_choice(self._job_policy, job):
             self._movable.add(job.id)
         else:
             self._movable.discard(job.id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -11,6 +11,7 @@ from scheduler.core.retransmit import Retransmitter
 from scheduler.home.jobs import Job
 from scheduler.home.meters import Meters
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Draws, QuotaReturned, QuotaUsage
@@ -20,6 +21,7 @@ from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
+from scheduler.settings.inherited import with_terms
 from scheduler.settings.licence_releases import LicenceReleases
 from scheduler.settings.quotas import (
     MINUTES,
@@ -92,24 +94,15 @@ class QuotaReporter(Component):
 
         A cancelled task counts until it has exited.
         """
-        running = job.slots + len(job.stopping or ())
-        if job.id in self._exited and (job.spec.gang is None or not running):
-            self._returned += self._exited.pop(job.id)
+        if job.id in self._exited:
+            self._confirm_returns(job)
         if self._settings.empty and not self._demands and not job.spec.queueing.licences:
             return
-        unfinished = 0 if job.finished else job.waiting + len(job.live)
-        spec = job.planning_spec
-        resized_total, counted_s = self._meters.standing(job)
-        if counted_s and has_budgets(self._settings):  # The counted time is already spent.
-            spec = with_remaining_time(spec, counted_s)
-        total = self._total(job, job.spec)
-        if total is None and resized_total is not None:
-            total = resized_total + spec.request * (running - len(job.live))
-        used = quota_usage(self._settings, job.record.owner, spec, running, unfinished, total)
+        used = self._used_by(job)
         old = self._demands.get(job.id, ())
         if used != old:
             self._licences.remove(job.id, old)
-        if spec.queueing.licences:
+        if job.spec.queueing.licences:
             for name in self._licences.add(job.id, used, self._expected_end_s(job)):
                 self._mark_changed(name)
         if used == old:
@@ -119,6 +112,33 @@ class QuotaReporter(Component):
             self._demands[job.id] = used
         else:
             del self._demands[job.id]
+
+    def _confirm_returns(self, job: Job) -> None:
+        """Queue the confirmations for a job's exits. A gang returns its quotas with its last member."""
+        spec = job.spec
+        active_gangs = set(map(spec.element_of, _counted(job))) if spec.gang is not None else set()
+        for id_ in self._exited.pop(job.id):
+            if spec.element_of(id_.index) in active_gangs:
+                self._exited.setdefault(job.id, []).append(id_)
+            else:
+                self._returned.append(id_)
+
+    def _used_by(self, job: Job) -> Draws:
+        owner = job.record.owner
+        planning_spec = job.planning_spec
+        unfinished = 0 if job.finished else job.waiting + len(job.live)
+        all_draws = [quota_usage(self._settings, owner, planning_spec, running=0, unfinished=unfinished)]
+        for terms, indices, range_slots in _usage_groups(job):
+            spec = with_terms(planning_spec, terms)
+            resized_total, counted_s = self._meters.standing(job, indices)
+            if counted_s and has_budgets(self._settings):  # The counted time is already spent.
+                spec = with_remaining_time(spec, counted_s)
+            total = self._total(job, spec, indices)
+            if resized_total is not None and not spec.queueing.exclusive:
+                total = resized_total + spec.request * range_slots
+            running = len(indices) + range_slots
+            all_draws.append(quota_usage(self._settings, owner, spec, running, unfinished=0, total=total))
+        return sum_draws(all_draws)
 
     def _expected_end_s(self, job: Job) -> float:
         """Return the time by which all live tasks of a job are expected to have finished."""
@@ -157,12 +177,13 @@ class QuotaReporter(Component):
         spec = self._job_policy.with_default_account(owner, spec)
         return _growth(self._replica_usage(old), submission_demands(self._settings, owner, spec, replicas))
 
-    def _total(self, job: Job, spec: JobSpec) -> Resources | None:
-        """Return the amount that the live tasks of an exclusive job have with `spec`, or None for any other job."""
-        if not spec.queueing.exclusive:
-            return None
-        indices = (*job.live, *(job.stopping or ()))
-        return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in indices))
+    def _total(self, job: Job, spec: JobSpec, indices: Collection[int]) -> Resources | None:
+        """Return the amount that these tasks have with `spec`, or None if each has the spec's request."""
+        if spec.queueing.exclusive:
+            return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in indices))
+        if spec.has_layouts:
+            return sum((job.spec_for_node(index, spec).request for index in indices), NOTHING)
+        return None
 
     def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
         for name, amount in old:
@@ -211,20 +232,20 @@ class QuotaReporter(Component):
 
     def running_growth(self, job: Job, spec: JobSpec) -> Draws:
         """Return what a new spec adds to the quota usage of a job's running tasks."""
-        if not job.slots:
+        if (spec.request, spec.gang, spec.time_limit_s) == (job.spec.request, job.spec.gang, job.spec.time_limit_s):
             return ()
-        before = quota_usage(
-            self._settings,
-            job.record.owner,
-            job.spec,
-            running=job.slots,
-            unfinished=0,
-            total=self._total(job, job.spec),
-        )
-        after = quota_usage(
-            self._settings, job.record.owner, spec, running=job.slots, unfinished=0, total=self._total(job, spec)
-        )
-        return tuple((name, amount) for name, amount in _growth(before, after) if amount != NOTHING)
+        owner = job.record.owner
+        before: list[Draws] = []
+        after: list[Draws] = []
+        for terms, indices, range_slots in _usage_groups(job):
+            old = with_terms(job.spec, terms)
+            new = with_terms(spec, terms and AttemptTerms(terms.partition))
+            running = len(indices) + range_slots
+            for all_draws, version in ((before, old), (after, new)):
+                total = self._total(job, version, indices)
+                all_draws.append(quota_usage(self._settings, owner, version, running, unfinished=0, total=total))
+        growth = _growth(sum_draws(before), sum_draws(after))
+        return tuple((name, amount) for name, amount in growth if amount != NOTHING)
 
     # --- Budgets
 
@@ -325,6 +346,29 @@ def with_remaining_time(spec: JobSpec, counted_s: float) -> JobSpec:
     if not spec.time_limit_s:
         return spec
     return replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
+
+
+def _counted(job: Job) -> Collection[int]:
+    return (*job.live, *job.stopping) if job.stopping else job.live
+
+
+def _usage_groups(job: Job) -> Iterator[tuple[AttemptTerms | None, Collection[int], int]]:
+    """Yield (terms, indices, slots of ranges) for each gang, or for the tasks that have the same terms."""
+    spec = job.spec
+    if not (job.slots or job.stopping):
+        return
+    can_differ = spec.gang is not None or spec.queueing.partitions or job.record.former_terms
+    if spec.array is None or not can_differ:
+        yield None, _counted(job), sum(bound.slots for bound in job.ranges.values())
+        return
+    groups: dict[tuple[AttemptTerms | None, int], list[int]] = {}
+    for index in _counted(job):
+        gang = spec.element_of(index) if spec.gang is not None else 0
+        groups.setdefault((job.tasks[index].terms, gang), []).append(index)
+    for (terms, _), indices in groups.items():
+        yield terms, indices, 0
+    for bound in job.ranges.values():
+        yield bound.terms, (), bound.slots
 
 
 def _growth(before: Draws, after: Draws) -> Draws:

@@ -16,6 +16,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.batch_grace import BatchGrace
+from scheduler.home.bound_range import BoundRange
 from scheduler.home.deadlines import shorten_time_limit
 from scheduler.home.job_constraints import would_block_siblings
 from scheduler.home.job_ids import JobIds
@@ -24,6 +25,7 @@ from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_result
 from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
 from scheduler.model.task import AllocationId, PreviousAttempt, Result, TaskRecord
@@ -98,17 +100,17 @@ class TaskActions(Component):
         self.start_grace_if_unreachable(fx, node)
         return id_
 
-    def runs_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
+    def runs_in_range(self, fx: Effects, job: Job, index: int, bound: BoundRange) -> None:
         """Record that a task from a range is running on a node."""
         if job.is_cancelled(index):
-            self._cancel_in_range(fx, job, index, node, result=None)
+            self._cancel_in_range(fx, job, index, bound, result=None)
             return
-        self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
-        self.advance(fx, job, index, Transition.START, reason=reason)
-        self.attempts.track(fx, AllocationId(job.id, index, FIRST_ATTEMPT), node)
+        self.advance(fx, job, index, Transition.REQUEST, node=bound.node, reason=bound.reason, terms=bound.terms)
+        self.advance(fx, job, index, Transition.START, reason=bound.reason)
+        self.attempts.track(fx, AllocationId(job.id, index, FIRST_ATTEMPT), bound.node)
 
     def ran_in_range(
-        self, fx: Effects, job: Job, results: Sequence[tuple[int, Result]], node: str, reason: str
+        self, fx: Effects, job: Job, results: Sequence[tuple[int, Result]], bound: BoundRange
     ) -> Iterator[tuple[int, Result]]:
         """Mark each finished task from a range as running, and yield it unless it was cancelled.
 
@@ -118,13 +120,13 @@ class TaskActions(Component):
         """
         if not results:
             return
-        boot_epoch = self._view.boot_epoch(node)
-        requested = advance(UNATTEMPTED, Transition.REQUEST, node=node, boot_epoch=boot_epoch)
-        running = advance(requested, Transition.START, reason=reason)
+        boot_epoch = self._view.boot_epoch(bound.node)
+        requested = advance(UNATTEMPTED, Transition.REQUEST, node=bound.node, boot_epoch=boot_epoch, terms=bound.terms)
+        running = advance(requested, Transition.START, reason=bound.reason)
         notices = placed_notice(job, running), started_notice(job, running)
         for index, result in results:
             if job.is_cancelled(index):
-                self._cancel_in_range(fx, job, index, node, result)
+                self._cancel_in_range(fx, job, index, bound, result)
                 continue
             job.put(index, running)
             fx.count(COUNTED[Transition.REQUEST])
@@ -132,37 +134,41 @@ class TaskActions(Component):
                 fx.notify(msgspec.structs.replace(notice, tasks=((index, index),)))
             yield index, result
 
-    def _cancel_in_range(self, fx: Effects, job: Job, index: int, node: str, result: Result | None) -> None:
+    def _cancel_in_range(self, fx: Effects, job: Job, index: int, bound: BoundRange, result: Result | None) -> None:
         """Record a task that started before its node received the cancellation.
 
         A task that has finished keeps its outcome, unless that would change the job's final state, on which dependent
         jobs and clients may have acted.
         """
         id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
-        if result is not None:
-            result = self._meters.with_terms(job, id_, result)
         job_state = job.state
         job.uncancel(index)
         put_job(fx, job.record)
         cancelled = TaskRecord(
             state=State.CANCELLED,
             attempt=FIRST_ATTEMPT,
-            node=node,
+            node=bound.node,
             admitted=False,
             reason=job.record.why_cancelled,
-            result=result,
+            terms=bound.terms,
         )
+        if result is not None:
+            job.put(index, cancelled)  # The record's partition determines the billing weights.
+            result = self._meters.with_terms(job, id_, result)
+            cancelled = replace(cancelled, result=result)
         job.put(index, _with_own_outcome(cancelled))
         if job_state.final and job.state is not job_state:
             job.put(index, cancelled)
         put_task(fx, job.id, index, job.tasks[index])
-        self._meters.ended(fx, job, id_, node, estimate_s=0.0, result=result)
+        self._meters.ended(fx, job, id_, bound.node, estimate_s=0.0, result=result)
 
-    def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
+    def may_have_run_in_range(self, fx: Effects, job: Job, index: int, bound: BoundRange, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
-        self.advance(fx, job, index, Transition.REQUEST, node=node)
+        self.advance(fx, job, index, Transition.REQUEST, node=bound.node)
         self.advance(fx, job, index, Transition.REFUSE, reason=reason)
-        attempt = PreviousAttempt(FIRST_ATTEMPT, node, reason, unconfirmed=True)
+        attempt = PreviousAttempt(
+            FIRST_ATTEMPT, bound.node, reason, unconfirmed=True, terms=bound.terms or msgspec.UNSET
+        )
         job.put(index, replace(job.tasks[index], previous=(attempt,)))
         put_task(fx, job.id, index, job.tasks[index])
         job.retry_now(index)
@@ -205,6 +211,7 @@ class TaskActions(Component):
         step: Transition,
         *,
         node: str = "",
+        terms: AttemptTerms | None = None,
         reason: str = "",
         result: Result | None = None,
         is_lost: bool = False,
@@ -220,11 +227,14 @@ class TaskActions(Component):
         is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
         follows_first_rank = job.spec.rank_of(index) > 0
+        if step is Transition.REQUEST and terms is None:
+            terms = job.starting_terms(index)
         new = advance(
             old,
             step,
             node=node,
             boot_epoch=boot_epoch,
+            terms=terms,
             reason=reason,
             result=result,
             follows_first_rank=follows_first_rank,

@@ -22,6 +22,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
 from scheduler.model.messages import (
@@ -66,6 +67,7 @@ class RangeRecord(msgspec.Struct, frozen=True, array_like=True):
     boot_epoch: int
     slots: int
     indices: Ranges
+    terms: AttemptTerms | None = None
 
 
 class HomeRanges(HomeComponent):
@@ -98,6 +100,7 @@ class HomeRanges(HomeComponent):
                 continue
             bound = BoundRange(record.id, record.node, record.boot_epoch, record.slots, unreported, fx.now)
             bound.reason = f"placed on {record.node}"
+            bound.terms = record.terms
             self._track(fx, job, bound)
 
     # --- Binding
@@ -133,6 +136,7 @@ class HomeRanges(HomeComponent):
             bound_s=fx.now,
             keep=length,
             reason=reason,
+            terms=AttemptTerms.of(job.starting_spec),
             record=job.record,
         )
         if self._may_extend(job, fx.now):
@@ -143,8 +147,8 @@ class HomeRanges(HomeComponent):
         else:
             failures_max = 1
         bound.request = BindRange(id_, request, positions, slots, id_ in self._extended, failures_max)
-        end_s = fx.now + occupancy_s(job.spec, self._config)
-        self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
+        end_s = fx.now + occupancy_s(job.starting_spec, self._config)
+        self._view.claim(("range", id_), node, job.starting_spec.request * slots, end_s)
         self._track(fx, job, bound)
         self._write(fx, bound)
 
@@ -154,7 +158,7 @@ class HomeRanges(HomeComponent):
             return False
         supported = node.labels.get(RANGES) == RANGES_FOR_ALL
         is_worthwhile = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
-        return supported and is_worthwhile and not job.has_retries and can_use_ranges(job.spec)
+        return supported and is_worthwhile and not job.has_retries and can_use_ranges(job.starting_spec)
 
     def _may_extend(self, job: Job, now: float) -> bool:
         """Return whether a job's next range may hold its slots for longer than `occupancy_s` assumes.
@@ -163,7 +167,7 @@ class HomeRanges(HomeComponent):
         waiting job, no quota and no reservation. A job's first ranges are never extended, because all nodes start them
         at once, and agents that share their CPUs would not respond to commands for that long.
         """
-        if not job.range_sizer.known:
+        if not job.range_sizer.known or job.starting_spec is not job.spec:  # Another partition can have a quota.
             return False
         _, next_boundary_s = self._job_policy.reservations(now)
         has_reservation = next_boundary_s < inf
@@ -203,7 +207,7 @@ class HomeRanges(HomeComponent):
         if progress.cause:
             job.range_sizer.no_range_nodes |= {node}
         results = [(index, result) for index, result in progress.ended if _mark_started(bound, index)]
-        for index, result in self._task_actions.ran_in_range(fx, job, results, node, bound.reason):
+        for index, result in self._task_actions.ran_in_range(fx, job, results, bound):
             self._restarts.attempt_ended(fx, job, index, result)
         for index in progress.long_running:
             self._promote_task(fx, job, bound, index)
@@ -248,7 +252,7 @@ class HomeRanges(HomeComponent):
     def _promote_task(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
         if _mark_started(bound, index):
             job.range_sizer.add(LONG_RUNNING_S)
-            self._task_actions.runs_in_range(fx, job, index, bound.node, bound.reason)
+            self._task_actions.runs_in_range(fx, job, index, bound)
 
     def _return_unstarted(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int]) -> None:
         if unstarted := bound.left.intersection(indices):
@@ -264,7 +268,7 @@ class HomeRanges(HomeComponent):
         for index in sorted(bound.left.intersection(indices)):
             if not job.is_cancelled(index):
                 bound.left.remove(index)
-                self._task_actions.may_have_run_in_range(fx, job, index, bound.node, reason)
+                self._task_actions.may_have_run_in_range(fx, job, index, bound, reason)
         self._return_unstarted(fx, job, bound, indices)
 
     def _on_range_lost(self, fx: Effects, bound: BoundRange, reason: str) -> None:
@@ -353,7 +357,7 @@ class HomeRanges(HomeComponent):
 
     def _write(self, fx: Effects, bound: BoundRange) -> None:
         record = RangeRecord(
-            bound.id, bound.node, bound.boot_epoch, bound.slots, tuple(index_ranges(sorted(bound.left)))
+            bound.id, bound.node, bound.boot_epoch, bound.slots, tuple(index_ranges(sorted(bound.left))), bound.terms
         )
         fx.put(META, f"{RANGE}{bound.id}", msgspec.msgpack.encode(record))
 

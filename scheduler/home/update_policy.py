@@ -6,9 +6,11 @@ from scheduler.home.jobs import Job
 from scheduler.home.partition_choice import fit_time_limit
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.updates import is_longer
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
+from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
 
 
@@ -23,6 +25,9 @@ def permitted_update(policy: JobPolicy, quotas: QuotaReporter, job: Job, event: 
         new = policy.change_account(owner, new, old)
     if not event.operator and (new.request, new.gang) != (old.request, old.gang):
         policy.check_resized(owner, new)
+        live_terms = filter(None, (job.tasks[index].terms for index in job.live))
+        for partition in sorted({terms.partition for terms in live_terms} - {new.queueing.partition}):
+            policy.check_resized(owner, with_terms(new, AttemptTerms(partition)))
     if new.queueing.partition != old.queueing.partition:
         new = policy.change_partition(owner, new, old.queueing.partition)
     if event.operator:

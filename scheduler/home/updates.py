@@ -22,17 +22,21 @@ from math import inf
 import msgspec
 
 from scheduler.core.effects import Effects
+from scheduler.core.records import put_task
 from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.meters import Meters
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import JobBusy, LimitExceeded, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.spec.gang import GangAmount
+from scheduler.model.spec.queueing import Inherited
 from scheduler.model.task import AllocationId
+from scheduler.settings.inherited import with_terms, without_inherited
 from scheduler.settings.quotas import exceeded_quotas
 from scheduler.settings.shared import Component, Shared
 
@@ -155,7 +159,7 @@ class JobUpdates(Component):
         if job.ranges and not event.tasks:
             raise JobBusy(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
         for id_ in running:
-            limit_s = job.record.time_limit_of(id_.index, id_.attempt)
+            limit_s = job.time_limit_of(id_.index, id_.attempt)
             if limit_s == event.spec.time_limit_s:
                 continue
             if not event.operator and is_longer(event.spec.time_limit_s, limit_s):
@@ -252,18 +256,22 @@ class JobUpdates(Component):
         self._settle(fx, job_id, update)
 
     def _send_pending(self, fx: Effects, job_id: int, update: _PendingUpdate) -> None:
-        by_node: dict[tuple[str, float | None, int], list[tuple[int, int]]] = {}
+        by_node: dict[tuple[str, float | None, AttemptTerms | None, int], list[tuple[int, int]]] = {}
         for id_, node in update.waiting.items():
-            current_s = self._jobs[job_id].record.time_limit_of(id_.index, id_.attempt)
+            current_s = self._jobs[job_id].time_limit_of(id_.index, id_.attempt)
             if update.timed and not update.rolling_back:
                 limit_s = update.spec.time_limit_s
             else:
                 limit_s = current_s
             element = update.spec.element_of(id_.index) if update.spec.has_layouts else 0
-            by_node.setdefault((node, limit_s, element), []).append((id_.index, id_.attempt))
-        for (node, limit_s, _), tasks in by_node.items():
+            terms = _updated_terms(self._jobs[job_id], update, id_)
+            by_node.setdefault((node, limit_s, terms, element), []).append((id_.index, id_.attempt))
+        for (node, limit_s, terms, _), tasks in by_node.items():
             first_index, _ = tasks[0]
-            spec = without_home_only_fields(self._jobs[job_id].spec_for_node(first_index, update.spec))
+            spec = with_terms(update.spec, terms)
+            own = without_inherited(spec, spec.queueing.inherited or Inherited())
+            spec = msgspec.structs.replace(spec, constraints=own.constraints)  # The node may have left the partition.
+            spec = without_home_only_fields(self._jobs[job_id].spec_for_node(first_index, spec))
             spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
             fx.send(node, UpdateTasks(job_id, update.revision, spec, tuple(tasks)))
         if by_node:
@@ -295,7 +303,11 @@ class JobUpdates(Component):
 
     def _commit_update(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         for id_ in update.applied:
-            self._meters.on_resized(fx, id_, job.spec_for_node(id_.index, update.spec).request)
+            terms = _updated_terms(job, update, id_)
+            self._meters.on_resized(fx, id_, job.spec_for_node(id_.index, with_terms(update.spec, terms)).request)
+            if job.is_current(id_, update.applied[id_]) and terms != job.tasks[id_.index].terms:
+                job.put(id_.index, msgspec.structs.replace(job.tasks[id_.index], terms=terms))
+                put_task(fx, job.id, id_.index, job.tasks[id_.index])
         if update.timed:
             job.record = msgspec.structs.replace(job.record, own_time_limits=_time_limit_overrides(job, update))
         if update.whole_job:
@@ -311,6 +323,19 @@ class JobUpdates(Component):
         update.waiting, update.applied = update.applied, {}
         update.deadline_s = fx.now + TIMEOUT_S
         self._send_pending(fx, job.id, update)
+
+
+def _updated_terms(job: Job, update: _PendingUpdate, id_: AllocationId) -> AttemptTerms | None:
+    """Return an attempt's terms with the values that an update changes. It stays in its partition."""
+    terms = job.task(id_.index).terms_of(id_.attempt)
+    if terms is None or terms.element is None or update.rolling_back:
+        return terms
+    element = terms.element
+    if (update.spec.request, update.spec.limit) != (job.spec.request, job.spec.limit):
+        element = msgspec.structs.replace(element, request=update.spec.request, limit=update.spec.limit)
+    if update.timed:
+        element = msgspec.structs.replace(element, time_limit_s=update.spec.time_limit_s)
+    return AttemptTerms(terms.partition, element)
 
 
 def is_longer(limit_s: float | None, other_s: float | None) -> bool:

@@ -441,7 +441,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
         old = terms_of(self.spec)
         attempts_at_last_update = self.former_terms[-1].attempts if self.former_terms else 0
-        if old == terms_of(spec) or attempts == attempts_at_last_update:
+        is_unchanged = old == terms_of(spec) and spec.queueing.partitions == self.spec.queueing.partitions
+        if is_unchanged or attempts == attempts_at_last_update:
             return self
         return msgspec.structs.replace(self, former_terms=(*self.former_terms, old)[-FORMER_TERMS_MAX:])
 

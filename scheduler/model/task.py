@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.condition import FreezeTotals
 from scheduler.model.job import JobSpec, OnLost, State
 from scheduler.model.shape import Layout
@@ -216,6 +217,7 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     """True if the attempt was in a lost range, so it may never have started. It does not count as a restart."""
     layout: Layout | msgspec.UnsetType = msgspec.UNSET
     """See `TaskRecord.layout`."""
+    terms: AttemptTerms | msgspec.UnsetType = msgspec.UNSET
 
 
 def count_restarts(previous_attempts: Sequence[int]) -> int:
@@ -280,6 +282,14 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """Set while the latest attempt is missing: it was lost with an unreachable host, and continues if that returns."""
     layout: Layout = ()
     """The latest attempt's layout, if `JobSpec.has_layouts`. Rank 0 has all nodes, and other ranks only their own."""
+    terms: AttemptTerms | None = None
+    """The latest attempt's partition. It is None without one, and for attempts from release 0.7 or older."""
+
+    def terms_of(self, attempt: int) -> AttemptTerms | None:
+        for previous in self.previous:
+            if previous.attempt == attempt:
+                return previous.terms or None
+        return self.terms if attempt == self.attempt else None
 
     def layout_of(self, attempt: int) -> Layout:
         """Return the layout of an earlier attempt, or else that of the latest one."""

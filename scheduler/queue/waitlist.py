@@ -3,8 +3,8 @@
 A job is unschedulable if it would not fit even in an empty cluster, or if the tasks that it must be near are not
 running. It is over quota if one of its quotas is exhausted. Such jobs are set aside, so that they block no others.
 
-A job with several partitions has an entry for each, with that partition's rank, nodes and quotas. The first directive
-selects one of them, and the others leave the queue.
+A job with several partitions has an entry for each, with that partition's rank, nodes and quotas. All entries
+draw on the same waiting tasks.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class Waitlist(Component):
         self._equal_parts = EqualParts("request", "constraints", "images", "draws", "owner", "account")
         self._others: dict[int, WaitlistEntry] = {}
         """The entries for further partitions, by queue key."""
-        self._selected: dict[int, str] = {}
-        """The partition of the latest directive for each job."""
+        self._selected: dict[int, dict[int, str]] = {}
+        """For each job with several partitions, the partition of each directive by its number."""
         self._promoted: set[int] = set()
         self._set_aside: set[int] = set()
         """The jobs that are unschedulable or over quota in all their partitions."""
@@ -223,13 +223,13 @@ class Waitlist(Component):
             self.shares.leave(first.pending.account, first.pending.owner, job_id)
             self._selected.pop(job_id, None)
             self._set_aside.discard(job_id)
-            self.quotas.set_in_flight(job_id, draws=(), units=0)
         return first
 
     def _discard(self, entry: WaitlistEntry) -> None:
         self._dequeue(entry)
         self._unschedulable.pop(entry.queued.key, None)
         self._others.pop(entry.queued.key, None)
+        self.quotas.set_in_flight(entry.queued.key, draws=(), units=0)
 
     def _dequeue(self, entry: WaitlistEntry) -> None:
         key = entry.queued.key
@@ -291,25 +291,31 @@ class Waitlist(Component):
         return ranks_changed
 
     def on_placed(self, entry: WaitlistEntry) -> None:
-        """Update a job after a directive for `entry`. It waits only in that partition until its home responds."""
-        self._selected[entry.pending.job] = entry.pending.partition
+        """Update a job after a directive for `entry`."""
+        partition = entry.pending.partition
+        if partition:
+            earlier = self._selected.get(entry.pending.job, {})
+            self._selected[entry.pending.job] = {number: earlier.get(number, partition) for number in entry.directives}
         self.update_queue(entry.pending.job)
 
     def update_queue(self, job_id: int) -> None:
         """Keep a job in the queue while it has unplaced tasks, unless it is unschedulable or over quota."""
         entries = self.entries_of(job_id)
-        selected_entry = next(filter(self._is_selectable, entries), entries[0])
-        self.quotas.set_in_flight(job_id, selected_entry.pending.draws, sum(selected_entry.directives.values()))
+        for entry in entries:
+            self.quotas.set_in_flight(entry.queued.key, entry.pending.draws, self._units_in_flight(entry))
         for entry in entries:
             self._update_entry(entry)
 
-    def _is_selectable(self, entry: WaitlistEntry) -> bool:
+    def _units_in_flight(self, entry: WaitlistEntry) -> int:
         partition = entry.pending.partition
-        return not entry.directives or self._selected.get(entry.pending.job, partition) == partition
+        if not partition:
+            return sum(entry.directives.values())
+        selected = self._selected.get(entry.pending.job, {})
+        return sum(units for number, units in entry.directives.items() if selected.get(number, partition) == partition)
 
     def _update_entry(self, entry: WaitlistEntry) -> None:
         key = entry.queued.key
-        if entry.remaining <= 0 or not self._is_selectable(entry):
+        if entry.remaining <= 0:
             self._dequeue(entry)
         elif key not in self._unschedulable:
             self.over_quota.remove(key)

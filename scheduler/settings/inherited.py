@@ -1,4 +1,7 @@
-"""Add a partition's constraints and priority to a job, and remove them again even if the partition has changed."""
+"""Maintain the copy of a partition's constraints and priority in a job's spec.
+
+The settings are the source of these values. Agents of release 0.7 and the API's `asked` expect them in the spec.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import Constraint, JobSpec, format_constraint
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Inherited
@@ -20,6 +24,36 @@ def inherit(spec: JobSpec, partition: Partition) -> JobSpec:
         priority=spec.priority + partition.priority,
         constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
         queueing=replace(spec.queueing, inherited=record),
+    )
+
+
+def with_current_partition(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
+    """Return a queued spec with the current values of its partition. A deleted partition leaves its last ones."""
+    partition = settings.get(Partition, spec.queueing.partition)
+    if partition is None or spec.queueing.inherited == _record(partition.constraints, partition.priority):
+        return spec
+    inherited = inherited_from(settings, spec, spec.queueing.partition)
+    if len(positions_of(inherited.constraints, spec)) < len(inherited.constraints):
+        return spec  # A job of release 0.6 has older constraints, which cannot be distinguished from its owner's.
+    return inherit(without_inherited(spec, inherited), partition)
+
+
+def with_terms(spec: JobSpec, terms: AttemptTerms | None) -> JobSpec:
+    """Return a job's spec for one attempt. In another partition, it lacks that partition's constraints."""
+    if terms is None:
+        return spec
+    if terms.partition != spec.queueing.partition:
+        spec = without_inherited(spec, spec.queueing.inherited or Inherited())
+        spec = replace(spec, queueing=replace(spec.queueing, partition=terms.partition))
+    element = terms.element
+    if element is None:
+        return spec
+    return replace(
+        spec,
+        request=element.request,
+        limit=element.limit,
+        time_limit_s=element.time_limit_s,
+        security=replace(spec.security, sandbox=element.sandbox),
     )
 
 

@@ -1,6 +1,6 @@
 """Apply the cluster's settings to a job: partition, account, licences and reservations.
 
-A partition's limits, constraints and priority are applied at submission, so a change affects only later jobs.
+A partition's limits are applied at submission. Waiting jobs follow its constraints and priority (see `inherited.py`).
 Reservations, and whether the partition is open, are checked when the job is about to start. Executing nodes check
 reservations too, because each node has the final decision about its own resources.
 """
@@ -14,6 +14,7 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.allocated import whole_node
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
@@ -71,6 +72,8 @@ class JobPolicy:
         self._config = config
         self.settings = settings
         self.wall = wall
+        self.version = ActiveVersion()
+        """The cluster version. A home node replaces it with its own view."""
         self.volumes: dict[str, str] = {}
         """The node that stores each personal volume, by OWNER/NAME."""
         self.suspended: frozenset[str] = frozenset()
@@ -407,14 +410,15 @@ class JobPolicy:
             if name == spec.queueing.partition:
                 continue
             try:
-                partition_spec = self._in_partition(owner, spec, name)
+                partition_spec = self.in_partition(owner, spec, name)
             except (InvalidSpec, OperationNotAllowed):
                 continue  # The settings or the job have changed since the partition accepted it.
             if self.may_start_in_partition(owner, partition_spec):
                 specs[name] = partition_spec
         return specs
 
-    def _in_partition(self, owner: str, spec: JobSpec, name: str) -> JobSpec:
+    def in_partition(self, owner: str, spec: JobSpec, name: str) -> JobSpec:
+        """Return a queued job's spec in another partition. Raises InvalidSpec or OperationNotAllowed."""
         new_spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, partition=name))
         if spec.queueing.has_default_time:
             new_spec = msgspec.structs.replace(new_spec, time_limit_s=None)

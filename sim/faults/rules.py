@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import msgspec
 
-from scheduler.core.records import JOBS, SETTINGS
+from scheduler.core.records import JOBS, SETTINGS, TASKS
 from scheduler.model.actions import Change, Put
 from scheduler.model.job import State
-from scheduler.model.settings import AnySetting, Preemption, SettingEntry
-from scheduler.model.task import Allocation, AllocationId, Result
+from scheduler.model.messages import Admit
+from scheduler.model.settings import AnySetting, Partition, Preemption, SettingEntry
+from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from sim.checks.policy import Draw, conflicting_reservations, draws, limit_errors, total
 from sim.faults.checkers import Checkers
 from sim.faults.host import Host
@@ -22,7 +23,7 @@ SETTLED_S = 2.0
 
 
 class RuleCheckers(Checkers):
-    """Adds the checks of limits, licences and reservations.
+    """Adds the checks of limits, licences, partitions and reservations.
 
     They apply until the first fault. A fault can create a second leader or hide a running task, which may legitimately
     exceed a limit.
@@ -32,6 +33,8 @@ class RuleCheckers(Checkers):
         super().__init__(world)
         self._settings: dict[str, AnySetting | None] = {}
         self._changed_s = 0.0
+        self._nodes_changed_s = 0.0
+        """The time of the last change to an existing partition. Unlike a new limit, it applies to all jobs."""
         self._submitted_s: dict[int, float] = {}
         self._running: dict[AllocationId, Allocation] = {}
         features = world.plan.features
@@ -46,8 +49,11 @@ class RuleCheckers(Checkers):
     def committing(self, node: str, change: Change, disk: Disk) -> None:
         super().committing(node, change, disk)
         if isinstance(change, Put) and change.table == SETTINGS:
+            if change.key.startswith("partition/") and change.key in disk[SETTINGS]:
+                self._nodes_changed_s = self._world.kernel.now
+            else:
+                self._changed_s = self._world.kernel.now
             self._settings[change.key] = msgspec.msgpack.decode(change.value, type=SettingEntry).value
-            self._changed_s = self._world.kernel.now
         elif change.table == JOBS:
             self._submitted_s.setdefault(int(change.key), self._world.kernel.now)
 
@@ -68,6 +74,28 @@ class RuleCheckers(Checkers):
         if self._settings and self._is_subject(id_):
             self._check_reservations(node, allocation)
             self._check_limits(allocation)
+            self._check_partition(node, allocation)
+
+    def _check_partition(self, node: str, allocation: Allocation) -> None:
+        name = f"partition/{allocation.spec.queueing.partition}"
+        partition = self._settings.get(name)
+        if not isinstance(partition, Partition) or self._world.kernel.now < self._nodes_changed_s + SETTLED_S:
+            return
+        if any(rule.label == "node" and node not in rule.values for rule in partition.constraints):
+            self.report_violation("tasks start in their partition", f"{allocation.id} starts on {node}, outside {name}")
+
+    def _check_admit(self, node: str, item: Admit, disk: Disk) -> None:
+        """Also check that the node receives the partition in the attempt's record. This holds under all faults."""
+        super()._check_admit(node, item, disk)
+        partition = item.spec.queueing.partition
+        for index, attempt in item.tasks:
+            row = disk[TASKS].get(f"{item.job}.{index}")
+            if row is None or not partition:
+                continue
+            record = msgspec.msgpack.decode(row, type=TaskRecord)
+            if record.attempt == attempt and (record.terms is None or record.terms.partition != partition):
+                text = f"{item.job}.{index}.{attempt} is requested in {partition}, but has {record.terms}"
+                self.report_violation("an attempt records its partition", text)
 
     def _is_subject(self, id_: AllocationId) -> bool:
         return self._submitted_s.get(id_.job, 0.0) > self._changed_s + SETTLED_S

@@ -44,6 +44,7 @@ from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
 from sim.faults.members import Members
+from sim.faults.partition_lists import CHANGE_INTERVAL_S, NARROW, partition_settings
 from sim.faults.plan import (
     LICENCE,
     LICENCES,
@@ -292,6 +293,18 @@ class World:
             self._set_tiers()
         for name, value in rule_settings(self.plan).items():
             self.kernel.after(0.5, self._set, name, value)
+        if self.plan.features.partition_lists:
+            for name, setting in partition_settings(self.plan.seed, self.plan.nodes, self.kernel.now).items():
+                self.kernel.after(0.5, self._set, name, setting)
+            self.kernel.after(CHANGE_INTERVAL_S, self._change_partition)
+
+    def _change_partition(self) -> None:
+        if self.kernel.now < self.plan.fault_phase_s:
+            host = self.hosts[self.plan.homes[0]]
+            name = f"partition/{NARROW}"
+            value = partition_settings(self.plan.seed, self.plan.nodes, self.kernel.now)[name]
+            host.request(SetSetting(name, value, host.unix()), lambda _: None)
+            self.kernel.after(CHANGE_INTERVAL_S, self._change_partition)
 
     def _set_tiers(self) -> None:
         for name, tier in PARTITIONS.items():

@@ -43,8 +43,6 @@ async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | No
             warnings.append(_warning(f"the job cannot use partition {name}. {reason}"))
     if not preferences:
         raise errors[0]
-    if spec.array is not None and len(preferences) > 1:
-        warnings.append(_warning("the elements of an array that run at the same time share one partition"))
     preferred_name = min(preferences, key=lambda name: preferences[name])
     usable_names = tuple(preferences) if len(preferences) > 1 else ()
     return _in_partitions(spec, preferred_name, usable_names), warnings

@@ -619,6 +619,7 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     - constraint, not-accepting, unreachable: some nodes are excluded.
     - unfit: a node rejected the task because it temporarily lacked something.
     - hold, begin, dependency: the whole job is kept out of the queue.
+    - other-partition: the causes in a further partition of the job.
     - preemption: lower tiers are being preempted for the job.
 
     `position` is 1 for the next job in the leader's queue, and null if the job is not queued. `start_in_s` is the time

@@ -204,7 +204,6 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         original_id = id_of_element(origin.job, element, origin.array)
     else:
         original_id = 0
-    terms = terms_at(task.former_terms, task.started_unix_s)
     element_id = msgspec.UNSET if array is None or not task.attempt else id_of_element(job, element, array)
     ports = tuple(
         PortDocument(protocol=protocol, host_port=host_port, port=port)
@@ -226,17 +225,17 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
-        asked=_payer_fields(terms) if terms and task.result is None else msgspec.UNSET,
+        asked=_running_terms(task) or msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         layout=_layout(spec, task.index, task.layout),
-        result=_result(task.result, task.former_terms),
+        result=_result(task.result, task.former_terms, task.own_terms.get(task.attempt)),
         previous=tuple(
             to_document(
                 PreviousAttemptDocument,
                 attempt,
                 layout=_layout(spec, task.index, attempt.layout or ()),
-                result=_result(attempt.result, task.former_terms),
+                result=_result(attempt.result, task.former_terms, task.own_terms.get(attempt.attempt)),
                 time_limit_s=task.previous_limits_s.get(attempt.attempt, msgspec.UNSET),
             )
             for attempt in task.previous
@@ -260,12 +259,24 @@ def _payer_fields(terms: FormerTerms) -> TermsDocument:
     return {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
 
 
-def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocument | None:
+def _running_terms(task: TaskView) -> TermsDocument | None:
+    if task.result is not None or not task.node:
+        return None
+    own = task.own_terms.get(task.attempt)
+    if own is not None:
+        return {**_payer_fields(own), "cpu_milli": own.request.cpu_milli}
+    former = terms_at(task.former_terms, task.started_unix_s)
+    return _payer_fields(former) if former is not None else None
+
+
+def _result(
+    result: Result | None, former: Sequence[FormerTerms], own: FormerTerms | None = None
+) -> ResultDocument | None:
     if result is None:
         return None
     frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
     requested: TermsDocument = {}
-    if terms := terms_at(former, result.started_unix_s):
+    if terms := own or terms_at(former, result.started_unix_s):
         requested |= _payer_fields(terms)
         requested |= cast("TermsDocument", _request_fields(terms.request))
     if result.last_request:
@@ -339,8 +350,9 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
     If the whole job is kept out of the queue, only the reasons for that are returned.
     """
     entries: list[dict[str, object]] = [{"kind": reason.kind, "text": reason.text} for reason in explained.blocks]
+    others: list[dict[str, object]] = [{"kind": "other-partition", "text": text} for text in explained.other_partitions]
     if entries:
-        return entries
+        return entries + others
     if explained.quota:
         reason = explained.quota_reason or describe_quota(explained.quota)
         entries = [{"kind": "limit", "text": reason, "limit": explained.quota}]
@@ -357,4 +369,4 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
         entries.append({"kind": kind, "text": str(group), "nodes": group.nodes, "names": group.names})
     if count := explained.making_room:
         entries.append({"kind": "preemption", "text": describe_preemption(count), "nodes": count})
-    return entries
+    return entries + others

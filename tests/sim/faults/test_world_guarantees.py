@@ -106,3 +106,10 @@ def test_limits_hold_while_cancelled_tasks_stop() -> None:
     for seed in range(12):
         result = run_world(seed, plan=draw_plan(seed, nodes=4, homes=3, jobs=25, features=features))
         assert result.passed, format_world(result)
+
+
+def test_jobs_with_partition_lists_follow_changes_and_limits() -> None:
+    features = FaultKinds(partition_lists=True, arrays=True, gangs=True, requeues=True, holds=True)
+    for seed in range(8):
+        result = run_world(seed, plan=draw_plan(seed, nodes=4, homes=3, jobs=25, features=features))
+        assert result.passed, format_world(result)

@@ -88,6 +88,11 @@ class Timeline:
     def at(self, unix_s: float) -> Any:
         return self._values[bisect_right(self._times, unix_s) - 1]
 
+    def back_from(self, value: Any) -> list[Any]:
+        """Return one of the values and all earlier ones, the latest first."""
+        position = next(position for position, stored in enumerate(self._values) if stored is value)
+        return self._values[position::-1]
+
 
 class Job:
     """An accepted job, with the defaults of its partition and its later changes."""
@@ -106,9 +111,11 @@ class Job:
             queueing = self._body.get("queueing", {})
             self._body["priority"] = min(0, self._body.get("priority", 0))
             self._body["queueing"] = queueing | {"nice": max(0, queueing.get("nice", 0))}
-        self.spec = self._effective_spec(self.submitted_unix_s)
+        self._partition_specs: dict[tuple[int, int], JobSpec] = {}
+        submitted = self._effective_spec(self.submitted_unix_s)
+        self.spec = self.in_current_partition(submitted, settings.at(self.submitted_unix_s))
         """The spec at submission."""
-        self.specs = Timeline(self.spec)
+        self.specs = Timeline(submitted)
         self.is_held = Timeline(self.spec.queueing.hold)
         self.tasks = {index: [run for run in runs if run.index == index] for index in self.spec.indices()}
         self.limits: dict[tuple[int, int, bool], tuple[Any, ...]] = {}
@@ -148,10 +155,21 @@ class Job:
         return replace(
             spec,
             queueing=replace(spec.queueing, partition=name, account=account),
-            constraints=(*spec.constraints, *partition.constraints),
-            priority=spec.priority - spec.queueing.nice + partition.priority,
+            priority=spec.priority - spec.queueing.nice,
             time_limit_s=spec.time_limit_s or partition.time_limit_default_s or partition.time_limit_max_s,
         )
+
+    def in_current_partition(self, spec: JobSpec, settings: dict[str, Any]) -> JobSpec:
+        """Add the partition's constraints and priority. A deleted partition leaves its last ones."""
+        key = id(spec), id(settings)
+        if key not in self._partition_specs:
+            name = f"partition/{spec.queueing.partition}"
+            versions = (version[name] for version in self._settings.back_from(settings) if name in version)
+            partition = next(versions, Partition())
+            constraints = (*spec.constraints, *partition.constraints)
+            priority = spec.priority + partition.priority
+            self._partition_specs[key] = replace(spec, constraints=constraints, priority=priority)
+        return self._partition_specs[key]
 
     def task_state(self, index: int, unix_s: float) -> str:
         """Return the state that a task must have in a healthy cluster. It ignores retries."""
@@ -252,7 +270,7 @@ class Snapshot:
     # --- Jobs
 
     def spec(self, job: Job) -> JobSpec:
-        return job.specs.at(self.unix_s)
+        return job.in_current_partition(job.specs.at(self.unix_s), self.settings)
 
     def partition(self, job: Job) -> Partition:
         return self.settings.get(f"partition/{self.spec(job).queueing.partition}", Partition())

@@ -100,3 +100,65 @@ def test_new_time_limit_needs_only_one_partition_that_allows_it(shell: Shell) ->
     ana.output(f"scontrol release {job}")
     shell.advance(3)
     assert status(ana, job) == "RUNNING long 2:00:00 n2"
+
+
+def elements(user: Shell, job: int) -> list[str]:
+    return sorted(user.output(f"squeue -hr -j {job} -o '%K %t %P %l %N'").splitlines())
+
+
+@with_shell
+def test_each_array_element_has_the_terms_of_its_own_partition(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.ok("settings", "set", "qos/one", "running_jobs_max=1")
+    shell.ok("settings", "set", "partition/long", "qos=one", "billing=cpu=5")
+    in_long = submit(ana, "-p long")
+    array = submit(ana, "-p short,long -c2 --array 0-2")
+    shell.finish(in_long, 0)
+    shell.advance(5)
+    expected = ["0 R short 1:00:00 n1", "1 R long 10:00:00 n2", "2 PD short,long 1:00:00"]
+    assert [line.strip() for line in elements(ana, array)] == expected
+
+    shell.cluster.hosts["n3"].power_cut()
+    shell.advance(120)
+    ana = ana.at("n1")
+    assert [line.strip() for line in elements(ana, array)] == expected
+    ana.output(f"scontrol update JobId={array} TimeLimit=30")
+    assert elements(ana, array)[:2] == ["0 R short 30:00 n1", "1 R long 30:00 n2"]
+    ana.output(f"scancel {array}_1")
+    shell.advance(40)
+    assert elements(ana, array) == ["0 R short 30:00 n1", "2 R long 30:00 n2"]
+    assert ana.output(f"sacct -nXP -j {array}_1 -o partition,alloctres").startswith("long|billing=10,")
+
+
+@with_shell
+def test_waiting_job_follows_the_nodes_and_priority_of_its_partition(shell: Shell) -> None:
+    ana = start_site(shell)
+    running = submit(ana, "-p short -c2")
+    in_long = submit(ana, "-p long -c4")
+    earlier = submit(ana, "-p long -c4")
+    waiting = submit(ana, "-p short -c2")
+    shell.ok("settings", "set", "partition/short", "constraints=node=n2", "priority=100")
+    shell.advance(3)
+    ana.output(f"scontrol update JobId={running} TimeLimit=20")
+    shell.finish(running, 0)
+    shell.advance(3)
+    assert status(ana, waiting) == "PENDING short 1:00:00"
+    shell.finish(in_long, 0)
+    shell.advance(3)
+    assert status(ana, waiting) == "RUNNING short 1:00:00 n2"
+    assert status(ana, earlier) == "PENDING long 10:00:00"
+
+
+@with_shell
+def test_explanation_names_all_partitions(shell: Shell) -> None:
+    ana = start_site(shell)
+    submit(ana, "-p short -c2")
+    submit(ana, "-p long -c4")
+    job = submit(ana, "-p short,long -c2")
+    explanation = ana.output(f"fofoca job explain {job}")
+    assert "2 nodes excluded: not in partition short" in explanation
+    assert "in partition long: insufficient cpu on 1 of 3 nodes" in explanation
+    assert "node=" not in explanation
+    shell.ok("settings", "set", "partition/short", "constraints=node=retired")
+    shell.advance(3)
+    assert ana.output(f"squeue -h -j {job} -o %r") == "Resources"
