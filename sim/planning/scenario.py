@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.job import Operator
+from scheduler.model.job import JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
 from scheduler.settings.job_policy import NODE
@@ -45,6 +45,9 @@ class Replica(NamedTuple):
     node: str
     request: Resources
     service: str = ""
+    spec: JobSpec | None = None
+    """The source of the placement rules. Without it, the replica can run on any node."""
+    job: int = 0
 
 
 @dataclass(frozen=True, slots=True)

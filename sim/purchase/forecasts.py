@@ -12,12 +12,13 @@ from sim.purchase.baseline import Baseline
 from sim.purchase.calibration import WaitModel
 from sim.purchase.demand import Demand, Load
 from sim.purchase.draws import Draw, Measured, can_replay
-from sim.purchase.future import Future, displaced_by_failures, place_services
+from sim.purchase.future import Future, place_services
 from sim.purchase.offers import Expansion
 from sim.purchase.outlook import Outlook, judge
 from sim.purchase.periods import Periods
 from sim.purchase.progress import Progress
 from sim.purchase.request import PurchaseRequest, WaitTarget
+from sim.purchase.services import ServicePlacer, kinds_by_node, likely_down_count
 from sim.replay.outages import by_rate
 
 PARALLEL_JOBS_MIN = 10_000
@@ -73,6 +74,8 @@ class Forecaster:
         self._replays: dict[tuple[str, Fleet, int], Measured] = {}
         self._outlooks: dict[tuple[str, Fleet, int], Outlook] = {}
         self._exclusions: dict[tuple[str, Fleet], Score | None] = {}
+        self._clusters: dict[tuple[int, Fleet], tuple[Future, Scenario, int]] = {}
+        """The results of `bought`. Each includes its future, so that the future's ID is not reused."""
         served = self.demand
         if len(recorded.source.workload) < len(ample.source.workload):
             served = Demand(recorded, periods.edges_s[-1])
@@ -80,12 +83,23 @@ class Forecaster:
 
     def bought(self, future: Future, fleet: Fleet) -> tuple[Scenario, int]:
         """Return the cluster that batch jobs can use after a purchase, and the number of replicas without a node."""
-        scenario, unplaced = place_services(self._expansion.apply(future.scenario, fleet), future.requests)
-        if self._failures is None or not scenario.services:
-            return scenario, len(unplaced)
-        _, repair_s = self._failures
-        down_share = repair_s / sum(self._failures)
-        return scenario, len(unplaced) + displaced_by_failures(scenario, down_share, self._request.confidence)
+        key = id(future), fleet
+        if key not in self._clusters:
+            scenario, unplaced = place_services(self._expansion.apply(future.scenario, fleet), future.replicas)
+            self._clusters[key] = future, scenario, len(unplaced) + self._count_stranded(scenario)
+        _, scenario, unplaced_count = self._clusters[key]
+        return scenario, unplaced_count
+
+    def _count_stranded(self, scenario: Scenario) -> int:
+        if not scenario.services:
+            return 0
+        down_count = self._request.down
+        if self._failures is not None:
+            _, repair_s = self._failures
+            down_share = repair_s / sum(self._failures)
+            nodes = len(kinds_by_node(scenario))
+            down_count = max(down_count, likely_down_count(nodes, down_share, self._request.confidence))
+        return ServicePlacer(scenario).count_stranded(down_count) if down_count else 0
 
     def tried(self, trial: Trial) -> list[Fleet]:
         """Return the fleets that were replayed with all draws of a trial."""

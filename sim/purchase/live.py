@@ -13,10 +13,12 @@ from scheduler.home.history import EndedTask
 from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
+from scheduler.placement.fit import fits
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, to_cluster
 from sim.planning.live_snapshot import Live, pending_tasks
-from sim.planning.scenario import Replica, Settings
+from sim.planning.scenario import Replica, Scenario, Settings
 from sim.planning.what_if import Changes, Moved, added_nodes
 from sim.replay.job_shapes import GPU, MIB
 from sim.replay.workload import DAY_S, Details
@@ -48,8 +50,9 @@ def batch_capacity(
     if any(report.cpu_ratio_permille > 1000 or report.memory_ratio_permille > 1000 for report in reports.values()):
         findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
     replicas = [replica for replica in service_replicas(live, moved) if replica.node in reports]
-    for node, request, _ in replicas:
-        reports[node] = replace(reports[node], allocatable=reports[node].allocatable - request)
+    for replica in replicas:
+        report = reports[replica.node]
+        reports[replica.node] = replace(report, allocatable=report.allocatable - replica.request)
     if replicas:
         cores = sum(replica.request.cpu_milli for replica in replicas) / 1000
         findings.assume(f"{len(replicas)} service replicas keep their {cores:g} cores and their memory")
@@ -69,6 +72,7 @@ def batch_capacity(
 def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
     """Return the instances of services that are running or waiting for a node."""
     destinations = {move.task: move.now for move in moved}
+    settings = {name: setting for node in live.nodes for name, setting in node.settings}
     replicas = []
     for _, job in live.jobs():
         record = job.record
@@ -79,8 +83,30 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
             if not (record.cancelled or record.held):
                 nodes += [""] * pending_tasks(job)
             service = f"{record.owner}/{spec.service.name if spec.service else record.id}"
-            replicas += [Replica(node, spec.request, service) for node in nodes]
+            partition = settings.get(f"partition/{spec.queueing.partition}")
+            if isinstance(partition, Partition):
+                spec = replace(spec, constraints=(*spec.constraints, *partition.constraints))
+            replicas += [Replica(node, spec.request, service, spec, record.id) for node in nodes]
     return replicas
+
+
+def with_excess_waiting(scenario: Scenario, live: Live, changes: Changes) -> Scenario:
+    """Return the scenario in which the replicas that exceed their nodes at a lower overcommit ratio need new ones."""
+    free = {node.node: _overcommitted(node.report, changes).allocatable for node in live.nodes if node.report}
+    excess = []
+    for _, job in live.jobs():
+        record = job.record
+        request = replace(record.spec.request, extra=())
+        for index, task in job.tasks:
+            if record.spec.kind is not JobKind.SERVICE or task.state is not State.RUNNING or task.node not in free:
+                continue
+            if fits(request, free[task.node]):
+                free[task.node] -= request
+            else:
+                name = f"{record.id}.{index}"
+                excess.append(Moved(name, record.spec.name, record.owner, task.node, now="", in_s=None, lost=False))
+    nodes, _ = batch_capacity(live, Findings(""), changes, excess, has_jobs=False)
+    return scenario._replace(cluster=nodes, services=service_replicas(live, excess))
 
 
 def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float) -> Iterator[Unserved]:

@@ -16,6 +16,7 @@ from sim.errors import BadValue
 from sim.planning.cluster import Cluster, NodeType, UnknownKey, parse_node_type
 from sim.planning.scenario import Scenario
 
+NEW_PREFIX = "new."
 EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
 PARTITIONS_HELP = "with --settings, as shown under 'Plan for another scheduler' in docs/guides/purchase-planning.md"
 NO_PARTITIONS = f"The cluster has no partitions. Remove partitions=, or describe them {PARTITIONS_HELP}."
@@ -88,7 +89,7 @@ class Expansion:
             return scenario
         assert scenario.cluster is not None
         added = [
-            replace(offer.node, name=f"new.{offer.node.name}", count=count)
+            replace(offer.node.overcommitted(scenario.config), name=NEW_PREFIX + offer.node.name, count=count)
             for offer, count in zip(self.offers, counts, strict=True)
         ]
         members = {name: list(nodes) for name, nodes in self._members.items()}

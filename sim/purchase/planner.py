@@ -38,6 +38,7 @@ from sim.purchase.periods import WEEK_DAYS, split
 from sim.purchase.progress import Meter, Progress
 from sim.purchase.request import PurchaseRequest
 from sim.purchase.result import Basis, Chances, Confidence, ModelRange, Option, Purchase, PurchasePlan, Recorded
+from sim.purchase.services import is_pinned
 from sim.purchase.study import Study
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
@@ -341,8 +342,9 @@ class _Planner(Study):
         return self._loads(future_of(self.today, self.request, 0), self.nothing)
 
     def _loads(self, future: Future, fleet: Fleet) -> list[Load]:
-        scenario, unplaced = place_services(self.expansion.apply(future.scenario, fleet), future.requests)
-        return [*self.forecaster.demand.loads(scenario, future.growth), *service_loads(scenario, unplaced)]
+        scenario, unplaced = place_services(self.expansion.apply(future.scenario, fleet), future.replicas)
+        requests = [replica.request for replica in unplaced]
+        return [*self.forecaster.demand.loads(scenario, future.growth), *service_loads(scenario, requests)]
 
     def _causes(self, history: Trial) -> Causes:
         if self.evidence.causes is not None:
@@ -442,6 +444,7 @@ class _Planner(Study):
             knows_memory=self.today.source.knows_memory,
             left_out_example=left_out_example,
             bad_lines=self.recorded.source.bad.count,
+            pinned_services=sorted({replica.service for replica in services if is_pinned(replica)}),
         )
 
     def _all_warnings(self) -> list[str]:
@@ -457,8 +460,12 @@ class _Planner(Study):
     def _assumptions(self) -> list[str]:
         request = self.request
         notes = []
-        if self.future.requests or (self.today.services and self.failures):
-            notes.append("Service replicas can run on any node that has room for their requests.")
+        if self.future.replicas or (self.today.services and (self.failures or request.down)):
+            notes.append("New nodes get the labels and features that their service replicas require.")
+        if any(map(is_pinned, self.future.replicas)):
+            notes.append("If a replica's node is retired or too small, you move its volumes and constraints.")
+        if request.down and len(self.today.source.workload):
+            notes.append("--down applies only to services. The waits of batch jobs depend on --failures.")
         if self.today.services:
             if request.service_growth:
                 notes.append("A service with one replica grows in size. The others get more replicas.")

@@ -47,7 +47,7 @@ class Pool(NamedTuple):
 def find_pools(bought: Scenario, expansion: Expansion, sample: Scenario) -> list[Pool]:
     """Return the busiest pools of a cluster. `sample` is a cluster that ends with one node of each offer."""
     if bought.policy != AGENTS:
-        cores = tuple(offer.node.cpu_milli // 1000 for offer in expansion.offers)
+        cores = tuple(offer.node.overcommitted(bought.config).cpu_milli // 1000 for offer in expansion.offers)
         return [Pool(frozenset(), frozenset(), bought.processors, cores)]
     assert bought.cluster is not None
     work = bought.source.workload

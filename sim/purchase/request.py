@@ -105,6 +105,8 @@ class PurchaseRequest(Record):
     """The growth in the resources of services within `months`."""
     seed: int = 0
     """Selects the added jobs and the failures with which the recommendation is checked."""
+    down: int = 0
+    """The number of nodes that can be down at once while all service replicas still have a node."""
 
     def cost(self, fleet: Sequence[int]) -> float:
         """Return the cost of a number of nodes of each offer, including spares and running costs."""
@@ -120,6 +122,8 @@ class PurchaseRequest(Record):
             raise BadValue("target", "an empty list", "Give a target, a budget or both.")
         if self.budget is not None and not 0 <= self.budget < inf:
             raise BadValue("budget", self.budget, "Use a number of at least 0, in the currency of the prices.")
+        if self.down < 0:
+            raise BadValue("down", self.down, "Use a number of at least 0.")
         if self.model not in MODELS:
             raise BadValue("model", repr(self.model), f"Use one of {', '.join(MODELS)}.")
         if not 0 < self.years <= 100:

@@ -135,6 +135,8 @@ class Basis(NamedTuple):
     left_out_example: str = ""
     bad_lines: int = 0
     """The number of the history's lines that could not be read."""
+    pinned_services: Sequence[str] = ()
+    """The services that a volume or a constraint ties to one node."""
 
 
 @dataclass(frozen=True, slots=True)

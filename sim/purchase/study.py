@@ -209,6 +209,8 @@ def _prepare(scenario: Scenario, request: PurchaseRequest) -> Scenario:
     if request.service_growth and not scenario.services:
         remedy = "No service is running. Plan the live cluster or a snapshot of it, or remove the option."
         raise BadValue("service-growth", f"{request.service_growth:.0%}", remedy)
+    if request.down and not scenario.services:
+        raise BadValue("down", request.down, "No service is running. For batch jobs, use --failures or --retire.")
     scenario = scenario._replace(source=latest_weeks(scenario.source))
     if any(offer.node.speed != 1 for offer in request.offers):
         scenario = scenario._replace(policy=AGENTS)

@@ -69,6 +69,8 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
             text = "all services fit"
         if plan.basis.failures is not None:
             text += " while nodes are down"
+        elif plan.request.down:
+            text += f" with {plural(plan.request.down, 'node')} down"
         return text
     text = describe_waits(plan.metrics, forecast.waits_s)
     subject = "jobs and service replicas" if plan.basis.replicas else "jobs"
@@ -131,6 +133,9 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines = _headline(plan)
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
+    if best.add and not plan.basis.jobs:
+        total = plan.basis.nodes - plan.basis.nodes_retired + sum(best.add.values())
+        lines.append(f"The cluster then has {plural(total, 'node')}.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
     lines += _trend_cautions(plan)
@@ -303,9 +308,23 @@ def _unit_cautions(plan: PurchasePlan) -> list[str]:
     ]
 
 
+def _failure_cautions(plan: PurchasePlan) -> list[str]:
+    plans_failures = plan.request.down or plan.basis.failures is not None
+    pinned = plan.basis.pinned_services
+    if plans_failures and pinned:
+        return [
+            f"Caution: volumes or constraints tie {plural(len(pinned), 'service')}, such as {pinned[0]}, to one node. "
+            "No purchase keeps such a service running while its node is down."
+        ]
+    if plan.request.spare and not plans_failures and not plan.recommendation.add:
+        option = "--down 1" if plan.basis.replicas else "--failures"
+        return [f"Caution: --spare only adds to a purchase. To test whether a node can fail, use {option}."]
+    return []
+
+
 def _cautions(plan: PurchasePlan) -> list[str]:
     """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
-    lines = _unit_cautions(plan)
+    lines = [*_unit_cautions(plan), *_failure_cautions(plan)]
     basis = plan.basis
     loads_today = plan.loads[0]
     final_loads = plan.loads[-1]

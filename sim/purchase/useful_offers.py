@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from math import ceil
 
 from scheduler.model.resources import format_amount
+from scheduler.placement.fit import fits
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
 from sim.purchase.future import Future, place_services
 from sim.purchase.offers import Expansion, Offer
+from sim.purchase.services import request_of, size_of
 
 AMPLE_MIN = 64
 
@@ -42,13 +44,12 @@ def _ample_count(today: Scenario, cpu_milli: int) -> int:
 def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: Offer) -> str:
     """Return a warning if no job or replica could run on an offer's nodes, or else an empty string."""
     source = today.source
-    offer_cluster = Cluster((offer.node.with_count(_ample_count(today, offer.node.cpu_milli)),))
-    requests = future.requests
-    _, unplaced = place_services(Scenario(source, offer_cluster), requests)
-    if len(unplaced) < len(requests):
+    node = offer.node.overcommitted(today.config)
+    offer_cluster = Cluster((node.with_count(_ample_count(today, node.cpu_milli)),))
+    if any(fits(request_of(replica), size_of(node)) for replica in future.replicas):
         return ""
     if not len(source.workload):
-        if not requests:
+        if not future.replicas:
             return ""
         return f"Node type {offer.node.name} can hold no service replica and was not tried."
     work = source.workload
@@ -82,12 +83,14 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
 
 def _check_offers(future: Future, expansion: Expansion, warnings: list[str]) -> None:
     """Raise BadValue if no offer is of use, or if no number of nodes can hold the services."""
-    requests = future.requests
-    scenario = expansion.apply(future.scenario, [len(requests)] * len(expansion.offers))
-    _, unplaced = place_services(scenario, requests)
+    scenario = expansion.apply(future.scenario, [len(future.replicas)] * len(expansion.offers))
+    _, unplaced = place_services(scenario, future.replicas)
     if unplaced:
-        request = unplaced[0]
+        request = unplaced[0].request
         size = f"{format_amount('cpu', request.cpu_milli)} and {format_amount('memory', request.memory_bytes)}"
-        raise BadValue("node-type", "the list of types", f"No type can hold a service replica that needs {size}.")
+        remedy = f"Offer a larger type, or check the placement rules of {unplaced[0].service or 'the service'}."
+        raise BadValue(
+            "node-type", "the list of types", f"No type can hold a service replica that needs {size}. {remedy}"
+        )
     if not expansion.offers:
         raise BadValue("node-type", "the list of types", " ".join(warnings))

@@ -16,14 +16,17 @@ from node.cli.output import bar, print_json
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     print_validation,
+    settings_option,
 )
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.overcommit import parse_ratios
 from node.cli.sim.progress import check_writable, open_result
 from node.cli.sim.scenario_files import Inputs, read_inputs
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
+    from sim.planning.scenario import Scenario
     from sim.purchase.request import PurchaseRequest
     from sim.purchase.result import PurchasePlan
     from sim.text_files import Findings
@@ -42,9 +45,7 @@ TEXT_WIDTH = 110
 @click.option("--qos", metavar="FILE", help="With --slurm-conf: output of `sacctmgr --parsable2 show qos`.")
 @click.option("--cluster", metavar="FILE",
               help="The existing cluster, as a cluster file or a snapshot.  [default: the live cluster]")  # fmt: skip
-@click.option(
-    "--settings", metavar="FILE.json", help="Partitions, accounts and limits. They replace the cluster's own."
-)
+@settings_option
 @click.option("--node-type", "type_texts", multiple=True, required=True, metavar="NAME:KEY=VALUE,...",
               help="Node type for sale, such as cpu:cpu=64,memory=256G,price=9000. Other keys are gpus, model, speed, "
                    "running (cost per year) and partitions (joined by +). Can be repeated.")  # fmt: skip
@@ -68,6 +69,10 @@ TEXT_WIDTH = 110
 @click.option(
     "--failures", metavar="every=30d,repair=2h", help="Meet the targets although each node fails at this rate."
 )
+@click.option("--down", type=click.IntRange(0, 1000), default=0, metavar="N",
+              help="Keep all service replicas running while N nodes are down.")  # fmt: skip
+@click.option("--overcommit", metavar="RATIO|CPU:MEMORY",
+              help="Overcommit ratio of the existing and the new nodes.  [default: the cluster's]")  # fmt: skip
 @click.option("--model", type=click.Choice(["auto", "plain", "capacity", "calibrated"]), default="auto",
               show_default=True, help="Model of waiting. `auto` starts from the recorded waits.")  # fmt: skip
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",
@@ -99,6 +104,8 @@ def plan(
     retire_texts: Sequence[str],
     confidence: str,
     seed: int,
+    down: int,
+    overcommit: str | None,
     **files: Any,
 ) -> None:
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
@@ -113,7 +120,6 @@ def plan(
         --node-type cpu:cpu=64,memory=256G,price=9000 --node-type gpu:cpu=32,memory=512G,gpus=4,price=60000
     """
     from sim.purchase.offers import parse_offer
-    from sim.purchase.planner import plan_purchase
     from sim.purchase.request import PurchaseRequest, parse_wait_target
     from sim.replay.outages import parse_rate
 
@@ -138,29 +144,45 @@ def plan(
         confidence=_confidence(confidence),
         retire=retire,
         seed=seed,
+        down=down,
     )
     rate = None if failures is None else parse_rate(failures)
     needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
-    inputs = read_inputs(**files, needs_history=needs_history)
+    inputs = read_inputs(**files, needs_history=needs_history, ratios=_ratios(overcommit))
     scenario, name, findings, _ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal
     request = _with_service_growth(request, service_growth, inputs)
     findings.append(_check_offers(request))
     print_findings(*findings, rows="jobs")
-    with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
-        shares: list[float] = []
-
-        def show_step(text: str) -> None:
-            show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
-
-        result = plan_purchase(scenario, request, rate, show_step, on_share=shares.append)
+    result = _plan_with_progress(scenario, request, rate)
     _write_results(result, name, findings, report, as_json)
     if not result.is_feasible:
         remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
         raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
     if as_json:
         _print_cautions(result)
+
+
+def _plan_with_progress(scenario: Scenario, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
+    from sim.purchase.planner import plan_purchase
+
+    with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
+        shares: list[float] = []
+
+        def show_step(text: str) -> None:
+            show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
+
+        return plan_purchase(scenario, request, rate, show_step, on_share=shares.append)
+
+
+def _ratios(text: str | None) -> tuple[float | None, float | None]:
+    if text is None:
+        return None, None
+    ratios, *further_ratios = parse_ratios(text)
+    if further_ratios or isinstance(ratios.cpu, str) or isinstance(ratios.memory, str):
+        raise CommandError(f"--overcommit: {text!r} is not valid for a plan. Use one fixed ratio, such as 2 or 4:1.5.")
+    return ratios.cpu, ratios.memory
 
 
 def _check_offers(request: PurchaseRequest) -> Findings:

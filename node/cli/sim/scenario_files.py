@@ -76,6 +76,7 @@ def read_inputs(
     `ratios` replaces the cluster's overcommit ratios for CPU and memory.
     """
     from node.cli.sim.loader import load_description
+    from sim.purchase.live import with_excess_waiting
     from sim.replay.jobs import AGENTS
     from sim.traces.batch import read_batch
 
@@ -91,7 +92,10 @@ def read_inputs(
         source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=description.slurm)
     else:
         source = _history(finished or (), live, strict)
-    scenario = description.with_ratios(*ratios).scenario(source)
+    description = description.with_ratios(*ratios)
+    scenario = description.scenario(source)
+    if live is not None and any(ratios):
+        scenario = with_excess_waiting(scenario, live, description.ratio_changes)
     live_history = (live, finished) if live and finished is not None else None
     if not len(source.workload):
         if not scenario.services:
