@@ -26,7 +26,7 @@ from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.lifecycle import LIVE, phase_of
 from scheduler.home.usage import DAY_S, UsageTotals
 from scheduler.model.codec import encode
-from scheduler.model.config import expected_run_s
+from scheduler.model.config import PLACEMENT_POLICIES, expected_run_s
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Drain, Event, MessagesReceived, SubmitJob
 from scheduler.model.job import JobKind, JobSpec, State
@@ -42,6 +42,7 @@ from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
 from sim.planning.cluster import NodeType
 from sim.planning.live_snapshot import Live
+from sim.replay.policies import placement_config
 from sim.replay.watching import requests_stop
 
 HORIZON_S = 7 * 86_400.0
@@ -74,6 +75,8 @@ class Changes:
     memory_ratio: float | None = None
     jobs: Sequence[JobSpec] = ()
     owner: str = "what-if"
+    placement: str = ""
+    """The placement policy of all nodes. If the snapshot names the same `module:function`, both forecasts use it."""
 
 
 class Wait(NamedTuple):
@@ -153,7 +156,7 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
     check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
-    baseline = _Forecast(live, Changes())
+    baseline = _Forecast(live, _baseline_changes(live, changes))
     changed = _Forecast(live, changes)
     baseline.begin()
     changed.begin()
@@ -168,6 +171,17 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
             return Comparison(baseline.future(baseline not in unsettled), changed.future(changed not in unsettled))
         unsettled = [forecast for forecast in unsettled if not forecast.is_settled()]
     return Comparison(baseline.future(complete=True), changed.future(complete=True))
+
+
+def _baseline_changes(live: Live, changes: Changes) -> Changes:
+    """Return no changes, apart from the code of the policy that the cluster already uses."""
+    if _policies_of(live) == {changes.placement}:
+        return Changes(placement=changes.placement)
+    return Changes()
+
+
+def _policies_of(live: Live) -> set[str]:
+    return {node.rules.policy for node in live.nodes if node.rules is not None}
 
 
 def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
@@ -188,6 +202,8 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
         else:
             new_user_note = ", a new user who ranks ahead of users with past usage"
         yield f"the new jobs belong to {changes.owner!r}{new_user_note}"
+    for policy in sorted(_policies_of(live) - {*PLACEMENT_POLICIES, _baseline_changes(live, changes).placement}):
+        yield f"best-fit replaces the placement policy {policy}, because a snapshot never loads code (see --placement)"
     for _, kind in changes.add:
         if kind.speed != 1 or kind.model:
             yield f"the speed and the GPU model of node type {kind.name} are ignored"
@@ -244,6 +260,7 @@ class _Forecast(Machines):
         self.unix_began_s = live.taken_unix_s
         self._live = live
         self._changes = changes
+        self._placement = placement_config(changes.placement) if changes.placement else None
         self._nodes = {node.node: node for node in live.nodes}
         self._jobs = {job.record.id: (home, job) for home, job in live.jobs()}
         self._placed: dict[tuple[int, int], list[tuple[float, str]]] = {}
@@ -277,6 +294,8 @@ class _Forecast(Machines):
         rules = node.rules
         assert rules is not None
         values = msgspec.structs.asdict(rules)
+        if self._placement is not None:
+            values.update(policy=self._placement.policy, score_function=self._placement.score_function)
         for name in ("cpu", "memory"):
             ratio = getattr(self._changes, f"{name}_ratio")
             if ratio is not None:
@@ -395,6 +414,7 @@ class _Forecast(Machines):
                 "remove", ", ".join(self._changes.remove), "At least one node must remain to accept the new jobs."
             )
         self.listen(home)
+        self.kernel.run_until(self.kernel.now)  # Without the other nodes' reports, the home would choose itself.
         for spec in self._changes.jobs:
             try:
                 self.post(home, SubmitJob(self._changes.owner, spec, self.unix_began_s + self.kernel.now))

@@ -31,7 +31,7 @@ from scheduler.model.settings import DEFAULT_QOS, Reservation
 from scheduler.model.spec.gang import Gang
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
-from scheduler.placement.score import POLICIES
+from scheduler.placement.score import policy_of
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.rooms import RoomHolds
@@ -406,7 +406,7 @@ def _job_of(id_: int) -> int:
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:
     """Build the cluster view of an observer that is not one of the nodes."""
-    view = ClusterView(PLANNER, 0, POLICIES[config.policy], config.near_equal_permille)
+    view = ClusterView(PLANNER, 0, policy_of(config), config.near_equal_permille)
     for number, host in enumerate(hosts, 1):
         view.set_membership(host.name, Membership.ALIVE, number)
         capacity = host.capacity + WHOLE

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from sim.errors import BadValue
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.backfill import PLANNERS, Planner
+from sim.replay.checked_planner import CheckedPlanner
 from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.watching import requests_stop
@@ -91,15 +92,19 @@ def replay_jobs(
     """Replay a workload and return the resulting schedule.
 
     `watch(jobs submitted, virtual time)` is called periodically, and the replay stops if it returns False. Pass an
-    unused `planner` to model more than the number of processors.
+    unused `planner` to replace the policy. The schedule is then named after its class.
 
-    Raises BadValue if the policy is unknown or a job does not fit in the pool.
+    Raises BadValue if the policy is unknown, if a job does not fit in the pool, or if the planner overbooks it.
     """
     if not isinstance(planner, JobResolver):  # A resolver rejects individual jobs instead.
         check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
-    if not planner:
+    if planner is None:
         planner = agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors)
+    elif not isinstance(planner, JobResolver):
+        if policy == AGENTS or type(planner) is not type(PLANNERS[policy](processors)):
+            policy = type(planner).__name__
+        planner = CheckedPlanner(planner, processors)
     first_starts: dict[int, float] = {}
     now_s, events, complete = _play(
         workload, planner, clairvoyant, starts, first_starts, watch or (lambda _done, _now: True)

@@ -12,6 +12,7 @@ from sim.planning.live_snapshot import Live
 from sim.planning.scenario import Scenario
 from sim.planning.what_if import Changes
 from sim.purchase.live import batch_capacity, service_replicas
+from sim.replay.policies import placement_config
 from sim.text_files import Findings
 from sim.traces.batch import NO_RULES, SlurmRules
 from sim.traces.batch_trace import BatchTrace
@@ -41,6 +42,11 @@ class Description(NamedTuple):
             config = replace(config, memory_ratio_permille=round(memory * 1000))
             changes = replace(changes, memory_ratio=memory)
         return self._replace(config=config, ratio_changes=changes)
+
+    def with_placement(self, policy: str) -> Description:
+        """Return the description with a placement policy from the command line, which may load code."""
+        chosen = placement_config(policy)
+        return self._replace(config=replace(self.config, policy=chosen.policy, score_function=chosen.score_function))
 
     def batch_nodes(self, *, has_jobs: bool = True) -> Cluster:
         """Return the nodes with the capacity that they may commit, minus the requests of running services."""

@@ -147,15 +147,14 @@ def _run_overcommit(
 
 
 def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[NodeSpec], Findings]:
-    from sim.planning.cluster import read_cluster
-    from sim.text_files import Findings
+    from node.cli.sim.loader import load_nodes
     from sim.traces.openb import read_nodes
 
     if nodes is not None:
         return read_nodes(nodes, strict)
     assert cluster is not None
-    findings = Findings(cluster, strict)
-    return read_cluster(cluster, findings).specs, findings
+    described, findings = load_nodes(cluster)
+    return described.specs, findings
 
 
 def _make_replay(

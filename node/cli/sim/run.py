@@ -39,7 +39,18 @@ if TYPE_CHECKING:
 
 
 # Options that apply to only one of the two kinds of trace.
-BATCH_OPTIONS = ("processors", "clairvoyant", "strong", "schedule", "homes", "gossip", "loss", "faster", "settings")
+BATCH_OPTIONS = (
+    "processors",
+    "clairvoyant",
+    "strong",
+    "schedule",
+    "homes",
+    "gossip",
+    "loss",
+    "faster",
+    "settings",
+    "placement",
+)
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
 GOSSIP_S_MAX = 3600.0
@@ -53,7 +64,10 @@ SHARED_OPTIONS = ("seed", "failures", "overcommit")
               help="Scheduling policy. Repeat to compare several. For TRACE: easy (default), fcfs, sjbf, conservative, "
                    "or fofoca (the agents' queue, and the default with settings, or with --cluster if TRACE has "
                    "memory or GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
-                   "clustering, fragmentation, first-fit, random.")  # fmt: skip
+                   "clustering, fragmentation, first-fit, random, an agents' policy such as fofoca-best-fit, or "
+                   "MODULE:FUNCTION.")  # fmt: skip
+@click.option("--placement", metavar="NAME|MODULE:FUNCTION",
+              help="With TRACE and --cluster: the agents' placement policy.  [default: the cluster's]")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
 @settings_option
@@ -187,6 +201,7 @@ def _batch(
     failures: str | None = None,
     settings: str | None = None,
     overcommit: str | None = None,
+    placement: str | None = None,
     **files: str | None,
 ) -> bool:
     from sim.planning.scenario import Scenario
@@ -206,7 +221,7 @@ def _batch(
         check_writable(f"--{name}", path)
     if homes is not None and settings is not None and cluster is None:
         raise CommandError("--settings with --homes requires --cluster.")
-    description = _describe(cluster, processors, settings, overcommit)
+    description = _describe(cluster, processors, settings, overcommit, placement)
     read_trace = partial(read_batch, trace, strong=strong == "strong", strict=strict, mapping=mapping)
     queue_findings = Findings(settings or trace) if description is None else description.findings
     if description is None:
@@ -222,7 +237,7 @@ def _batch(
     note_unused_nodes(scenario, queue_findings)
     if homes is not None:
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
-    default_policy = scenario.default_policy() if settings is None else AGENTS
+    default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
     schedules = _play_all(scenarios, queue_findings)
     warn_about_long_tail(schedules[0], queue_findings)
@@ -250,11 +265,13 @@ def _play_all(scenarios: Sequence[Scenario], findings: Findings) -> list[Schedul
 
 
 def _describe(
-    cluster: str | None, processors: int | None, settings: str | None, overcommit: str | None
+    cluster: str | None, processors: int | None, settings: str | None, overcommit: str | None, placement: str | None
 ) -> Description | None:
     """Return the cluster that the options describe, or None for a pool of processors."""
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
+    if cluster is None and placement is not None:
+        raise CommandError("--placement chooses among nodes, so it requires --cluster.")
     if cluster is None:
         return None
     if processors is not None:
@@ -262,6 +279,8 @@ def _describe(
     from node.cli.sim.loader import load_description
 
     description = load_description(cluster, settings=settings)
+    if placement is not None:
+        description = description.with_placement(placement)
     if overcommit is None:
         return description
     ratios, *further_ratios = parse_ratios(overcommit)

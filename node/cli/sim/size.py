@@ -112,7 +112,7 @@ def size(
     types, type_findings = _types(type_texts, pods is not None)
     inputs = range(resamples + 1)
     extra: dict[str, Any] = {}
-    rules = read_settings(settings, [policy or "fofoca"])
+    rules = read_settings(settings)
     if trace is not None:
         from sim.planning.node_fit import needs_larger_nodes
         from sim.planning.scenario import Scenario, default_policy
@@ -203,8 +203,10 @@ def _batch(
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
     from sim.planning.node_fit import describe_oversized
+    from sim.planning.scenario import Scenario
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
+    from sim.replay.engines import PLANNER
     from sim.replay.job_resolver import Oversized
     from sim.replay.jobs import AGENTS, check_policy
 
@@ -214,7 +216,9 @@ def _batch(
         raise BadValue(
             "node-type", types[cores.index(0)].name, "A node type for a batch trace needs at least one whole core."
         )
-    uses_agents_queue = policy == AGENTS
+    scenario = Scenario(source, settings=settings, policy=policy)
+    scenario.note_omissions(source.bad)
+    uses_agents_queue = policy == AGENTS or scenario.engine is not PLANNER
     if uses_agents_queue:
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)

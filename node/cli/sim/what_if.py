@@ -46,6 +46,7 @@ SOON_S = 10.0
 )
 @click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file that defines node types for --add.")
 @click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", help="Set an overcommit ratio.")
+@click.option("--placement", default="", metavar="NAME|MODULE:FUNCTION", help="Set the placement policy.")
 @click.option("--job", "job_files", multiple=True, metavar="FILE",
     help="Also submit the jobs in FILE: one job or a list, in the JSON format of POST /v1/jobs.")  # fmt: skip
 @click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
@@ -62,6 +63,7 @@ def what_if(
     types: tuple[str, ...],
     cluster: str | None,
     ratios: tuple[str, ...],
+    placement: str,
     job_files: tuple[str, ...],
     owner: str,
     horizon: str,
@@ -98,6 +100,7 @@ def what_if(
         memory_ratio=by_resource.get("memory"),
         jobs=tuple(spec for path in job_files for spec in _jobs(path)),
         owner=owner,
+        placement=placement,
     )
     horizon_s = parse_duration(horizon, "--horizon")
     baseline = None if history is None else read_history(history, snapshot)
@@ -147,7 +150,7 @@ def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
 
 
 def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
-    from sim.planning.cluster import read_cluster
+    from node.cli.sim.loader import load_nodes
     from sim.planning.what_if import Addition
 
     match = _ADD.fullmatch(text)
@@ -155,7 +158,8 @@ def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, N
         raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
     node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
-        node_types |= {node_type.name: node_type for node_type in read_cluster(cluster).types}
+        described, _ = load_nodes(cluster)
+        node_types |= {node_type.name: node_type for node_type in described.types}
     node_types |= named
     count, type_name = match.groups()
     if type_name not in node_types:

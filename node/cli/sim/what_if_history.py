@@ -38,6 +38,8 @@ def replay_history(today: Scenario, live: Live, changes: Changes, moved: Sequenc
 
     findings = today.source.bad
     changed, _ = batch_capacity(live, findings, changes, moved)
+    if changes.placement:
+        findings.assume("the replay of the history does not apply --placement (use `fofoca sim run --placement`)")
     if changes.jobs:
         findings.assume("the replay of the history does not include the jobs of --job")
     print_findings(findings, rows="jobs")
