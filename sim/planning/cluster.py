@@ -154,6 +154,19 @@ class SchedulerTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return replace(config, **changes)
 
 
+def parse_scheduler_table(fields: Mapping[str, object]) -> SchedulerTable:
+    """Convert the keys of a table `[scheduler]`. Raises ValueError if one is unknown, empty or invalid."""
+    for key, value in fields.items():
+        if key not in SchedulerTable.__struct_fields__ or value is None:
+            raise ValueError(
+                f"{key} is not valid. Set one of {', '.join(SchedulerTable.__struct_fields__)} to a value."
+            )
+    try:
+        return msgspec.convert(fields, SchedulerTable)
+    except msgspec.ValidationError as error:
+        raise ValueError(": ".join(describe_field_error(error))) from None
+
+
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node: Annotated[list[dict[str, object]], msgspec.Meta(min_length=1, max_length=TYPES_MAX)]
     slurm: SlurmRules = NO_RULES

@@ -85,7 +85,6 @@ def batch_report(
         busy.append([(step.time_s, step.busy / schedule.processors) for step in steps])
     queue = [[(step.time_s, step.waiting) for step in steps] for steps in timelines]
     ended = [list(outcomes(schedule)) for schedule in schedules]
-    waited = [_quantiles([job.wait_s for job in jobs]) for jobs in ended]
     slowdowns = [_quantiles([job.bounded_slowdown for job in jobs]) for jobs in ended]
     shown = 1 if answers else len(names)
     opening: Part = {"kind": "answers", "pairs": answers} if answers else _wait_summary(names, summaries)
@@ -98,16 +97,7 @@ def batch_report(
             _table(names, summaries, ROWS),
             _plot(title="Utilisation", label="time", x_unit="moment", y_unit="share", names=names, series=busy, top=1),
             _plot(title="Jobs waiting", label="time", x_unit="moment", y_unit="number", names=names, series=queue),
-            _plot(
-                title="Wait time: cumulative fraction of jobs",
-                label="wait",
-                x_unit="seconds",
-                y_unit="share",
-                names=names,
-                series=waited,
-                top=1,
-                low=1,
-            ),
+            waits_plot(names, [[job.wait_s for job in jobs] for jobs in ended]),
             _plot(
                 title="Bounded slowdown: cumulative fraction of jobs",
                 label="",
@@ -123,6 +113,20 @@ def batch_report(
         ],
         notes,
         begin_unix_s,
+    )
+
+
+def waits_plot(names: list[str], waits_s: Iterable[list[float]]) -> Part:
+    """Return a plot of the distribution of each run's waits."""
+    return _plot(
+        title="Wait time: cumulative fraction of jobs",
+        label="wait",
+        x_unit="seconds",
+        y_unit="share",
+        names=names,
+        series=list(map(_quantiles, waits_s)),
+        top=1,
+        low=1,
     )
 
 

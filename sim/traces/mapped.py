@@ -178,6 +178,13 @@ UNITS: dict[str, dict[str, float]] = {
 REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
 
 
+def _check_job_times(mapping: Mapping, path: str | Path) -> None:
+    if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
+        raise BadTrace(str(path), "run: set either run, or both start and end, when submit is set")
+    if mapping.wait is not None and mapping.start is not None:
+        raise BadTrace(str(path), "wait: set either wait or start, because each determines the other")
+
+
 def read_mapping(path: str | Path) -> Mapping:
     """Read and validate a mapping file. Raises BadTrace with the name of the invalid field."""
     try:
@@ -192,10 +199,7 @@ def read_mapping(path: str | Path) -> Mapping:
     for name in REQUIRED_KEYS[kinds[0]]:
         if getattr(mapping, name) is None:
             raise BadTrace(str(path), f"{name}: this key is required when {kinds[0]} is set")
-    if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
-        raise BadTrace(str(path), "run: set either run, or both start and end, when submit is set")
-    if mapping.wait is not None and mapping.start is not None:
-        raise BadTrace(str(path), "wait: set either wait or start, because each determines the other")
+    _check_job_times(mapping, path)
     if mapping.event is not None and not mapping.id:
         raise BadTrace(str(path), "id: this key is required to match the events of a task")
     for name, units in UNITS.items():

@@ -7,7 +7,7 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import click
@@ -134,9 +134,7 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
     key = _kind_and_name(name)
-    values = dict(_parse_field(field) for field in fields)
-    if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
-        values["qos"] = ",".join(values["qos"])
+    values = parse_fields(name, fields)
     agents = connect.agents()
     if not replace:
         agents.update_setting(*key, values)
@@ -236,6 +234,14 @@ def _kind_and_name(name: str) -> tuple[str, str]:
 
 def _fields_of(setting: Mapping[str, object]) -> dict[str, Any]:
     return {field: value for field, value in setting.items() if field not in ("kind", "name")}
+
+
+def parse_fields(name: str, fields: Iterable[str]) -> dict[str, Any]:
+    """Parse the FIELD=VALUE arguments for the setting KIND/NAME."""
+    values = dict(_parse_field(field) for field in fields)
+    if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
+        values["qos"] = ",".join(values["qos"])
+    return values
 
 
 def _parse_field(text: str) -> tuple[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from node.cli.sim.compare import compare
 from node.cli.sim.model import model
 from node.cli.sim.plan import plan
 from node.cli.sim.run import run
@@ -20,5 +21,5 @@ def sim() -> None:
     """Run deterministic simulations of the scheduler in virtual time. The same seed always produces the same run."""
 
 
-for command in (run, plan, site, size, sweep, snapshot, what_if, model, gossip, world):
+for command in (run, compare, plan, site, size, sweep, snapshot, what_if, model, gossip, world):
     sim.add_command(command)

@@ -43,7 +43,7 @@ def _check_not_in_use(path: str, option: str = "") -> None:
         value = context.params.get(parameter.name or "")
         if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(parameter.metavar or ""):
             continue
-        if _is_same_file(path, value):
+        if is_same_file(path, value):
             if isinstance(parameter, click.Option):
                 argument_name = parameter.opts[-1]
             else:
@@ -54,7 +54,7 @@ def _check_not_in_use(path: str, option: str = "") -> None:
             raise CommandError(f"{option}: {problem}" if option else problem)
 
 
-def _is_same_file(first: str, second: str) -> bool:
+def is_same_file(first: str, second: str) -> bool:
     """Return whether both paths refer to one regular file, which need not exist yet."""
     if os.path.exists(first) and os.path.exists(second):
         return os.path.isfile(first) and os.path.samefile(first, second)

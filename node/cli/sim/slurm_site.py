@@ -26,12 +26,18 @@ def import_site(conf: str, assoc: str | None, qos: str | None) -> SlurmSite:
     site = read_site(conf, assoc, qos)
     accounting = [entry for entry in site.settings if entry["kind"] in ("account", "association", "user", "qos")]
     partition_qos = {partition.get("qos", "").lower() for partition in site.partitions} - {"", "n/a"}
-    for name in sorted(partition_qos.difference(AccountTree(accounting).names("qos"))):
+    unknown_qos = sorted(partition_qos.difference(AccountTree(accounting).names("qos")))
+    for name in unknown_qos:
         accounting.append({"kind": "qos", "name": name})
         site.not_taken.append(f"the limits of QOS {name} (add --qos FILE)")
     tree = AccountTree(accounting)
     imported, differences = site_settings(conf, dump=None, qos=qos, tree=tree)
     settings = imported | {key: fields for key, fields in tree.settings.items() if key not in imported}
+    for name in unknown_qos:
+        del settings["qos", name]
+    for fields in settings.values():
+        if fields.get("qos") in unknown_qos:
+            del fields["qos"]
     if not tree.names("association"):
         for fields in settings.values():
             fields.pop("members_only", None)

@@ -1,0 +1,163 @@
+"""`fofoca sim compare`: replay a history before and after a change, and show who gains and who loses."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from node.cli.output import bar, duration, print_json, print_table
+from node.cli.progress import progress_line
+from node.cli.sim.agents_policy import note_split_jobs, note_unused_nodes, print_validation, record_dropped_jobs
+from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.plan import PROGRESS_S
+from node.cli.sim.progress import check_writable, open_result
+from node.cli.sim.scenario_files import ANY_SIZE
+from node.command_support import connect, exit_codes
+from node.command_support.exit_codes import CommandError
+
+if TYPE_CHECKING:
+    from node.cli.sim.description import Description
+    from sim.planning.compare import ClusterComparison
+    from sim.planning.scenario import Scenario
+
+REFRESH_S = 0.5
+
+
+@click.command(short_help="Show who gains and loses from a change.")
+@click.argument("history", metavar="TRACE")
+@click.argument("before", metavar="BEFORE")
+@click.argument("after", required=False, metavar="[AFTER]")
+@click.option("--set", "changes", multiple=True, nargs=2, metavar="KIND/NAME FIELD=VALUE",
+    help="Change a setting of AFTER, as `fofoca settings set` does. The name `scheduler` selects the keys of a cluster "
+         "file's table [scheduler]. Can be repeated.")  # fmt: skip
+@click.option("--runs", type=click.IntRange(2, 100), default=5, show_default=True,
+    help="Number of replays on each side, with slightly different arrival times.")  # fmt: skip
+@click.option("--engine", type=click.Choice(["auto", "queue", "agents"]), default="auto", show_default=True,
+    help="The fastest engine that honours both sides, the Fofoca queue, or the agent simulation.")  # fmt: skip
+@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE.")
+@strict_option
+@click.option("--json", "as_json", is_flag=True, help="Print all groups and affected jobs as one JSON document.")
+@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report.")
+@connect.connection_options
+def compare(
+    history: str,
+    before: str,
+    after: str | None,
+    changes: Sequence[tuple[str, str]],
+    runs: int,
+    engine: str,
+    mapping: str | None,
+    strict: bool,
+    as_json: bool,
+    report: str | None,
+) -> None:
+    """Replay the jobs of TRACE on two clusters, and compare the waits of users, accounts and partitions.
+
+    A side is a slurm.conf, a cluster file, a snapshot, or `live` for the running cluster, which is only read. After
+    commas, add a settings file, or the associations and QOS from `sacctmgr --parsable2 show`. AFTER uses the files of
+    BEFORE that it does not replace.
+
+    \b
+    fofoca sim compare DUMP today.conf proposed.conf --report change.html
+    fofoca sim compare DUMP cluster.toml,today.json proposed.json
+    fofoca sim compare DUMP live --set user/ana cpu_max=64
+    """
+    from node.cli.sim.compare_sides import load_sides
+    from sim.planning.compare import compare_clusters
+    from sim.planning.compare_report import comparison_document, comparison_report
+
+    if after is None and not changes:
+        raise CommandError("There is nothing to compare. Add a second cluster, or change a setting with --set.")
+    check_writable("--report", report)
+    sides = load_sides(before, after, changes, report)
+    first, second = _scenarios(history, [side.description for side in sides], engine, mapping, strict)
+    findings = [first.source.bad, *(side.description.findings for side in sides)]
+    try:
+        with _progress(2 * runs, len(first.source.workload)) as progress:
+            comparison = compare_clusters(first, second, runs, progress=progress)
+    except KeyboardInterrupt:
+        raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
+    record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
+    print_findings(*findings, rows="jobs")
+    print_validation(comparison.validation)
+    names = {"before": sides[0].name, "after": sides[1].name}
+    if report is not None:
+        with open_result(report) as out:
+            out.write(comparison_report(comparison, **names, notes=format_findings(*findings, rows="jobs")))
+    if as_json:
+        print_json({**names, **comparison_document(comparison), **findings_document(*findings)})
+    else:
+        _print(comparison, **names)
+
+
+def _scenarios(
+    history: str, descriptions: Sequence[Description], engine: str, mapping: str | None, strict: bool
+) -> list[Scenario]:
+    """Return the history on each cluster, and record the assumptions."""
+    from sim.planning.compare import on_common_engine
+    from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
+    from sim.traces.batch import MEMORY_IGNORED, SlurmRules, read_batch
+
+    rules = SlurmRules(descriptions[0].slurm.cluster_name)
+    source = read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=rules)
+    source.bad.check_share()
+    source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
+    scenarios = []
+    for description in descriptions:
+        scenario = description.scenario(source)
+        if source.knows_memory and not description.slurm.counts_memory:
+            description.findings.assume(MEMORY_IGNORED)
+            scenario = scenario._replace(source=source.without_memory())
+        note_split_jobs(scenario.source, description.batch_nodes().types)
+        note_unused_nodes(scenario, description.findings)
+        scenarios.append(scenario)
+    scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
+    for description, scenario in zip(descriptions, scenarios, strict=True):
+        scenario.note_omissions(description.findings)
+    return scenarios
+
+
+@contextmanager
+def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
+    """Yield a function with which worker processes report their submitted jobs, and display the total."""
+    from multiprocessing.sharedctypes import RawArray
+
+    submitted = RawArray("q", replays)
+    finished = threading.Event()
+    began = time.monotonic()
+
+    def display(show: Callable[[str], None]) -> None:
+        while not finished.wait(REFRESH_S):
+            share = sum(submitted) / (replays * jobs)
+            if share:
+                left_s = (time.monotonic() - began) * (1 - share) / share
+                show(f"{replays} replays {bar(share, 20)} {share:.0%}, about {duration(left_s)} left")
+
+    with progress_line(PROGRESS_S) as show:
+        thread = threading.Thread(target=display, args=(show,))
+        thread.start()
+        try:
+            yield submitted.__setitem__
+        finally:
+            finished.set()
+            thread.join()
+
+
+def _print(comparison: ClusterComparison, before: str, after: str) -> None:
+    from sim.planning.compare_report import affected_jobs, headline, method, summary_tables
+
+    print(f"Before: {before}\nAfter:  {after}\n\n{headline(comparison)}")
+    for line in affected_jobs(comparison):
+        print(line)
+    for table in summary_tables(comparison):
+        print()
+        if table.rows:
+            print_table([column.upper() for column in (table.title, *table.columns[1:])], table.rows)
+        else:
+            print(f"{table.title}: none exceeds the noise.")
+    print(f"\n{method(comparison)}")

@@ -1,0 +1,130 @@
+"""Read the two sides of `fofoca sim compare`, and apply the changes of --set."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from node.api.cluster.settings import document
+from node.cli.commands.settings import parse_fields
+from node.cli.sim.agents_policy import to_settings
+from node.cli.sim.description import Description
+from node.cli.sim.loader import load_description
+from node.cli.sim.progress import is_same_file
+from node.command_support.exit_codes import CommandError
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.settings import KINDS, SettingEntry
+from scheduler.settings.associations import check_references
+from scheduler.settings.store import ClusterSettings
+from sim.planning.cluster import parse_scheduler_table
+from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
+from sim.text_files import read_text
+
+LIVE = "live"
+SCHEDULER = "scheduler"
+_FILE_KINDS = {"cluster": "the nodes", "settings": "settings", "assoc": "associations", "qos": "QOS"}
+
+
+class Side(NamedTuple):
+    name: str
+    description: Description
+
+
+def load_sides(before: str, after: str | None, changes: Sequence[tuple[str, str]], report: str | None) -> list[Side]:
+    """Read both sides. Raises CommandError if one is invalid, or if `report` would overwrite one of their files."""
+    before_files = _files_of(before)
+    if "cluster" not in before_files:
+        raise CommandError(f"{before} describes no nodes. Add a cluster, as in cluster.toml,{before} or live,{before}.")
+    after_files = before_files if after is None else before_files | _files_of(after)
+    for path in (*before_files.values(), *after_files.values()):
+        if report is not None and is_same_file(path, report):
+            raise CommandError(f"--report: Cannot write {report}, because it is an input. Choose another name.")
+    first = _load(before_files)
+    if after_files == before_files:
+        second = first._replace(findings=copy.deepcopy(first.findings))
+    else:
+        second = _load(after_files)
+    first.findings.path = "before"
+    second.findings.path = "after"
+    second = _with_changes(second, changes)
+    has_same_nodes = (first.nodes, first.config, first.slurm) == (second.nodes, second.config, second.slurm)
+    if has_same_nodes and dict(first.settings) == dict(second.settings):
+        second.findings.assume("the simulated nodes and settings are the same as before")
+    after_name = ",".join(after_files.values())
+    if changes:
+        after_name += " with " + ", ".join(f"{name} {field}" for name, field in changes)
+    return [Side(before, first), Side(after_name, second)]
+
+
+def _files_of(side: str) -> dict[str, str]:
+    """Return the files of a side by their kind."""
+    files: dict[str, str] = {}
+    for path in [side] if Path(side).is_file() else filter(None, side.split(",")):
+        kind = _kind_of(path)
+        if kind in files:
+            raise CommandError(f"Both {files[kind]} and {path} describe {_FILE_KINDS[kind]}. Use one on each side.")
+        files[kind] = path
+    return files
+
+
+def _kind_of(path: str) -> str:
+    if path == LIVE or Path(path).is_fifo():  # A pipe can be read only once.
+        return "cluster"
+    text = read_text(path, SNAPSHOT_BYTES_MAX).lstrip()
+    if re.match(r"\[\s*[{\]]", text):
+        return "settings"
+    header, _, _ = text.partition("\n")
+    if text.startswith(("#", "{")) or "=" in header:
+        return "cluster"
+    columns = set(re.findall(r"\w+", header.lower()))
+    if {"account", "user"} <= columns:
+        return "assoc"
+    return "qos" if "name" in columns else "cluster"
+
+
+def _load(files: dict[str, str]) -> Description:
+    path = None if files["cluster"] == LIVE else files["cluster"]
+    return load_description(path, settings=files.get("settings"), assoc=files.get("assoc"), qos=files.get("qos"))
+
+
+def _with_changes(description: Description, changes: Sequence[tuple[str, str]]) -> Description:
+    texts_by_name: dict[str, list[str]] = {}
+    for name, text in changes:
+        texts_by_name.setdefault(name, []).append(text)
+    for name, texts in texts_by_name.items():
+        fields = parse_fields(name, texts)
+        try:
+            if name == SCHEDULER:
+                description = _with_configuration(description, fields)
+            else:
+                description = _with_setting(description, name, fields)
+        except (InvalidSpec, ValueError) as error:
+            raise CommandError(f"--set {name}: {error}") from None
+    return description
+
+
+def _with_configuration(description: Description, fields: dict[str, Any]) -> Description:
+    table = parse_scheduler_table(fields)
+    description = description._replace(config=table.applied_to(description.config))
+    return description.with_ratios(table.overcommit_cpu, table.overcommit_memory)
+
+
+def _with_setting(description: Description, name: str, fields: dict[str, Any]) -> Description:
+    kind, _, short_name = name.partition("/")
+    if kind not in KINDS or not short_name:
+        raise ValueError(f"Use {SCHEDULER} or KIND/NAME. The kinds are {', '.join(KINDS)}.")
+    settings = dict(description.settings)
+    if name in settings:
+        fields = document(name, settings[name]) | fields
+    else:
+        description.findings.assume(f"--set creates {name}, which did not exist")
+    entry = {field: value for field, value in fields.items() if value is not None}
+    ((_, setting),) = to_settings([entry | {"kind": kind, "name": short_name}], "--set")
+    current = ClusterSettings(len(settings))
+    current.merge([SettingEntry(other, 1, 1, value) for other, value in settings.items()], 0.0)
+    check_references(current, name, setting)
+    settings[name] = setting
+    return description._replace(settings=list(settings.items()))

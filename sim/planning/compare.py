@@ -1,0 +1,235 @@
+"""Replay one history on two clusters, and determine which differences exceed the noise of the queue.
+
+A small shift of one arrival can change all later starts. Both clusters therefore replay several variants of the history
+with slightly delayed arrivals. A difference is clear if one more variant would show it in the same direction with high
+probability. The real cluster is such a variant, so the bound is a prediction interval, which more runs do not remove.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from math import sqrt
+from statistics import fmean, stdev
+from typing import NamedTuple
+
+from sim.agents.many_homes import ManyHomesConfig
+from sim.planning.scenario import Scenario
+from sim.planning.sweep import parallel_map
+from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, Engine, fastest_engine
+from sim.replay.fast_queue import JobCache
+from sim.replay.workload import Workload
+from sim.results.measures import mean, percentile, summarise
+from sim.results.validation import Validation, compare_waits
+from sim.results.waits import NOTABLE, NOTABLE_S
+
+RUNS = 5
+FAST_JOBS_MIN = 5000
+"""A shorter history is replayed quickly enough without the approximations of the fast queue."""
+DELAY_RANGE_S = (60.0, 900.0)
+"""The bounds of the longest delay. Between them, it is the mean time between arrivals, so that neighbours can swap."""
+NOTABLE_UTILISATION = 0.005
+GROUP_KINDS = ("user", "account", "partition")
+NEVER_STARTS = "the job waits forever, for example for a budget that is spent"
+_STUDENT_95 = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
+"""The two-sided 95% quantile of Student's t-distribution, by the number of samples."""
+
+
+class Change(NamedTuple):
+    """One figure on both clusters, averaged over the runs."""
+
+    before: float
+    after: float
+    noise: float
+    """The largest difference that may be chance, or that is too small to matter."""
+
+    @property
+    def difference(self) -> float:
+        return self.after - self.before
+
+    @property
+    def is_clear(self) -> bool:
+        return abs(self.difference) > self.noise
+
+
+class GroupChange(NamedTuple):
+    """The mean wait of one user, account or partition."""
+
+    kind: str
+    name: str
+    jobs: int
+    wait_s: Change
+
+
+class Replay(NamedTuple):
+    """The results of one run on one cluster. Jobs are identified by their index in the unchanged history."""
+
+    waits_s: Mapping[int, float]
+    not_run: Mapping[int, str]
+    preempted: Mapping[int, int]
+    utilisation: float
+
+
+class ClusterComparison(NamedTuple):
+    """The effect of a change. Waits cover only the jobs that run on both clusters."""
+
+    workload: Workload
+    engine: Engine
+    runs: int
+    delay_s: float
+    figures: Mapping[str, Change]
+    groups: Sequence[GroupChange]
+    """All groups, starting with the one that gains most."""
+    before: Replay
+    """The first cluster's replay of the unchanged history."""
+    after: Replay
+    validation: Validation
+
+    @property
+    def newly_rejected(self) -> dict[int, str]:
+        return {job: reason for job, reason in self.after.not_run.items() if job not in self.before.not_run}
+
+    @property
+    def newly_accepted(self) -> dict[int, str]:
+        return {job: reason for job, reason in self.before.not_run.items() if job not in self.after.not_run}
+
+    @property
+    def rejected_by_both(self) -> Counter[str]:
+        return Counter(reason for job, reason in self.before.not_run.items() if job in self.after.not_run)
+
+
+def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None) -> list[Scenario]:
+    """Return the scenarios on one engine, which by default is the fastest that honours all of them."""
+    if engine is None:
+        permitted = [FOFOCA_QUEUE, AGENT_SIMULATION]
+        if len(scenarios[0].source.workload) >= FAST_JOBS_MIN:
+            permitted.insert(0, FAST_QUEUE)
+        engine = fastest_engine(permitted, {feature for scenario in scenarios for feature in scenario.rule_features})
+    fast = JobCache() if engine is FAST_QUEUE else None
+    homes = ManyHomesConfig(homes=1, home_first=1) if engine is AGENT_SIMULATION else None
+    return [scenario._replace(fast=fast, homes=homes, drops_jobs=True) for scenario in scenarios]
+
+
+def compare_clusters(
+    before: Scenario,
+    after: Scenario,
+    runs: int = RUNS,
+    processes: int = 0,
+    progress: Callable[[int, int], None] = lambda _replay, _jobs: None,
+) -> ClusterComparison:
+    """Compare two scenarios from `on_common_engine` that have the same jobs, in at least two runs.
+
+    The worker processes call `progress` with the number of their replay and its submitted jobs.
+    """
+    work = before.source.workload
+    mean_gap_s = (work.submit_s[-1] - work.submit_s[0]) / len(work)
+    shortest_s, longest_s = DELAY_RANGE_S
+    delay_s = min(longest_s, max(shortest_s, mean_gap_s))
+
+    def play(number: int) -> Replay:
+        run, side = divmod(number, 2)
+        submit_s = delayed_arrivals(work, delay_s, seed=run) if run else work.submit_s
+        return replay_at((before, after)[side], submit_s, partial(progress, number))
+
+    replays = parallel_map(play, range(2 * runs), processes)
+    pairs = list(zip(replays[::2], replays[1::2], strict=True))
+    first_waits_s = replays[0].waits_s
+    starts_s = [at_s + first_waits_s[job] if job in first_waits_s else None for job, at_s in enumerate(work.submit_s)]
+    return ClusterComparison(
+        workload=work,
+        engine=before.engine,
+        runs=runs,
+        delay_s=delay_s,
+        figures=_figures(range(len(work)), pairs),
+        groups=_groups(work, pairs),
+        before=replays[0],
+        after=replays[1],
+        validation=compare_waits(work, starts_s),
+    )
+
+
+def delayed_arrivals(work: Workload, delay_s: float, seed: int) -> list[float]:
+    """Return each job's submission time after a random delay. The jobs of one user keep their order."""
+    generator = random.Random(f"arrivals {seed}")
+    latest_s: dict[int, float] = {}
+    arrivals_s = []
+    for job, submit_s in enumerate(work.submit_s):
+        user = work.users[job]
+        if work.details and work.details[job].carried:  # It was there before the history began.
+            latest_s[user] = submit_s
+        elif user not in latest_s or latest_s[user] < submit_s:  # A burst moves as a whole.
+            latest_s[user] = submit_s + generator.uniform(0, delay_s)
+        arrivals_s.append(latest_s[user])
+    return arrivals_s
+
+
+def replay_at(scenario: Scenario, submit_s: Sequence[float], progress: Callable[[int], None]) -> Replay:
+    """Replay a scenario with the given submission time for each job."""
+    order = sorted(range(len(submit_s)), key=submit_s.__getitem__)
+    work = scenario.source.workload.select(order)
+    work.submit_s = sorted(submit_s)
+    schedule = scenario.with_workload(work).replay(lambda submitted, _now_s: progress(submitted))
+    progress(len(work))
+    waits_s = {}
+    not_run = {}
+    for index, (job, start_s) in enumerate(zip(order, schedule.starts_s, strict=True)):
+        if start_s is None:
+            not_run[job] = str(schedule.dropped.get(index, NEVER_STARTS))
+        else:
+            waits_s[job] = start_s - submit_s[job]
+    preempted = {order[index]: times for index, times in schedule.preempted.items()}
+    return Replay(waits_s, not_run, preempted, summarise(schedule).utilisation)
+
+
+def common_waits(jobs: Iterable[int], before: Replay, after: Replay) -> tuple[list[float], list[float]]:
+    """Return the sorted waits on each cluster of those jobs that run on both."""
+    common = [job for job in jobs if job in before.waits_s and job in after.waits_s]
+    return sorted(before.waits_s[job] for job in common), sorted(after.waits_s[job] for job in common)
+
+
+def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
+    waits = [common_waits(jobs, *pair) for pair in pairs]
+    utilisations = [(before.utilisation, after.utilisation) for before, after in pairs]
+    return {
+        "mean_wait_s": _wait_change(waits, mean),
+        "p50_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 50)),
+        "p95_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 95)),
+        "utilisation": _change(utilisations, NOTABLE_UTILISATION),
+        "jobs_rejected": _change([(len(before.not_run), len(after.not_run)) for before, after in pairs]),
+        "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),
+    }
+
+
+def jobs_by_group(work: Workload) -> dict[tuple[str, str], list[int]]:
+    """Return the jobs of each user, account and partition, by (kind, name)."""
+    members = defaultdict(list)
+    for job in range(len(work)):
+        details = work.details_of(job)
+        for kind in GROUP_KINDS:
+            members[kind, getattr(details, kind)].append(job)
+    return {(kind, name): jobs for (kind, name), jobs in members.items() if name}
+
+
+def _groups(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupChange]:
+    groups = []
+    for (kind, name), jobs in jobs_by_group(work).items():
+        waits = [common_waits(jobs, *pair) for pair in pairs]
+        counts = [len(before_s) for before_s, _ in waits]
+        if all(counts):
+            groups.append(GroupChange(kind, name, counts[0], _wait_change(waits, mean)))
+    return sorted(groups, key=lambda group: group.wait_s.difference)
+
+
+def _wait_change(waits: Sequence[tuple[list[float], list[float]]], measure: Callable[[list[float]], float]) -> Change:
+    samples = [(measure(before_s), measure(after_s)) for before_s, after_s in waits]
+    return _change(samples, max(NOTABLE_S, NOTABLE * fmean(before_s for before_s, _ in samples)))
+
+
+def _change(samples: Sequence[tuple[float, float]], notable: float = 0.0) -> Change:
+    """Summarize the (before, after) values of all runs."""
+    quantile = _STUDENT_95[max(count for count in _STUDENT_95 if count <= len(samples))]
+    noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
+    befores, afters = zip(*samples, strict=True)
+    return Change(fmean(befores), fmean(afters), max(noise, notable))
