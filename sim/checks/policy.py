@@ -88,7 +88,7 @@ def _limits(settings: Settings, owner: str, spec: JobSpec) -> Iterator[tuple[str
 
 def draws(settings: Settings, owner: str, spec: JobSpec, index: int) -> Iterator[Draw]:
     """Yield the amounts that a job's task counts towards limits and licences."""
-    is_first = spec.gang is None or index == 0
+    is_first = spec.gang is None or spec.rank_of(index) == 0
     for licence, count in spec.queueing.licences.items():
         value = settings.get(f"licence/{licence}")
         if isinstance(value, Licence) and (is_first or not spec.has_leader):

@@ -44,6 +44,7 @@ from sim.checks.guarantees import (
 from sim.checks.policy import is_dependency_met, is_freezable
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
+from sim.faults.layouts import layout_errors, stored_members
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
 
 GANG_START_MAX_S = 5.0
@@ -212,7 +213,8 @@ class Checkers:
                 "only the latest attempt is recorded",
                 f"task {change.key} changes from {old} to {new} after it has finished",
             )
-        if not old.attempt <= new.attempt <= old.attempt + 1:
+        joins_gang = bool(new.layout) and not old.node  # A rank that was dormant takes over the counters of its gang.
+        if new.attempt < old.attempt or (new.attempt > old.attempt + 1 and not joins_gang):
             self.report_violation(
                 "only the latest attempt is recorded",
                 f"the attempt number of {change.key} changes from {old.attempt} to {new.attempt}",
@@ -224,7 +226,7 @@ class Checkers:
                 f"task {change.key} loses a retry because its node was ineligible: {new}",
             )
         row = disk[JOBS].get(str(job))
-        if new.preempted != old.preempted:
+        if new.preempted != old.preempted and not joins_gang:
             self._preempted(change.key, old, new, row)
         is_reported_late = new.attempt == FIRST_ATTEMPT and (job, index) in self._bound
         if new.attempt > old.attempt and not is_reported_late and row is not None and _job.decode(row).held:
@@ -389,7 +391,9 @@ class Checkers:
         raw = self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))
         if raw is not None:
             queueing = _job.decode(raw).spec.queueing  # Only the home's record has the dependencies.
-        met = [self._is_satisfied(dependency, id_.index) for dependency in queueing.after]
+            for error in layout_errors(_job.decode(raw).spec, node, allocation):
+                self.report_violation("a layout satisfies its request", error)
+        met = [self._is_satisfied(dependency, allocation.spec.element_of(id_.index)) for dependency in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
             self.report_violation(
                 "dependencies are respected", f"{id_} starts on {node} before {queueing.after} is met: {met}"
@@ -468,14 +472,21 @@ class Checkers:
         if raw is None or dependency.job in self._rolled_back or home_number(dependency.job) in self.clashed:
             return True
         job = _job.decode(raw)
-        rows = {i: disk[TASKS].get(f"{job.id}.{i}") for i in job.spec.indices() if dependency.task in (None, i)}
+        members = {
+            i: stored_members(disk[TASKS], job.id, job.spec, i)
+            for i in job.spec.indices()
+            if dependency.task in (None, i)
+        }
+        rows = {member: disk[TASKS].get(f"{job.id}.{member}") for gang in members.values() for member in gang}
         tasks = {i: _task.decode(row) for i, row in rows.items() if row is not None}
         is_complete = job.cancelled or len(tasks) + size(job.cancelled_tasks) >= len(rows)
         ended = is_complete and all(task.state.final for task in tasks.values())
         succeeded = len(tasks) == len(rows) and all(task.state is State.SUCCEEDED for task in tasks.values())
         started = is_complete and all(task.attempt for task in tasks.values() if not task.state.final)
         if dependency.kind is After.CORRESPONDING:
-            ended = succeeded = index in tasks and tasks[index].state is State.SUCCEEDED
+            ended = succeeded = index in tasks and all(
+                tasks[member].state is State.SUCCEEDED for member in members.get(index, ()) if member in tasks
+            )
         return is_dependency_met(dependency.kind, started=started, finished=ended, succeeded=succeeded)
 
     def container_ended(self, node: str, id_: AllocationId, result: Result | None) -> None:
@@ -526,21 +537,22 @@ class Checkers:
     def _check_gangs(self) -> None:
         """Check that either all ranks of a gang have started or none has, except while the gang is starting."""
         now = self._world.kernel.now
-        ranks: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
+        ranks: defaultdict[tuple[str, int, int], set[int]] = defaultdict(set)
         starting_jobs: set[int] = set()
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
                 home = self._world.hosts[container.allocation.home]
                 if container.allocation.spec.gang is None or home.lost or self._is_outdated(container.allocation):
                     continue
-                ranks[(home.name, id_.job)].add(id_.index)
+                ranks[(home.name, id_.job, container.allocation.spec.element_of(id_.index))].add(id_.index)
                 if container.since_s > now - GANG_START_MAX_S:
                     starting_jobs.add(id_.job)
-        for (name, job), started in ranks.items():
+        for (name, job, first), started in ranks.items():
             disk = self._world.hosts[name].disk
             if job in starting_jobs or job in self._rolled_back or str(job) not in disk[JOBS]:
                 continue  # A rolled-back job can have unclaimed containers.
-            members = set(_job.decode(disk[JOBS][str(job)]).spec.indices())
+            spec = _job.decode(disk[JOBS][str(job)]).spec
+            members = set(stored_members(disk[TASKS], job, spec, first) if spec.has_layouts else spec.indices())
             rows = {rank: disk[TASKS].get(f"{job}.{rank}") for rank in members}
             started |= {rank for rank, raw in rows.items() if raw is not None and _task.decode(raw).state.final}
             if started != members:

@@ -21,6 +21,7 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Queueing, Unmet
 from scheduler.model.task_range import ARRAY_TASKS_MIN, RANGES, RANGES_FOR_ALL
 from scheduler.placement.requirements import FREEZE, LIMITS
+from sim.faults.layouts import with_layouts
 from sim.faults.partition_lists import with_partition_list
 from sim.network import Link
 
@@ -38,7 +39,7 @@ SHORT_RUN_S = 0.03
 SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
     "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges", "limits", "reservations",
-    "partition_lists",
+    "partition_lists", "layouts",
 )  # fmt: skip
 """Features that are drawn from separate random streams, so that they do not alter the rest of an existing seed's
 plan.
@@ -109,6 +110,7 @@ class FaultKinds:
     limits: bool = False
     reservations: bool = False
     partition_lists: bool = False
+    layouts: bool = False
 
     def names(self) -> list[str]:
         return [field.name for field in fields(self) if getattr(self, field.name)]
@@ -234,7 +236,15 @@ def draw_plan(
         ),
         slow=tuple(name for name in names if features.slow_nodes and rng.random() < 0.4),
     )
-    return _with_partition_lists(_with_ranges(ranges_rng, plan) if features.ranges else plan)
+    return _with_layouts(_with_partition_lists(_with_ranges(ranges_rng, plan) if features.ranges else plan))
+
+
+def _with_layouts(plan: Plan) -> Plan:
+    if not plan.features.layouts:
+        return plan
+    rng = random.Random(f"layouts {plan.seed}")
+    requests = (replace(request, spec=request.spec and with_layouts(rng, request.spec)) for request in plan.requests)
+    return replace(plan, requests=tuple(requests))
 
 
 def _with_partition_lists(plan: Plan) -> Plan:
@@ -257,7 +267,11 @@ def _node_labels(rng: random.Random, freezing_rng: random.Random, features: Faul
 
 def _with_rules(rng: random.Random, features: FaultKinds) -> FaultKinds:
     return replace(
-        features, limits=rng.random() < 0.25, reservations=rng.random() < 0.25, partition_lists=rng.random() < 0.25
+        features,
+        limits=rng.random() < 0.25,
+        reservations=rng.random() < 0.25,
+        partition_lists=rng.random() < 0.25,
+        layouts=rng.random() < 0.25,
     )
 
 

@@ -37,12 +37,13 @@ from scheduler.model.schedule import Schedule
 from scheduler.model.settings import AnySetting, Licence, Partition, Preemption, PreemptMode
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
-from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.fit import first_unmet
 from sim.checks.guarantees import Violation
 from sim.faults.failover import Failovers
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
+from sim.faults.layouts import fewest_containers
 from sim.faults.members import Members
 from sim.faults.partition_lists import CHANGE_INTERVAL_S, NARROW, partition_settings
 from sim.faults.plan import (
@@ -162,17 +163,17 @@ class World:
         """Return whether the job could run on the remaining nodes if they were empty, and its dependencies can
         finish.
         """
-        nodes, tasks = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
-        suitable_nodes = 0
+        capacities = []
         for host in self.hosts.values():
             if host.lost or (spec.files.volumes and host.name not in self.volumes.values()):
                 continue
             labels = {**dict(host.labels), "node": host.name}
-            if fits(spec.request * tasks, self.permitted(host.name)) and first_unmet(spec.constraints, labels) is None:
-                suitable_nodes += 1
-        if spec.queueing.licences.get(LICENCE, 0) * nodes * tasks > LICENCES:
+            if first_unmet(spec.constraints, labels) is None:
+                capacities.append(self.permitted(host.name))
+        containers = fewest_containers(spec, capacities)
+        if spec.queueing.licences.get(LICENCE, 0) * containers > LICENCES:
             return False
-        if suitable_nodes < nodes or (spec.queueing.singleton and not self._can_singleton_start(spec)):
+        if not containers or (spec.queueing.singleton and not self._can_singleton_start(spec)):
             return False
         return all(self._can_end(dependency.job) for dependency in spec.queueing.after)
 
@@ -361,7 +362,10 @@ class World:
     def _with_dependencies(self, spec: JobSpec, request: ClientRequest) -> JobSpec:
         """Add dependencies on the jobs whose IDs the client has already received."""
         after = tuple(
-            Dependency(kind=After.ANY if spec.gang and kind is After.CORRESPONDING else kind, job=self._jobs[of][0])
+            Dependency(
+                kind=After.ANY if spec.gang and not spec.array and kind is After.CORRESPONDING else kind,
+                job=self._jobs[of][0],
+            )
             for kind, of in request.after
             if of in self._jobs
         )

@@ -96,6 +96,7 @@ def recordings(tmp_path: Path) -> Path:
     [
         ("accounting/limits.py --jobs 200 --users 5 --rounds 1", {}),
         ("queue/partitions.py --jobs 100 --partitions 2 --nodes 4 --starts 5", {}),
+        ("queue/layouts.py --jobs 10", {}),
         ("queue/topology.py --jobs 5", {}),
         ("site/backlog.py --hosts 4 --jobs 20 --seconds 1", {"benchmarks.site.reference.THREADS": 64}),
         ("site/job_cost.py --nodes 3 --jobs 3", {"SETTLE_S": 3}),
