@@ -68,7 +68,15 @@ class ListedReasons:
         spec = job.spec
         job_id = job.id if spec.placement.depends_on_siblings else 0  # Such a job shares its shape with no other.
         choice = (spec.queueing.partitions, job.record.owner, spec.time_limit_s) if spec.queueing.partitions else ()
-        key = (spec.request, requirements(spec), spec.gang, job_id, exclude_unfit_nodes(job), choice)
+        key = (
+            spec.request,
+            requirements(spec),
+            spec.gang,
+            job.exclusive_demand,
+            job_id,
+            exclude_unfit_nodes(job),
+            choice,
+        )
         return self._shapes.setdefault(key, Shape())
 
     def find(self, shape: Shape, job: Job) -> NodeReasons:

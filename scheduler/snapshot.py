@@ -135,12 +135,14 @@ def _copy(job: Job) -> JobCopy:
     record = in_label_form(record)  # The command lines of releases up to 0.4 decode snapshots too.
     included = list(job.live)[:TASKS_PER_PAGE_MAX]
     waiting = [i for i, task in job.unpacked.items() if i not in job.live and phase_of(task) not in FINAL]
+    waiting = [index for index in waiting if index in job.indices]  # The other ranks of a gang can be dormant.
     included += waiting[: TASKS_PER_PAGE_MAX - len(included)]
     omitted = len(job.live) + len(waiting) - len(included)
     tasks = tuple(
         (index, msgspec.structs.replace(job.task(index), result=None, previous=())) for index in sorted(included)
     )
-    return JobCopy(record, tasks, tuple(_finished_ranges(job.tasks.items())), omitted)
+    counted = ((index, task) for index, task in job.tasks.items() if job.gangs is None or index in job.indices)
+    return JobCopy(record, tasks, tuple(_finished_ranges(counted)), omitted)
 
 
 def _finished_ranges(tasks: Iterable[tuple[int, TaskRecord]]) -> list[tuple[str, int, int]]:

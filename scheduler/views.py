@@ -406,8 +406,11 @@ def _state(job: Job, index: int) -> State:
 
 
 def _own_state(job: Job, index: int, record: TaskRecord) -> State:
-    stands_for_gang = job.gangs is not None and job.spec.array is not None and index in job.indices
-    return job.task_state(index) if stands_for_gang else record.state
+    if job.gangs is None:
+        return record.state
+    stands_for_gang = job.spec.array is not None and index in job.indices
+    state = job.task_state(job.spec.element_of(index))
+    return state if stands_for_gang or (state.final and not record.state.final) else record.state
 
 
 def job_view(

@@ -19,10 +19,10 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     job, element = jobs.find(source.job) or (None, None)
     if job is None or job.record.owner != owner:
         raise UnknownJob("you have no job with this ID, or it is no longer in the job history")
-    has_finished = job.finished if element is None else job.task(element).state.final
+    has_finished = job.finished if element is None else job.task_state(element).final
     if not has_finished:
         raise OperationNotAllowed("it has not finished. Add a dependency on it")
-    has_one_task = job.spec.array is None and job.spec.gang is None
+    has_one_task = job.spec.array is None and (job.spec.gang is None or (job.spec.has_leader and job.spec.has_layouts))
     if element is not None or has_one_task:
         return [(digest, source.directory) for index, digest in _produced(jobs, job) if element in (None, index)]
     return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(jobs, job)]

@@ -168,7 +168,7 @@ class Eligibility(Component):
         """
         self._recheck_times.clear()
         follow_partitions(fx, self._job_policy, job)
-        if job.spec.queueing.exclusive and not job.finished:
+        if not job.finished:
             job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
         was_blocked = bool(job.pending_reasons) and is_blocked(job)
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))

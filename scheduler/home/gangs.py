@@ -98,7 +98,7 @@ class Gangs(HomeComponent):
         gang = _gang(job)
         shares = dict(zip(directive.nodes, directive.shares or repeat(Slots(gang.tasks_per_node)), strict=False))
         if not self._is_suitable(job, directive.nodes):  # The leader's view of these nodes can be outdated.
-            shares = self._choose_shares(job)
+            shares = {} if gang.nodes_max else self._choose_shares(job)  # Only the leader can apply quotas to a range.
         if not gang.shape(job.starting_spec.request).accepts(list(shares.values())):  # It may have been updated.
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
@@ -436,6 +436,6 @@ def _key(job: Job, member: int) -> GangKey:
 
 
 def _gang(job: Job) -> Gang:
-    gang = job.spec.gang
+    gang = job.starting_spec.gang
     assert gang is not None
     return gang

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from scheduler.home.jobs import Job
-from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.model.allocated import occupied, task_request
 from scheduler.model.attempt_terms import differing_terms
+from scheduler.model.job import State
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
 
@@ -55,6 +55,20 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The job's QOS, or "" for the default."""
     held_s: float = 0.0
     """The charged time of all stored attempts, which excludes suspensions."""
+    rank: int | msgspec.UnsetType = msgspec.UNSET
+    """The task's rank, if its gang is flexible or in an array. The rank in any other gang is the index."""
+    gang_total: tuple[int, int, int] | msgspec.UnsetType = msgspec.UNSET
+    """For rank 0 of a flexible gang, the millicores, memory and GPUs of all members in the last attempt."""
+
+    @property
+    def is_first_rank(self) -> bool:
+        return not self.gang or (self.index if self.rank is msgspec.UNSET else self.rank) == 0
+
+    @property
+    def total(self) -> tuple[int, int, int]:
+        """The millicores, memory and GPUs of the task, or of its whole gang."""
+        ranks = max(1, self.gang)
+        return self.gang_total or (self.cpu_milli * ranks, self.memory_bytes * ranks, self.gpus * ranks)
 
 
 class EndedPage(msgspec.Struct, frozen=True):
@@ -93,7 +107,16 @@ def ended_tasks(
 
 
 def _indices(job: Job, after: int) -> Iterator[int]:
-    return (i for i in sorted(job.tasks) if i > after and phase_of(job.tasks[i]) in FINAL)
+    for index in sorted(job.tasks):
+        if index > after and (job.tasks[index].state.final or _is_left_dormant(job, index)):
+            yield index
+
+
+def _is_left_dormant(job: Job, index: int) -> bool:
+    """Return whether a rank ran only in earlier attempts of a finished gang."""
+    return (
+        job.gangs is not None and bool(job.tasks[index].previous) and job.task_state(job.spec.element_of(index)).final
+    )
 
 
 def _make_row(job: Job, index: int) -> EndedTask:
@@ -113,6 +136,9 @@ def _make_row(job: Job, index: int) -> EndedTask:
         memory_bytes = round(sum(memory * run_s for (_, memory), run_s in sizes) / held_s)
     terms = differing_terms(record, last.terms or None, result.started_unix_s)
     payer = terms or spec.queueing
+    nodes = 1
+    if spec.gang is not None:
+        nodes = len(job.task(spec.element_of(index)).layout_of(last.attempt)) or spec.gang.nodes
     return EndedTask(
         job=job.id,
         index=index,
@@ -120,7 +146,7 @@ def _make_row(job: Job, index: int) -> EndedTask:
         owner=record.owner,
         account=payer.account,
         kind=spec.kind.value,
-        state=task.state.value,
+        state=task.state.value if task.state.final else State.CANCELLED.value,
         node=last.node,
         attempt=task.attempt,
         exit_code=result.exit_code,
@@ -130,21 +156,35 @@ def _make_row(job: Job, index: int) -> EndedTask:
         time_limit_s=job.time_limit_of(index, task.attempt),
         cpu_milli=cpu_milli,
         memory_bytes=memory_bytes,
-        gang=spec.gang.size if spec.gang is not None else 0,
+        gang=spec.gang.size_on(nodes) if spec.gang is not None else 0,
         cpu_ns=result.cpu_ns,
         memory_peak_bytes=result.memory_peak_bytes,
         partition=payer.partition,
-        nodes=spec.gang.nodes if spec.gang is not None else 1,
+        nodes=nodes,
         gpus=_request(job, index, result).get("gpu"),
         qos=payer.qos,
         held_s=held_s,
+        rank=spec.rank_of(index) if spec.has_layouts else msgspec.UNSET,
+        gang_total=_gang_total(job, index, nodes),
     )
+
+
+def _gang_total(job: Job, index: int, nodes: int) -> tuple[int, int, int] | msgspec.UnsetType:
+    gang = job.spec.gang
+    if gang is None or not gang.is_flexible or job.spec.rank_of(index):
+        return msgspec.UNSET
+    members = [member for member in job.spec.member_indices(index, gang.size_on(nodes)) if member in job.tasks]
+    sizes = [_size(job, member, job.tasks[member].result or NEVER_RAN) for member in members]
+    gpus = sum(job.request_of(member).get("gpu") for member in members)
+    return sum(cpu_milli for cpu_milli, _ in sizes), sum(memory_bytes for _, memory_bytes in sizes), gpus
 
 
 def _request(job: Job, index: int, result: Result) -> Resources:
     """Return the request with which an attempt started."""
     task = job.tasks[index]
     attempt = next((previous for previous in task.previous if previous.result == result), task)
+    if attempt.layout:
+        return task_request(job.spec, index, attempt.layout)
     terms = differing_terms(job.record, attempt.terms or None, result.started_unix_s)
     if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
         return terms.request

@@ -640,7 +640,7 @@ class Home(Component):
             self.eligibility.changed(fx, job)
             if job.spec.gang is not None:
                 self._topology_waits.changed(fx, job)
-            if job.spec.queueing.exclusive:
+            if job.spec.size_depends_on_nodes:
                 self._exclusive_jobs[job_id] = job
             if job.finished:
                 self._exclusive_jobs.pop(job_id, None)
@@ -656,7 +656,7 @@ class Home(Component):
         self.queue_client.flush(fx)
 
     def _review_exclusive_jobs(self, fx: Effects) -> None:
-        """Recount the exclusive jobs against their limits, because the set of node sizes may have changed."""
+        """Recount exclusive jobs and flexible gangs against their limits, because the nodes may have changed."""
         self._capacity_version = self._view.capacity_version
         if not self._settings.empty:
             for job in self._exclusive_jobs.values():

@@ -13,6 +13,7 @@ from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.task import TaskRecord
 from scheduler.placement.affinity import address_constraints
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.flexible import with_node_range
 from scheduler.placement.memory_need import await_peak, may_gain_headroom, prefer_headroom
 from scheduler.placement.requirements import requirements
 
@@ -24,6 +25,8 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
     """Return all constraints on a job's next task, given those of its spec. Earlier preferences take precedence."""
     exclusions = exclude_unfit_nodes(job)
     constraints = (*of_spec, *exclusions)
+    if job.exclusive_demand.node_range is not None:
+        constraints = with_node_range(constraints, *job.exclusive_demand.node_range)
     if job.restart_node:
         constraints = (Constraint("node", Operator.IN, (job.restart_node,), soft=True), *constraints)
     if view.are_addresses_scarce():

@@ -314,11 +314,7 @@ class Job:
         gang = self.spec.gang
         if gang is None:
             return range(index, index + 1)
-        count = gang.size
-        if gang.nodes_max and (gang.per_task is not None or not gang.tasks):
-            layout = self.layout(index)
-            count = len(layout) * layout[0].containers if layout else count
-        return self.spec.member_indices(index, count)
+        return self.spec.member_indices(index, gang.size_on(len(self.layout(index)) or gang.nodes))
 
     def live_members(self, index: int) -> list[int]:
         if self.gangs is not None:
@@ -548,6 +544,11 @@ class Job:
         if self.record.cancelled:
             return 0
         return self.untouched + self._counts[Phase.WAITING]
+
+    @property
+    def unfinished(self) -> int:
+        """The number of `indices` that are waiting or live."""
+        return self.waiting + len(self.live if self.gangs is None else self.gangs.live)
 
     @property
     def held_waiting(self) -> int:

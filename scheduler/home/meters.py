@@ -319,7 +319,7 @@ class Meters(Component):
             job = self._jobs[id_.job]
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
             payer = _payer(job, id_, meter)
-            amount = self._amount(job, id_.index, meter)
+            amount = self._amount(job, id_, meter)
             used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result=None, attempts=0)
             yield job, payer, used
 
@@ -334,7 +334,7 @@ class Meters(Component):
         attempts: int,
         node: str = "",
     ) -> Meter:
-        amount = self._amount(job, id_.index, meter, node)
+        amount = self._amount(job, id_, meter, node)
         length_s = held_s - meter.counted_s
         payer = _payer(job, id_, result if result is not None and result.started_unix_s else meter)
         used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
@@ -345,8 +345,9 @@ class Meters(Component):
     def _request(job: Job, index: int, meter: Meter) -> Resources:
         return meter.request or job.request_of(index)
 
-    def _amount(self, job: Job, index: int, meter: Meter, node: str = "") -> Resources:
+    def _amount(self, job: Job, id_: AllocationId, meter: Meter, node: str = "") -> Resources:
         """Return what an attempt holds. `node` is needed once its task was requeued, and thus has no node."""
+        request = meter.request or job.request_of(id_.index, id_.attempt)
         if job.spec.queueing.exclusive:
-            return self._exclusive.amount_on(job.spec, [(index, node or job.task(index).node)])
-        return self._request(job, index, meter)
+            return self._exclusive.amount_on(job.spec, [(request, node or job.task(id_.index).node)])
+        return request

@@ -35,6 +35,7 @@ from scheduler.placement import image_locality
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.fit import first_unmet
+from scheduler.placement.flexible import with_node_range
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
 from scheduler.settings.quotas import quota_demands
@@ -349,6 +350,7 @@ class QueueClient(Component):
                 attempt=job.task(0).attempt + 1 if spec.gang and spec.array is None else 0,
                 images=image_locality.image_prefixes(spec.image_digest),
                 draws=demands,
+                node_draws=job.exclusive_demand.node_draws,
                 owner=job.record.owner,
                 account=charged_account(self._job_policy.settings, job.record.owner, spec.queueing.account),
                 tier=self._job_policy.tier(spec),
@@ -365,13 +367,18 @@ class QueueClient(Component):
     def _option(self, fx: Effects, job: Job, spec: JobSpec) -> PartitionOption:
         policy = self._job_policy
         owner = job.record.owner
+        demand = policy.exclusive_demand(owner, spec)
+        constraints = self._constraints(job, spec, fx.now)
+        if demand.node_range is not None:
+            constraints = with_node_range(constraints, *demand.node_range)
         return PartitionOption(
             partition=spec.queueing.partition,
             priority=policy.priority(spec),
             request=spec.request,
-            constraints=self._constraints(job, spec, fx.now),
+            constraints=constraints,
             estimate_s=occupancy_s(spec, self._config),
-            draws=quota_demands(self._settings, owner, spec, policy.exclusive_demand(owner, spec).total),
+            draws=quota_demands(self._settings, owner, spec, demand.total),
+            node_draws=demand.node_draws,
             tier=policy.tier(spec),
             not_before_unix_s=self._not_before_unix_s(job, spec),
         )

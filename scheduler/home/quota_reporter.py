@@ -11,6 +11,7 @@ from scheduler.core.retransmit import Retransmitter
 from scheduler.home.jobs import Job
 from scheduler.home.meters import Meters
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
+from scheduler.model.allocated import member_request
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
@@ -25,6 +26,7 @@ from scheduler.settings.inherited import with_terms
 from scheduler.settings.licence_releases import LicenceReleases
 from scheduler.settings.quotas import (
     MINUTES,
+    ONE_NODE,
     as_resources,
     describe_limit,
     has_budgets,
@@ -126,7 +128,7 @@ class QuotaReporter(Component):
     def _used_by(self, job: Job) -> Draws:
         owner = job.record.owner
         planning_spec = job.planning_spec
-        unfinished = 0 if job.finished else job.waiting + len(job.live)
+        unfinished = 0 if job.finished else job.unfinished
         all_draws = [quota_usage(self._settings, owner, planning_spec, running=0, unfinished=unfinished)]
         for terms, indices, range_slots in _usage_groups(job):
             spec = with_terms(planning_spec, terms)
@@ -136,6 +138,8 @@ class QuotaReporter(Component):
             total = self._total(job, spec, indices)
             if resized_total is not None and not spec.queueing.exclusive:
                 total = resized_total + spec.request * range_slots
+            if total is not None and spec.has_layouts:
+                total += ONE_NODE * len({job.tasks[index].node for index in indices})
             running = len(indices) + range_slots
             all_draws.append(quota_usage(self._settings, owner, spec, running, unfinished=0, total=total))
         return sum_draws(all_draws)
@@ -179,11 +183,12 @@ class QuotaReporter(Component):
 
     def _total(self, job: Job, spec: JobSpec, indices: Collection[int]) -> Resources | None:
         """Return the amount that these tasks have with `spec`, or None if each has the spec's request."""
+        if not (spec.queueing.exclusive or spec.has_layouts):
+            return None
+        tasks = [(member_request(spec, index, job.tasks[index].layout), job.tasks[index].node) for index in indices]
         if spec.queueing.exclusive:
-            return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in indices))
-        if spec.has_layouts:
-            return sum((job.spec_for_node(index, spec).request for index in indices), NOTHING)
-        return None
+            return self._exclusive.amount_on(spec, tasks)
+        return sum((request for request, _ in tasks), NOTHING)
 
     def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
         for name, amount in old:
@@ -209,7 +214,7 @@ class QuotaReporter(Component):
         if not limits_submissions(self._settings) or spec.queueing == job.spec.queueing or job.finished:
             return ()
         owner = job.record.owner
-        unfinished = job.waiting + len(job.live)
+        unfinished = job.unfinished
         old_spec = self._job_policy.with_default_account(owner, job.spec)
         before = quota_usage(self._settings, owner, old_spec, running=0, unfinished=unfinished)
         new_spec = self._job_policy.with_default_account(owner, spec)

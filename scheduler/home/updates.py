@@ -140,6 +140,10 @@ class JobUpdates(Component):
             raise OperationNotAllowed(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
         if job.spec.gang is not None and job.spec.gang.components and spec.request != job.spec.request:
             raise OperationNotAllowed(f"Cannot resize job {job.id}: it is heterogeneous. Submit the job again.")
+        if job.live and _scaled_amounts(spec) - _scaled_amounts(job.spec):
+            raise OperationNotAllowed(
+                f"Cannot change the resources per task of job {job.id}: it is running. Change them per node instead."
+            )
         if job.tasks and _layout(spec) != _layout(job.spec):
             raise OperationNotAllowed(
                 f"Cannot change the node count, task count or aftercorr dependency of job {job.id}: it has already "
@@ -369,6 +373,11 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
     # Attempt 0 stands for all later attempts of a task.
     of_pending = [(index, 0, limit_s) for index, limit_s in pending_limits.items() if limit_s != job_limit_s]
     return (*of_attempts[-TASKS_MAX:], *of_pending)
+
+
+def _scaled_amounts(spec: JobSpec) -> set[tuple[str, int]]:
+    per_task = spec.gang.per_task if spec.gang is not None else None
+    return {(name, amount) for name, amount in (per_task or GangAmount()).request.items() if amount}
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:

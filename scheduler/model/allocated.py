@@ -88,6 +88,19 @@ def task_spec(spec: JobSpec, index: int) -> JobSpec:
     return with_request(spec, task_request(spec, index))
 
 
+def member_request(spec: JobSpec, index: int, layout: Layout) -> Resources:
+    """Return a live task's request. An amount that does not depend on the layout follows updates of the spec."""
+    gang = spec.gang
+    if gang is None or gang.per_task is None:
+        return task_request(spec, index)
+    request = layout[0].request
+    if not (gang.per_task.cpu_milli or gang.per_gpu.cpu_milli):
+        request = replace(request, cpu_milli=spec.request.cpu_milli)
+    if not (gang.per_task.memory_bytes or gang.per_gpu.memory_bytes):
+        request = replace(request, memory_bytes=spec.request.memory_bytes)
+    return request
+
+
 def member_spec(spec: JobSpec, share: NodeShare, layout: Layout) -> JobSpec:
     """Return the spec of a gang's containers on one node, with the counts of the attempt's whole layout."""
     gang = spec.gang
@@ -97,13 +110,7 @@ def member_spec(spec: JobSpec, share: NodeShare, layout: Layout) -> JobSpec:
     script = spec.script and replace(spec.script, tasks=tasks)
     if gang.per_task is None:
         return replace(spec, gang=Gang(nodes=len(layout), tasks=tasks), script=script)
-    # An amount that does not depend on the layout follows updates of the job.
-    request = share.request
-    scaled = gang.per_task.request + gang.per_gpu.request
-    if not scaled.cpu_milli:
-        request = replace(request, cpu_milli=spec.request.cpu_milli)
-    if not scaled.memory_bytes:
-        request = replace(request, memory_bytes=spec.request.memory_bytes)
+    request = member_request(spec, 0, (share,))
     fixed_gang = Gang(nodes=len(layout)) if len(layout) > 1 else None
     return replace(with_request(spec, request), gang=fixed_gang, script=script)
 

@@ -313,6 +313,11 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         return shape.amount(shape.smallest_share)
 
     @property
+    def size_depends_on_nodes(self) -> bool:
+        """Whether the job's total resources are known only once it is placed."""
+        return self.queueing.exclusive or (self.gang is not None and self.gang.nodes_max > 0)
+
+    @property
     def has_layouts(self) -> bool:
         """Whether each attempt records its layout and creates its members, as in flexible gangs and arrays of gangs."""
         return self.gang is not None and (self.array is not None or self.gang.is_flexible)

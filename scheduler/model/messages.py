@@ -269,6 +269,7 @@ class PartitionOption(msgspec.Struct, frozen=True, gc=False, array_like=True):
     draws: Draws
     tier: int
     not_before_unix_s: float = 0.0
+    node_draws: Draws = ()
 
 
 class PendingJob(Item, frozen=True, tag="wait"):
@@ -318,6 +319,8 @@ class PendingJob(Item, frozen=True, tag="wait"):
     """For a deferred job, the end of the operator's reservation that it waits for. `constraints` apply from then."""
     in_reservation: bool = False
     """Whether the job requests an operator's reservation."""
+    node_draws: Draws = ()
+    """For a flexible gang, what each node beyond the fewest of its range adds to `draws`."""
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):

@@ -471,7 +471,7 @@ GANG = (
     Option("", "gang.tasks_per_node_max", API_ONLY, "Largest number of these tasks on one node.", since=8),
     Option("", "gang.per_task", API_ONLY,
            "The `cpu_milli`, `memory_bytes` and `extra` of each task, if a node's tasks share one container.",
-           "The job's own request is then the minimum for each node.", since=8),
+           "The job's own request is then the minimum for each node.", live=True, since=8),
     Option("", "gang.gpus", API_ONLY, "Total of GPUs, for a gang with `per_task`.", since=8),
     Option("", "gang.per_gpu", API_ONLY, "Resources for each of these GPUs, including the GPU itself.", since=8),
     Option("", "gang.tasks_per_gpu", API_ONLY, "Number of tasks for each of these GPUs.", since=8),

@@ -43,12 +43,12 @@ def shape_in(constraints: Iterable[Constraint]) -> Shape | None:
     return None
 
 
-def with_nodes_max(constraints: tuple[Constraint, ...], nodes_max: int) -> tuple[Constraint, ...]:
-    """Return the constraints with a flexible gang confined to at most `nodes_max` nodes."""
+def with_node_range(constraints: tuple[Constraint, ...], nodes_min: int, nodes_max: int) -> tuple[Constraint, ...]:
+    """Return the constraints with another range of nodes for their flexible gang."""
     shape = shape_in(constraints)
-    if shape is None or nodes_max >= shape.counts.most_nodes:
+    if shape is None:
         return constraints
-    narrowed = _encode(shape._replace(counts=shape.counts._replace(nodes_max=nodes_max)))
+    narrowed = _encode(shape._replace(counts=shape.counts._replace(nodes_min=nodes_min, nodes_max=nodes_max)))
     return tuple(narrowed if rule.operator is Operator.SHAPE else rule for rule in constraints)
 
 

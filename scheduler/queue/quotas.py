@@ -135,6 +135,15 @@ class QuotaTracker:
         units, _, _ = self.headroom(draws, rank, run_s)
         return units
 
+    def units_beside(self, first: Draws, draws: Draws, rank: Rank, run_s: float) -> int:
+        """Return how many times `draws` fits once `first` has been drawn."""
+        drawn = dict(first)
+        used = {}
+        for name, _ in draws:
+            used[name] = self.totals.get(name, NOTHING) + self._held(name, rank, run_s) + drawn.get(name, NOTHING)
+        units, _, _ = units_within(self._settings, used, draws)
+        return units
+
     def headroom(self, draws: Draws, rank: Rank | None = None, run_s: float = inf) -> tuple[int, str, str]:
         """Return `units_left`, followed by the quota and the dimension that limit it."""
         used = self.totals

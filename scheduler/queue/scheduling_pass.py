@@ -187,12 +187,15 @@ class SchedulingPass(Component):
         if eq_class.nodes:
             count = min(count, 1)  # The search for heads returns to an array for its next gang.
         if eq_class.nodes or is_contested or eq_class.is_deferred:
-            placements = self._plan.place(queued, count, fx.now)
+            placements = self._plan.place(self._bounded(entry), count, fx.now)
         else:
             placements = self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
         placed = self._issue(fx, entry, placements, is_backfill=is_contested)
         self._budget -= placed
         return placed == count
+
+    def _bounded(self, entry: WaitlistEntry) -> QueuedJob:
+        return self._waitlist.node_quotas.bounded(entry.queued, entry.pending)
 
     def _set_aside_infeasible(self, fx: Effects) -> None:
         """Clear the front of the queue of jobs that fit on no node, so that they do not count as waiting."""
@@ -229,7 +232,9 @@ class SchedulingPass(Component):
         for key, queued in preemptors.items():
             if queued.eq_class.victims and key in self._plan.reservations:
                 entry = self._waitlist.entry(key)
-                if self._preemption.try_preempt(fx, queued, entry.remaining, self._plan.reservations[key].due_s):
+                if self._preemption.try_preempt(
+                    fx, self._bounded(entry), entry.remaining, self._plan.reservations[key].due_s
+                ):
                     self._send_status(fx, entry)
                     self._plan.reserve(fx.now, jobs)
         overtaking = self._preemptive_backfill.try_preempt(fx, preemptors)
@@ -275,7 +280,7 @@ class SchedulingPass(Component):
                 queue.activate(entry.queued.eq_class)
                 continue
             count = min(self._config.order_batch, self._waitlist.units_left(entry))
-            placements = self._plan.place(entry.queued, count, fx.now)
+            placements = self._plan.place(self._bounded(entry), count, fx.now)
             if self._issue(fx, entry, placements, is_backfill=True):
                 queue.activate(entry.queued.eq_class)
         return queue.has_active
@@ -373,6 +378,7 @@ class SchedulingPass(Component):
             tags=entry.pending.tags,
         )
         self._record_directive(entry, directive_id, units=1, nodes=tuple(placements))
+        self._waitlist.node_quotas.on_placed(entry.pending, directive_id, len(tasks))
         message = PlaceGang(
             epoch=self._directives.epoch,
             directive_id=directive_id,

@@ -22,6 +22,7 @@ from scheduler.placement.affinity import requires_other_tasks
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob, equivalence_class
 from scheduler.queue.fair_share import RERANK_THRESHOLD, FairShare
 from scheduler.queue.licences import LicencePlanner
+from scheduler.queue.node_quotas import NodeQuotas
 from scheduler.queue.over_quota import NOT_BLOCKED, OverQuota
 from scheduler.queue.priority_queue import PriorityQueue
 from scheduler.queue.quotas import QuotaTracker
@@ -76,6 +77,7 @@ class Waitlist(Component):
         """The jobs that are unschedulable or over quota in all their partitions."""
         self.queue = PriorityQueue(self._scope_of)
         self.quotas = QuotaTracker(shared.settings)
+        self.node_quotas = NodeQuotas(self.quotas)
         self.shares = FairShare(shared.settings)
         self._unschedulable: dict[int, None] = {}
         self._awaiting_tasks: dict[EquivalenceClass, None] = {}
@@ -154,6 +156,7 @@ class Waitlist(Component):
         self._set_aside.clear()
         self.queue = PriorityQueue(self._scope_of)
         self.quotas.clear()
+        self.node_quotas = NodeQuotas(self.quotas)
         self.shares = FairShare(self._settings)
         self._unschedulable.clear()
         self._awaiting_tasks.clear()
@@ -222,6 +225,7 @@ class Waitlist(Component):
         if first is not None:
             self.shares.leave(first.pending.account, first.pending.owner, job_id)
             self._selected.pop(job_id, None)
+            self.node_quotas.update(job_id, directives=())
             self._set_aside.discard(job_id)
         return first
 
@@ -303,6 +307,7 @@ class Waitlist(Component):
         entries = self.entries_of(job_id)
         for entry in entries:
             self.quotas.set_in_flight(entry.queued.key, entry.pending.draws, self._units_in_flight(entry))
+        self.node_quotas.update(job_id, entries[0].directives)
         for entry in entries:
             self._update_entry(entry)
 

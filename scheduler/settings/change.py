@@ -52,7 +52,7 @@ def job_update(old: JobSpec, new: JobSpec, *, is_running: bool) -> Change:
 
 
 def _gang_size(spec: JobSpec) -> int:
-    return spec.gang.size if spec.gang is not None else 1
+    return max(spec.gang.size, spec.gang.tasks) if spec.gang is not None else 1
 
 
 def service_change(service: Service | None, new: JobSpec, replicas: int, source: Source) -> Change:

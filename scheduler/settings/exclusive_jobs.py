@@ -1,21 +1,28 @@
-"""Determine how much an exclusive job counts against limits, which depends on the size of its nodes.
+"""Determine how much an exclusive job or a flexible gang counts against limits, which depends on its nodes.
 
 A running job counts with its actual nodes. A pending job counts with the largest nodes that it can get. Nodes on which
 the job alone would exceed a limit are excluded, so that large nodes do not block a job that can use smaller ones.
+Likewise, a flexible gang's range is narrowed to the node counts at which it is within its limits.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from typing import NamedTuple
 
 from scheduler.model.allocated import exclusive_amount, task_request
 from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.messages import Draws
 from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.shape import largest_of
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.flexible import LayoutSearch
+from scheduler.placement.gang_nodes import suitable_nodes
 from scheduler.placement.requirements import requirements
-from scheduler.settings.quotas import exceeded_quotas
+from scheduler.placement.topology import TopologyRule, rule_in
+from scheduler.settings.quotas import as_resources, exceeded_quotas, partition_violations, quota_demands, total_on
 from scheduler.settings.store import ClusterSettings
 
 CACHED_MAX = 256
@@ -26,10 +33,14 @@ class ExclusiveDemand(NamedTuple):
 
     - `total`: the amount of one task or of the whole gang, or None if the job counts with its request.
     - `oversized_nodes`: the nodes on which the job alone would exceed a limit.
+    - `node_range`: the permitted node counts of a flexible gang. `total` applies to the fewest.
+    - `node_draws`: the most that each further node draws from the quotas.
     """
 
     total: Resources | None = None
     oversized_nodes: tuple[str, ...] = ()
+    node_range: tuple[int, int] | None = None
+    node_draws: Draws = ()
 
 
 AS_REQUESTED = ExclusiveDemand()
@@ -42,19 +53,26 @@ class ExclusiveJobs:
         self._view = view
         self._settings = settings
         self._version = -1
+        self._fewest: dict[tuple[tuple[Constraint, ...], tuple[str, ...]], int] = {}
         self._sizes: dict[tuple[Resources, tuple[Constraint, ...]], dict[Resources, list[str]]] = {}
 
     def demand(self, owner: str, spec: JobSpec) -> ExclusiveDemand:
         """Return the demand of a job that has not been placed."""
-        if not spec.queueing.exclusive or self._settings.empty:
+        if not spec.size_depends_on_nodes or self._settings.empty:
             return AS_REQUESTED
+        self._invalidate_caches()
+        if not spec.queueing.exclusive:
+            return self._flexible_demand(owner, spec, NOTHING, oversized=())
         sizes = self._nodes_by_size(spec)
         largest = NOTHING
         oversized = list[str]()
         for size, names in sizes.items():
-            candidate_size = _maximum(largest, size)
+            candidate_size = largest_of((largest, size))
             violations = exceeded_quotas(self._settings, owner, spec, _total(spec, candidate_size))
-            if any(not violation.quota.startswith("licence/") for violation in violations):
+            if any(
+                not (violation.quota.startswith("licence/") or (violation.is_shortfall and spec.has_layouts))
+                for violation in violations
+            ):
                 oversized += names
             else:
                 largest = candidate_size
@@ -64,12 +82,63 @@ class ExclusiveJobs:
             # The job must wait for a higher limit. The smallest size that exceeds a limit explains why.
             oversized_sizes = (size for size, names in sizes.items() if names[0] in oversized)
             size = next(oversized_sizes, NOTHING)
-            return ExclusiveDemand(_total(spec, _maximum(largest, size)))
+            return ExclusiveDemand(_total(spec, largest_of((largest, size))))
+        if spec.gang is not None and spec.gang.nodes_max:
+            return self._flexible_demand(owner, spec, largest, tuple(sorted(oversized)))
         return ExclusiveDemand(_total(spec, largest), tuple(sorted(oversized)))
 
-    def amount_on(self, spec: JobSpec, tasks: Iterable[tuple[int, str]]) -> Resources:
-        """Return the total amount of an exclusive job's tasks, which are given as (index, node)."""
-        amounts = (exclusive_amount(spec, task_request(spec, index), self._size_of(node)) for index, node in tasks)
+    def _flexible_demand(
+        self, owner: str, spec: JobSpec, size: Resources, oversized: tuple[str, ...]
+    ) -> ExclusiveDemand:
+        assert spec.gang is not None
+        settings = self._settings
+
+        def violates(nodes: int, *, minimum: bool) -> bool:
+            total = _total(spec, size, nodes)
+            violations = (
+                *exceeded_quotas(settings, owner, spec, total),
+                *partition_violations(settings, owner, spec, total_on(spec, nodes)),
+            )
+            return any(violation.is_shortfall == minimum for violation in violations)
+
+        most = spec.gang.shape(spec.request).counts.most_nodes
+        fewest = self._fewest_nodes(spec, oversized) or spec.gang.nodes
+        if violates(fewest, minimum=True):
+            fewest = bisect_left(range(most), True, lo=fewest, key=lambda nodes: not violates(nodes, minimum=True))
+        if violates(most, minimum=False):
+            too_many = bisect_left(
+                range(most), True, lo=spec.gang.nodes + 1, key=lambda nodes: violates(nodes, minimum=False)
+            )
+            most = too_many - 1
+        total = _total(spec, size, fewest)
+        if most <= fewest:  # If the job needs more nodes than it may have, `total` shows which limit it exceeds.
+            return ExclusiveDemand(total, oversized, (most, most))
+        narrowest = dict(quota_demands(settings, owner, spec, total))
+        node_draws = []
+        for name, widest in quota_demands(settings, owner, spec, _total(spec, size, most)):
+            growth = widest - narrowest.get(name, NOTHING)
+            per_node = {dimension: -(-amount // (most - fewest)) for dimension, amount in growth.items() if amount > 0}
+            if per_node:
+                node_draws.append((name, as_resources(per_node)))
+        return ExclusiveDemand(total, oversized, (fewest, most), tuple(node_draws))
+
+    def _fewest_nodes(self, spec: JobSpec, excluded: tuple[str, ...]) -> int:
+        """Return the number of idle nodes that a flexible gang needs, or 0 if the cluster is too small."""
+        assert spec.gang is not None
+        constraints = requirements(spec)
+        if (constraints, excluded) not in self._fewest:
+            shape = spec.gang.shape(spec.request)
+            nodes = [node for node in suitable_nodes(self._view, spec, constraints) if node.name not in excluded]
+            rule = rule_in(constraints)
+            narrow = shape._replace(counts=shape.counts._replace(prefer_most_nodes=False))
+            # No node has an empty label, so a preference for few switches adds no nodes.
+            search = LayoutSearch(narrow, rule if rule.is_mandatory else TopologyRule(label=""))
+            self._fewest[constraints, excluded] = len(search.when_idle(nodes))
+        return self._fewest[constraints, excluded]
+
+    def amount_on(self, spec: JobSpec, tasks: Iterable[tuple[Resources, str]]) -> Resources:
+        """Return the total amount of an exclusive job's tasks, which are given as (request, node)."""
+        amounts = (exclusive_amount(spec, request, self._size_of(node)) for request, node in tasks)
         return sum(amounts, NOTHING)
 
     def _size_of(self, name: str) -> Resources:
@@ -78,11 +147,14 @@ class ExclusiveJobs:
             return node.report.allocatable
         return NOTHING
 
-    def _nodes_by_size(self, spec: JobSpec) -> dict[Resources, list[str]]:
-        """Return the names of the nodes that could run the job, grouped by size with the smallest first."""
-        if self._version != self._view.capacity_version or len(self._sizes) > CACHED_MAX:
+    def _invalidate_caches(self) -> None:
+        if self._version != self._view.capacity_version or len(self._sizes) + len(self._fewest) > CACHED_MAX:
             self._version = self._view.capacity_version
             self._sizes = {}
+            self._fewest = {}
+
+    def _nodes_by_size(self, spec: JobSpec) -> dict[Resources, list[str]]:
+        """Return the names of the nodes that could run the job, grouped by size with the smallest first."""
         constraints = requirements(spec)
         key = spec.request, constraints
         if key not in self._sizes:
@@ -95,11 +167,10 @@ class ExclusiveJobs:
         return self._sizes[key]
 
 
-def _total(spec: JobSpec, size: Resources) -> Resources:
+def _total(spec: JobSpec, size: Resources, nodes: int = 0) -> Resources:
+    if spec.gang is not None and spec.gang.is_flexible:
+        nodes = nodes or spec.gang.nodes
+        occupied = exclusive_amount(spec, spec.request, size) if spec.queueing.exclusive else NOTHING
+        return largest_of((total_on(spec, nodes), occupied * nodes))
     indices = range(spec.gang.size if spec.gang is not None else 1)
     return sum((exclusive_amount(spec, task_request(spec, index), size) for index in indices), NOTHING)
-
-
-def _maximum(first: Resources, second: Resources) -> Resources:
-    extra = sorted((name, max(first.get(name), second.get(name))) for name in dict((*first.extra, *second.extra)))
-    return Resources(max(first.cpu_milli, second.cpu_milli), max(first.memory_bytes, second.memory_bytes), tuple(extra))

@@ -41,6 +41,7 @@ from scheduler.settings.associations import (
     user_setting,
 )
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
+from scheduler.settings.gang_memory import with_bounded_shares
 from scheduler.settings.inherited import inherit, inherited_from, positions_of, without_inherited
 from scheduler.settings.quotas import (
     Violation,
@@ -591,7 +592,7 @@ def describe_window(name: str, value: Reservation) -> str:
 
 def check_volumes(spec: JobSpec) -> None:
     """Raise InvalidSpec if a job needs a user volume on several nodes."""
-    if spec.gang is None or spec.gang.nodes <= 1:
+    if spec.gang is None or max(spec.gang.nodes, spec.gang.nodes_max) <= 1:
         return
     volumes = spec.files.personal_volumes
     if volumes:
@@ -607,8 +608,9 @@ def _check_time_limit(limit_s: float | None, name: str, partition: Partition) ->
 
 def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
     """Return the spec with enough cores for its memory, as in Slurm. Raises InvalidSpec if it has too much per node."""
+    spec = with_bounded_shares(spec, name, partition)
     request = spec.request
-    per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
+    per_node = spec.gang.tasks_per_node if spec.gang is not None and spec.gang.per_task is None else 1
     maximum = partition.memory_per_node_bytes_max
     if maximum and request.memory_bytes * per_node > maximum:
         expected = f"Partition {name} allows at most {format_size(maximum)} per node."

@@ -68,6 +68,10 @@ SHORTENED_LIMIT_SHARE_MIN = 1 / 8
 """A default time limit is not halved below both of these, because jobs would start only to be stopped."""
 _THOUSANDTHS = ("cpu", BILLING)
 
+LAYOUT_NODES = "layout nodes"
+"""The entry of a flexible gang's `total` that has its number of nodes. It is not a valid resource name."""
+ONE_NODE = Resources(extra=((LAYOUT_NODES, 1),))
+
 Limits = Mapping[str, int]
 """The maximum of each limited dimension."""
 
@@ -88,6 +92,7 @@ class JobShape(NamedTuple):
     licences: tuple[tuple[str, int], ...]
     total: Resources | None
     """The sum over the counted tasks of an exclusive or heterogeneous job. It replaces the multiple of `request`."""
+    has_layouts: bool = False
 
     @property
     def quota_scope(self) -> tuple[str, str, str, str]:
@@ -106,6 +111,10 @@ class Violation(NamedTuple):
     def limit(self) -> Limit:
         return self.quota, self.dimension
 
+    @property
+    def is_shortfall(self) -> bool:
+        return self.dimension.startswith("min-")
+
     def __str__(self) -> str:
         return f"{self.text} {limit_tag(self.quota, self.dimension)}"
 
@@ -123,7 +132,17 @@ def job_shape(owner: str, spec: JobSpec, total: Resources | None = None) -> JobS
     names = owner, queueing.account, queueing.qos, queueing.partition
     if total is None and gang is not None and gang.components:
         total = sum((request * count for count, request in component_requests(spec)), NOTHING)
-    return JobShape(*names, spec.request, spec.time_limit_s, nodes, size, is_script, licences, total)
+    if gang is not None and gang.is_flexible:
+        total = total or total_on(spec, gang.nodes)
+        nodes = total.get(LAYOUT_NODES) or nodes
+        size = gang.size_on(nodes)
+    return JobShape(*names, spec.request, spec.time_limit_s, nodes, size, is_script, licences, total, spec.has_layouts)
+
+
+def total_on(spec: JobSpec, nodes: int) -> Resources:
+    """Return the `total` of a flexible gang on this many nodes."""
+    assert spec.gang is not None
+    return spec.gang.shape(spec.request).total(nodes) + ONE_NODE * nodes
 
 
 # --- Limits
@@ -324,7 +343,7 @@ def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Lim
 
 
 def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
-    job_count = min(1, tasks) if shape.gang_size else tasks
+    job_count = min(1, tasks) if shape.gang_size and not shape.has_layouts else tasks
     return {SUBMITTED: job_count, USER_SUBMITTED: job_count}
 
 
@@ -454,19 +473,31 @@ def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, floa
             yield Violation(name, f"min-{dimension}", text)
 
 
-def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
-    """Raise LimitExceeded if a job is smaller or larger than its partition allows."""
+def partition_violations(
+    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
+) -> Iterator[Violation]:
+    """Yield each bound of its partition that a job's size violates."""
     partition = settings.get(Partition, spec.queueing.partition)
     name = f"partition/{spec.queueing.partition}"
     if partition is None or not (partition.job_resources_min or partition.job_resources_max):
         return
-    needs = _job_amounts(settings, job_shape(owner, spec))
-    texts = [violation.text for violation in _shortfalls(name, partition.job_resources_min, needs)]
+    needs = _job_amounts(settings, job_shape(owner, spec, total))
+    yield from _shortfalls(name, partition.job_resources_min, needs)
     for dimension, maximum in _scaled(partition.job_resources_max).items():
         if needs.get(dimension, 0) > maximum:
-            texts.append(_describe_excess(name, dimension, needs[dimension], maximum) + " per job")
-    if texts:
-        raise LimitExceeded(f"Cannot accept the job: {texts[0]}.")
+            yield Violation(name, dimension, _describe_excess(name, dimension, needs[dimension], maximum) + " per job")
+
+
+def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
+    """Raise LimitExceeded if a job is smaller or larger than its partition allows, on any number of its nodes."""
+    violation = next(partition_violations(settings, owner, spec), None)
+    if violation is None:
+        return
+    if spec.gang is not None and spec.gang.nodes_max and violation.is_shortfall:
+        for nodes in range(spec.gang.nodes, spec.gang.shape(spec.request).counts.most_nodes + 1):
+            if not any(partition_violations(settings, owner, spec, total_on(spec, nodes))):
+                return
+    raise LimitExceeded(f"Cannot accept the job: {violation.text}.")
 
 
 def default_time_limit_s(

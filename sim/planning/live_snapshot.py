@@ -85,8 +85,9 @@ def _with_range_tasks(job: JobCopy, allocations: Mapping[int, TaskRecord]) -> Jo
 
 def pending_tasks(job: JobCopy) -> int:
     finished_count = sum(last - first + 1 for _, first, last in job.ended) + size(job.record.cancelled_tasks)
-    assigned_count = sum(bool(task.node) for _, task in job.tasks)
-    return len(job.record.spec.indices()) - finished_count - assigned_count - job.tasks_left_out
+    indices = job.record.spec.indices()
+    assigned_count = sum(bool(task.node) for index, task in job.tasks if index in indices)
+    return len(indices) - finished_count - assigned_count - job.tasks_left_out
 
 
 _decode_page = msgspec.json.Decoder(NodeSnapshot).decode

@@ -25,6 +25,7 @@ from scheduler.core.records import ALLOCATIONS, JOBS, META, SETTINGS, TASKS, USA
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.lifecycle import LIVE, phase_of
 from scheduler.home.usage import DAY_S, UsageTotals
+from scheduler.model.allocated import member_spec
 from scheduler.model.codec import encode
 from scheduler.model.config import PLACEMENT_POLICIES, expected_run_s
 from scheduler.model.errors import SchedulerError
@@ -337,6 +338,7 @@ class _Forecast(Machines):
                     if first <= index <= last:
                         disk[TASKS][f"{record.id}.{index}"] = _encode(TaskRecord(State(state), attempt=1))
             nodes = tuple(task.node for _, task in job.tasks) if record.spec.gang is not None else ()
+            tasks = dict(job.tasks)
             for index, task in job.tasks:
                 disk[TASKS][f"{record.id}.{index}"] = _encode(self._task(task))
                 id_ = AllocationId(record.id, index, task.attempt)
@@ -349,8 +351,13 @@ class _Forecast(Machines):
                 config = self.hosts[task.node].config
                 left_s = ends.get(str(id_))
                 remaining[id_] = expected_run_s(record.spec, config) if left_s is None else max(1.0, left_s)
+                spec = record.spec
+                if task.layout:
+                    layout = tasks.get(spec.element_of(index), task).layout
+                    nodes = tuple(share.node for share in layout)
+                    spec = member_spec(spec, task.layout[0], layout)
                 self._add_allocation(
-                    home, record.owner, id_, spec=record.spec, node=task.node, left_s=remaining[id_], nodes=nodes
+                    home, record.owner, id_, spec=spec, node=task.node, left_s=remaining[id_], nodes=nodes
                 )
         return remaining
 

@@ -113,8 +113,7 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
     """Yield the batch tasks that were cancelled after a long wait, and those that are waiting for resources."""
     for task in finished:
         waited_s = task.ended_unix_s - task.submitted_unix_s
-        is_further_rank = task.gang and task.index
-        if task.kind == "batch" and not task.started_unix_s and not is_further_rank and waited_s >= GAVE_UP_S:
+        if task.kind == "batch" and not task.started_unix_s and task.is_first_rank and waited_s >= GAVE_UP_S:
             request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
             details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
             gave_up = _unserved(
@@ -139,6 +138,11 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
             details = Details(record.owner, queueing.account, queueing.partition, qos=queueing.qos)
             details = details._replace(nodes=spec.gang.nodes if spec.gang else 1)
             submit_s = record.submitted_unix_s - begin_unix_s
+            if spec.gang is not None and spec.has_layouts:
+                total = spec.gang.shape(spec.request).total(spec.gang.nodes)
+                details = details._replace(nodes=0 if spec.gang.nodes_max else spec.gang.nodes)
+                yield _unserved(submit_s, spec.time_limit_s, total, 1, details, count)
+                continue
             ranks = count if spec.gang else 1
             yield _unserved(submit_s, spec.time_limit_s, spec.request, ranks, details, count // ranks)
 

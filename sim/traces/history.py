@@ -145,8 +145,8 @@ def _row(task: EndedTask) -> Iterator[object]:
     yield "" if task.time_limit_s is None else task.time_limit_s
     yield from (_processors(task), task.cpu_milli, task.memory_bytes, task.gang)
     yield from (round(task.cpu_ns / 1e9, 3), task.memory_peak_bytes, int(run_s > 0))
-    ranks = max(1, task.gang)
-    yield from (task.partition, task.nodes, task.gpus, task.memory_bytes * ranks, task.gpus * ranks, task.qos)
+    _, memory_bytes, gpus = task.total
+    yield from (task.partition, task.nodes, task.gpus, memory_bytes, gpus, task.qos)
     yield round(task.held_s, 3)
 
 
@@ -161,8 +161,9 @@ def _run_s(task: EndedTask) -> float:
 
 
 def _is_batch(task: EndedTask) -> bool:
-    return task.kind == "batch" and (task.gang == 0 or task.index == 0)
+    return task.kind == "batch" and task.is_first_rank
 
 
 def _processors(task: EndedTask) -> int:
-    return max(1, ceil(task.cpu_milli * max(1, task.gang) / 1000))
+    cpu_milli, _, _ = task.total
+    return max(1, ceil(cpu_milli / 1000))

@@ -22,7 +22,7 @@ from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import TasksChangedDocument
 from node.api.schema.job_schema import JobBody, decode, job_spec
 from node.api.schema.partial_spec import changed_spec
-from node.api.schema.resized_script import resized
+from node.api.schema.resized_script import resized, with_new_amounts
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue
 from scheduler.home.updates import UpdateStatus
@@ -32,6 +32,7 @@ from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
+from scheduler.model.spec.gang import GangAmount
 from scheduler.settings.change import job_update
 
 BUSY_WAIT_S = 10.0
@@ -136,6 +137,8 @@ def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
         fields["queueing"] = _NO_DEPENDENCIES | fields["queueing"]
     if "partition" in fields.get("queueing", {}):
         fields["queueing"]["partitions"] = ()
+    per_task = msgspec.convert(fields.get("gang", {}).pop("per_task", None), GangAmount | None)
+    spec = with_new_amounts(spec, fields, per_task)
     if spec.script is not None:
         node_count = fields.pop("gang", {}).get("nodes")
         task_count = fields.get("script", {}).get("tasks")

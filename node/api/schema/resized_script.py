@@ -6,13 +6,15 @@ or in total.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
 from node.base.notation import job_components
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import GANG_NODES_MAX, Gang, GangAmount
 
 GPU = "gpu"
 Ratio = tuple[int, int]
@@ -27,6 +29,8 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
     gang = spec.gang or Gang()
     if script is None or (nodes, tasks) == (None, None):
         return spec
+    if gang.is_flexible:
+        return _with_counts(spec, gang, nodes, tasks)
     if nodes is None:
         nodes = gang.nodes
     if job_components.VARIABLE in env or gang.components:
@@ -55,10 +59,38 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         spec,
         request=request,
         limit=limit,
+        unused_shape=None,
         gang=replace(gang, nodes=nodes) if nodes * gang.tasks_per_node > 1 else None,
         script=replace(script, tasks=tasks),
         env=tuple(sorted(env.items())),
     )
+
+
+def _with_counts(spec: JobSpec, gang: Gang, nodes: int | None, tasks: int | None) -> JobSpec:
+    """Change the counts of a flexible gang, whose amounts are already per task or per node."""
+    if tasks is not None:
+        if gang.nodes_max == gang.tasks:  # The range was bounded only by the tasks.
+            gang = replace(gang, nodes_max=gang.nodes_max and max(gang.nodes, min(tasks, GANG_NODES_MAX)))
+        gang = replace(gang, tasks=tasks)
+        counts = dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(tasks))
+        spec = replace(spec, env=tuple(sorted((dict(spec.env) | counts).items())))
+    if nodes is not None:
+        gang = replace(gang, nodes=nodes, nodes_max=0, prefer_most_nodes=False)
+    return replace(spec, gang=gang)
+
+
+def with_new_amounts(spec: JobSpec, changed: Collection[str], per_task: GangAmount | None) -> JobSpec:
+    """Give a flexible gang a new `per_task`. Without one, the `changed` fields of its request apply per node."""
+    gang = spec.gang
+    if gang is None or gang.per_task is None:
+        if per_task is not None:
+            raise InvalidValue("gang.per_task", "given", "This field applies only to jobs that were submitted with it.")
+        return spec
+    if per_task is not None:
+        return replace(spec, gang=replace(gang, per_task=per_task))
+    unscaled = {name: 0 for name in ("cpu_milli", "memory_bytes") if name in changed}
+    gang = replace(gang, per_task=replace(gang.per_task, **unscaled), per_gpu=replace(gang.per_gpu, **unscaled))
+    return replace(spec, gang=gang)
 
 
 def _request(previous: Resources, env: dict[str, str], nodes: int, task_ratio: Ratio) -> Resources:

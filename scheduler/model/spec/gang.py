@@ -115,9 +115,12 @@ class Gang(Part, frozen=True):
     @property
     def size(self) -> int:
         """The number of members. For a range of nodes, this is the minimum."""
+        return self.size_on(self.nodes)
+
+    def size_on(self, nodes: int) -> int:
         if self.per_task is not None:
-            return self.nodes
-        return self.tasks or self.nodes * self.tasks_per_node
+            return nodes
+        return self.tasks or nodes * self.tasks_per_node
 
     @property
     def is_flexible(self) -> bool:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from scheduler.home.history import ended_tasks
 from scheduler.model.events import CancelJob, RequeueJob
 from scheduler.model.job import ArrayRange, Constraint, JobSpec, Operator, State
+from scheduler.model.settings import Partition, Policy, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.used_options import require_version
 from tests.scheduler.cluster import SPEC, Cluster
-from tests.scheduler.queue.tiered_cluster import tiered_cluster
+from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster
 
-PER_TASK = GangAmount(cpu_milli=SPEC.request.cpu_milli)
+PER_TASK = GangAmount(cpu_milli=SPEC.request.cpu_milli, memory_bytes=SPEC.request.memory_bytes)
 
 
 def flexible(tasks: int, **fields: object) -> JobSpec:
@@ -101,3 +104,57 @@ def test_array_throttles_cancels_and_requeues_whole_gangs() -> None:
     tasks = cluster.agent("n1").job(job).tasks
     assert (tasks[0].state, len(tasks[1].previous), tasks[2].state) == (State.CANCELLED, 1, State.RUNNING)
     assert sum(node.report.committed.cpu_milli for node in cluster.agent("n1").nodes()) == 1500
+
+
+def test_gang_spreads_only_as_far_as_its_quota_of_nodes_allows() -> None:
+    cluster = Cluster(nodes=4, run_mean_s=1e6)
+    set_setting(cluster, "user/user", User(resources_max={"nodes": 5}))
+    widest = replace(SPEC, gang=Gang(nodes_max=3, prefer_most_nodes=True), array=ArrayRange(1, 3))
+    assert list(map(len, layouts(cluster, cluster.submit("n1", widest)))) == [3, 2]
+
+
+@pytest.mark.parametrize(
+    ("partition", "expected"),
+    [
+        (Partition(job_resources_min={"nodes": 3}), [[2, 2, 2]]),
+        (Partition(job_resources_max={"nodes": 2}), [[3, 3]]),
+        (Partition(job_resources_max={"nodes": 1}), []),
+        (Partition(memory_per_node_bytes_max=2 * SPEC.request.memory_bytes), [[2, 2, 2]]),
+    ],
+)
+def test_layout_stays_within_the_bounds_of_its_partition(partition: Partition, expected: list[list[int]]) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    set_setting(cluster, "partition/p", partition)
+    job = cluster.submit("n1", replace(flexible(6, per_task=None), queueing=Queueing(partition="p")))
+    assert [list(layout.values()) for layout in layouts(cluster, job)] == expected
+
+
+def test_history_has_the_size_of_each_member() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    job = cluster.submit("n1", flexible(7))
+    cluster.run(10)
+    post(cluster, CancelJob(job, 0.0))
+    cluster.run(10)
+    rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, owner=None, after=(0, 0), count=10)
+    assert [(row.cpu_milli, row.nodes) for row in rows] == [(1000, 2), (750, 2)]
+    assert rows[0].total == (1750, 7 * SPEC.request.memory_bytes, 0)
+
+
+def test_optional_range_needs_slurm_compatible_unless_one_node_is_too_small() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    occupy(cluster, n1=2, n2=2, n3=2)
+    agent = cluster.agent("n1")
+    assert agent.with_settled_layout("user", flexible(5, range_is_optional=True)) == flexible(5)
+    confined = agent.with_settled_layout("user", flexible(4, range_is_optional=True))
+    assert (confined.gang, confined.request.cpu_milli) == (None, 1000)
+    assert "slurm_compatible" in agent.explain(cluster.submit("n1", confined)).summary
+    set_setting(cluster, "policy/default", Policy(slurm_compatible=True))
+    assert agent.with_settled_layout("user", flexible(4, range_is_optional=True)) == flexible(4)
+
+
+def test_layout_is_fixed_while_agents_of_the_previous_release_can_be_members() -> None:
+    agent = Cluster().agent("n1")
+    agent.version._number = 7
+    fixed = agent.with_settled_layout("user", flexible(6))
+    assert (fixed.gang, fixed.request.cpu_milli) == (Gang(nodes=2), 750)
+    require_version(fixed, agent.version)
