@@ -50,6 +50,7 @@ OPTIONS = table_of(
     optional="steps/s json yaml",
     others=[Option(f"{name}s", same_as=name) for name in ("account", "partition", "user")],
 )
+USAGE = f"Usage: squeue {OPTIONS.usage_text()} [--help] [--usage]"
 VARIABLES = {
     "user": "SQUEUE_USERS", "partition": "SQUEUE_PARTITION", "name": "SQUEUE_NAMES", "account": "SQUEUE_ACCOUNT",
     "qos": "SQUEUE_QOS", "licenses": "SQUEUE_LICENSES", "states": "SQUEUE_STATES", "sort": "SQUEUE_SORT",

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
-from fofoca.documents import NodeDocument, SettingDocument
+from fofoca.documents import NodeDocument, PolicyDocument, PreemptionDocument, SettingDocument
 from node.base.notation.quantities import format_elapsed
-from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
@@ -33,22 +31,31 @@ AGE_WEIGHT = 7 * 86_400
 
 def configuration(settings: Sequence[SettingDocument], nodes: Sequence[NodeDocument]) -> dict[str, str]:
     """Return the parameters by name. The defaults of jobs are those of the default partition."""
-    tree = AccountTree(settings)
+    has_limits = any(setting["kind"] in ("account", "user", "qos") for setting in settings)
     default_partition = next(partition for partition in partitions([], settings) if partition.default)
     has_switches = any("switch" in node["labels"] for node in nodes)
     licences = [f"{setting['name']}:{setting['count']}" for setting in settings if setting["kind"] == "licence"]
-    return {
+    values = {
         **FIXED,
         **_job_defaults(default_partition),
-        **_timeouts(tree.fields("policy", "default")),
-        **_preemption(tree.fields("preemption", "default")),
-        **_priorities(tree.fields("ranking", "default")),
-        "AccountingStorageEnforce": _enforcement(tree),
+        **_priorities(DEFAULT_RANKING.half_life_s, DEFAULT_RANKING.share_s),
+        "AccountingStorageEnforce": "limits,qos" if has_limits else "none",
         "ClusterName": cluster_name(),
+        "KillWait": f"{KILL_WAIT_S} sec",
         "Licenses": ",".join(licences) or NONE,
+        "PreemptMode": "OFF",
+        "PreemptType": "preempt/none",
         "SlurmctldHost[0]": socket.gethostname(),
         "TopologyPlugin": "topology/tree" if has_switches else "topology/none",
     }
+    for setting in settings:
+        if setting["kind"] == "policy":
+            values |= _policy(setting)
+        elif setting["kind"] == "preemption" and setting["mode"] != "off":
+            values |= _preemption(setting)
+        elif setting["kind"] == "ranking":
+            values |= _priorities(setting["half_life_s"], setting["share_s"])
+    return values
 
 
 def _job_defaults(partition: Partition) -> dict[str, str]:
@@ -61,38 +68,29 @@ def _job_defaults(partition: Partition) -> dict[str, str]:
     }
 
 
-def _timeouts(policy: Mapping[str, Any]) -> dict[str, str]:
+def _policy(policy: PolicyDocument) -> dict[str, str]:
     grace_s = policy.get("stop_grace_max_s")
     kill_wait_s = KILL_WAIT_S if grace_s is None else min(grace_s, KILL_WAIT_S)
     values = {"KillWait": f"{kill_wait_s:g} sec"}
+    if policy["require_association"]:
+        values["AccountingStorageEnforce"] = "associations,limits,qos"
     if timeout_s := policy.get("batch_lost_grace_s"):
         values["SlurmdTimeout"] = f"{timeout_s:g} sec"
     return values
 
 
-def _preemption(preemption: Mapping[str, Any]) -> dict[str, str]:
-    mode = preemption.get("mode", "off")
-    if mode == "off":
-        return {"PreemptMode": "OFF", "PreemptType": "preempt/none"}
+def _preemption(preemption: PreemptionDocument) -> dict[str, str]:
     return {
         "PreemptExemptTime": format_elapsed(preemption["run_min_s"]),
-        "PreemptMode": "SUSPEND" if mode == "freeze" else "REQUEUE",
+        "PreemptMode": "SUSPEND" if preemption["mode"] == "freeze" else "REQUEUE",
         "PreemptParameters": "send_user_signal" if preemption.get("warn_signal") else NONE,
         "PreemptType": "preempt/qos" if preemption.get("by_qos") else "preempt/partition_prio",
     }
 
 
-def _priorities(ranking: Mapping[str, Any]) -> dict[str, str]:
+def _priorities(half_life_s: float, share_s: float) -> dict[str, str]:
     return {
-        "PriorityDecayHalfLife": format_elapsed(ranking.get("half_life_s", DEFAULT_RANKING.half_life_s)),
+        "PriorityDecayHalfLife": format_elapsed(half_life_s),
         "PriorityWeightAge": str(AGE_WEIGHT),
-        "PriorityWeightFairShare": str(round(ranking.get("share_s", DEFAULT_RANKING.share_s))),
+        "PriorityWeightFairShare": str(round(share_s)),
     }
-
-
-def _enforcement(tree: AccountTree) -> str:
-    """Return AccountingStorageEnforce. Limits and QOS apply as soon as a setting defines them."""
-    if tree.fields("policy", "default").get("require_association"):
-        return "associations,limits,qos"
-    has_limits = any(kind in ("account", "user", "qos") for kind, _ in tree.settings)
-    return "limits,qos" if has_limits else "none"
