@@ -32,6 +32,7 @@ from scheduler.model.job_id import NODE_NUMBER_MAX
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Reservation, SettingEntry
 from scheduler.model.task import AllocationId, Result
+from scheduler.placement.requirements import FREEZE, LIMITS
 from scheduler.settings.job_policy import can_requeue
 from sim.agents.gossip import AgentGossip
 from sim.agents.machines import QUIET_S, STOPPED, Host, Links, Machines, quiet_config
@@ -113,7 +114,7 @@ class ManyHomes(Machines):
         config = _config(setting)
         nodes = setting.cluster or [Node(f"n{number}", 1) for number in range(1, setting.nodes + 1)]
         hosts = [
-            Host(node.name, number, node.capacity, node.labels, config=config) for number, node in enumerate(nodes, 1)
+            Host(node.name, number, node.capacity, _labels(node), config=config) for number, node in enumerate(nodes, 1)
         ]
         first = setting.home_first
         homes = [host.name for host in hosts[first - 1 : first - 1 + setting.homes]]
@@ -388,6 +389,11 @@ class ManyHomes(Machines):
     def _record_run(self, host: Host, id_: AllocationId) -> None:
         begun_s = self._begun_s.pop(id_) - TRACE_START_S
         self.ran.append(RunInterval(begun_s, self.kernel.now - TRACE_START_S, host.number - 1))
+
+
+def _labels(node: Node) -> tuple[tuple[str, str], ...]:
+    """Return a node's labels. It can freeze tasks, unless a snapshot records otherwise."""
+    return tuple(sorted({LIMITS: FREEZE, **dict(node.labels)}.items()))
 
 
 def _config(setting: ManyHomesConfig) -> SchedulerConfig:

@@ -27,7 +27,7 @@ from sim.results.waits import NOTABLE, NOTABLE_S
 
 RUNS = 5
 FAST_JOBS_MIN = 5000
-"""A shorter history is replayed quickly enough without the approximations of the fast queue."""
+"""A shorter history does not need the fast queue's approximations, and a longer one takes hours with agents."""
 DELAY_RANGE_S = (60.0, 900.0)
 """The bounds of the longest delay. Between them, it is the mean time between arrivals, so that neighbours can swap."""
 NOTABLE_UTILISATION = 0.005
@@ -103,9 +103,8 @@ class ClusterComparison(NamedTuple):
 def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None) -> list[Scenario]:
     """Return the scenarios on one engine, which by default is the fastest that honours all of them."""
     if engine is None:
-        permitted = [FOFOCA_QUEUE, AGENT_SIMULATION]
-        if len(scenarios[0].source.workload) >= FAST_JOBS_MIN:
-            permitted.insert(0, FAST_QUEUE)
+        is_long = len(scenarios[0].source.workload) >= FAST_JOBS_MIN
+        permitted = (FAST_QUEUE, FOFOCA_QUEUE) if is_long else (FOFOCA_QUEUE, AGENT_SIMULATION)
         engine = fastest_engine(permitted, {feature for scenario in scenarios for feature in scenario.rule_features})
     fast = JobCache() if engine is FAST_QUEUE else None
     homes = ManyHomesConfig(homes=1, home_first=1) if engine is AGENT_SIMULATION else None

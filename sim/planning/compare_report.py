@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -74,8 +74,9 @@ def affected_jobs(comparison: ClusterComparison) -> list[str]:
     work = comparison.workload
     lines = _by_reason(work, "Newly rejected", comparison.newly_rejected)
     lines += _by_reason(work, "No longer rejected", comparison.newly_accepted)
-    if comparison.after.preempted:
-        lines.append(f"Preempted after the change: {_describe_jobs(work, list(comparison.after.preempted))}.")
+    preempted = list(comparison.after.preempted)
+    if preempted:
+        lines.append(f"Preempted in the run without delays: {_describe_jobs(work, preempted)}.")
     return lines
 
 
@@ -166,10 +167,7 @@ def _cells(change: Change, formatter: Callable[[float], str]) -> list[str]:
 
 
 def _by_reason(work: Workload, title: str, reasons: Mapping[int, str]) -> list[str]:
-    jobs_by_reason = defaultdict(list)
-    for job, reason in reasons.items():
-        jobs_by_reason[reason].append(job)
-    ranked = sorted(jobs_by_reason.items(), key=lambda pair: -len(pair[1]))
+    ranked = Counter(reasons.values()).most_common()
     if not ranked:
         return []
     reason, _ = ranked[0]
@@ -180,8 +178,10 @@ def _by_reason(work: Workload, title: str, reasons: Mapping[int, str]) -> list[s
 def _describe_jobs(work: Workload, jobs: Sequence[int]) -> str:
     owners = Counter(work.details_of(job).user for job in jobs)
     users = ", ".join(f"{count:,} of {user}" for user, count in owners.most_common(EXAMPLES))
+    if len(owners) > EXAMPLES:
+        users += " and others"
     ids = ", ".join(str(work.ids[job]) for job in sorted(jobs)[:EXAMPLES])
-    return f"{_count(len(jobs))} ({users}), starting with {ids}"
+    return f"{_count(len(jobs))} ({users}), first IDs {ids}"
 
 
 def _count(jobs: int) -> str:

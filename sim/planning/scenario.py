@@ -152,7 +152,10 @@ class Scenario(Record):
         omitted = features - engine.honours
         if omitted:
             better = engines.fastest_engine((engine, FOFOCA_QUEUE, AGENT_SIMULATION), features)
-            advice = {FOFOCA_QUEUE: f"--policy {AGENTS}", AGENT_SIMULATION: "`fofoca sim run --homes 1`"}
+            advice = {
+                FOFOCA_QUEUE: f"--policy {AGENTS}",
+                AGENT_SIMULATION: "`sim run --homes 1` or `sim compare --engine agents`",
+            }
             note = f"the {engine.name} ignores {engines.format_features(omitted)}"
             findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
         disabled = features & engine.honours & self._disabled_features

@@ -45,7 +45,7 @@ REQUESTS = {
 DROPS_JOBS = (
     _features(_LIMITED, "submitted_jobs_max")
     | _features(_GROUPS, "user_submitted_jobs_max")
-    | {"qos.account_submitted_jobs_max", "partition.requeue"}
+    | {"user.jobs_max", "qos.account_submitted_jobs_max", "partition.requeue"}
 )
 """The settings that drop more jobs on a busier cluster. In a search, they would favour clusters that are too small."""
 USAGE_RESETS = _features(_LIMITED, "usage_reset_unix_s")
@@ -86,7 +86,7 @@ FOFOCA_QUEUE = Engine(
     | _features("scheduler", "policy near_equal_permille reservations_max")
     | {"licence.count", "job.licences", "policy.batch_lost_grace_s"},
 )
-AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours | {"preemption.freeze_timed", "user.jobs_max"})
+AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours | {"preemption.freeze_timed"})
 
 NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups"}
 """A trace records neither Unix groups nor how a job reacts to a signal."""

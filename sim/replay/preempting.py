@@ -178,8 +178,9 @@ class InstantPreemption(PreemptionPlanner):
         """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""
         if not self.is_enabled:
             return
+        tier = -queued.rank.order
         for job, running in self._running.items():
-            if self._preemptible_s(queued, job) <= now_s:
+            if running.tier < tier and self._preemptible_s(queued, job) <= now_s:
                 yield _Victim(running.tier, -running.since_s, job), running.nodes
 
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:

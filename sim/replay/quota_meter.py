@@ -6,12 +6,14 @@ time, a replay does so only for the quotas that are full enough to block a job.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from math import inf
 
 from scheduler.home.meters import INTERVAL_S
 from scheduler.home.quota_reporter import budget_draws, describe_exhausted, sum_draws, with_remaining_time
 from scheduler.home.usage import DAY_S, UsageKey
+from scheduler.model.errors import OwnerOverloaded
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.usage import UsageTotals
@@ -48,6 +50,8 @@ class QuotaMeter:
 
     def __init__(self, policy: JobPolicy, quotas: QuotaTracker) -> None:
         self._settings = policy.settings
+        self._policy = policy
+        self._unfinished: Counter[str] = Counter()
         self._wall = policy.wall
         self._quotas = quotas
         self._has_minutes = has_budgets(self._settings)
@@ -65,6 +69,10 @@ class QuotaMeter:
 
     def admit(self, job: ResolvedJob) -> str:
         """Count a new job as unfinished, or return the limit that rejects it."""
+        try:
+            self._policy.check_count(job.owner, self._unfinished[job.owner], incoming=1)
+        except OwnerOverloaded as error:
+            return str(error)
         if self._limits_submissions:
             demands = submission_demands(self._settings, job.owner, job.spec)
             units, quota, dimension = units_within(self._settings, self._used, demands)
@@ -73,9 +81,11 @@ class QuotaMeter:
             self._draw(self._unfinished_usage(job), sign=1)
         if self._has_minutes:
             self._note_demands(job.draws)
+        self._unfinished[job.owner] += 1
         return ""
 
     def finish(self, job: ResolvedJob) -> None:
+        self._unfinished[job.owner] -= 1
         if self._limits_submissions:
             self._draw(self._unfinished_usage(job), sign=-1)
 

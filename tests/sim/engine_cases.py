@@ -149,11 +149,12 @@ def _urgent(victim: Details = BEN) -> Scenario:
 
 def _interruptions() -> Iterator[Case]:
     yield from cases(_urgent(), "preemption/default", mode=PreemptMode.REQUEUE)
-    freezing = changed(_urgent(), "preemption/default", mode=PreemptMode.FREEZE)
+    brief_jobs = scenario_of([(0, 200, 4, BEN), (100, 100, 4, ANA)]).source
+    freezing = changed(_urgent()._replace(source=brief_jobs), "preemption/default", mode=PreemptMode.FREEZE)
     yield from cases(freezing, "preemption/default", freeze_timed=True)
     requeuing = changed(_urgent(), "preemption/default", mode=PreemptMode.REQUEUE)
     yield from cases(requeuing, "preemption/default", run_min_s=600)
-    brief = requeuing._replace(source=scenario_of([(0, 200, 4, BEN), (100, 100, 4, ANA)]).source)
+    brief = requeuing._replace(source=brief_jobs)
     yield from cases(brief, "preemption/default", patience_s=500, times_max=0, by_qos=True)
     yield from cases(brief, "partition/main", preemptible=False, requeue=False)
     yield Case("job.requeued", requeuing, requeuing._replace(source=_urgent(BEN._replace(requeued=True)).source))
@@ -194,8 +195,8 @@ def _nodes_and_configuration() -> Iterator[Case]:
     yield Case("node.failures", gangs, gangs._replace(outages=[Outage(1, 500, 900)]))
     blocked = scenario_of([(0, 1000, 2, ANA), (10, 1000, 4, ANA), (20, 100, 1, ANA)])._replace(settings=())
     yield Case("scheduler.queue_policy", blocked, blocked._replace(queue_policy="fcfs"))
-    rows = [(0, 1000, 3, wide), (10, 1000, 2, wide), (20, 1000, 4, wide), (30, 5000, 1, wide)]
-    planned = scenario_of(rows)._replace(queue_policy="conservative")
+    rows = [(0, 1000, 3, ANA), (5, 1500, 3, ANA), (10, 9000, 4, ANA), (20, 1000, 4, ANA), (30, 5000, 1, ANA)]
+    planned = scenario_of(rows, TWO_NODES)._replace(queue_policy="conservative")
     yield Case("scheduler.reservations_max", planned, planned._replace(config=SchedulerConfig(reservations_max=1)))
     packed = scenario_of([(0, 1000, 1, ANA), (10, 1000, 1, ANA), (20, 1000, 1, ANA), (30, 100, 4, ANA)], TWO_NODES)
     yield Case("scheduler.policy", packed, packed._replace(config=SchedulerConfig(policy="spread")))

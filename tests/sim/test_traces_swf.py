@@ -216,3 +216,11 @@ def test_prose_with_eighteen_words_is_not_mistaken_for_a_job(tmp_path: Path) -> 
     path.write_text("word " * 18 + "\n")
     with pytest.raises(BadTrace, match="no runnable job found"):
         read_swf(path)
+
+
+def test_extra_fields_on_every_line_are_ignored_with_a_note(tmp_path: Path) -> None:
+    path = tmp_path / "extended.swf"
+    path.write_text("".join(f"{job} {job} 7 60 2 -1 -1 2 90 -1 1 1 1 -1 1 -1 -1 -1 0.5 gpu\n" for job in (1, 2)))
+    trace = read_swf(path, processors=4, strict=True)
+    assert (trace.workload.run_s, trace.workload.recorded_waits_s) == ([60, 60], [7, 7])
+    assert trace.bad.assumed == ["the fields after the 18 standard ones are ignored"]

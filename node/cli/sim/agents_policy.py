@@ -45,7 +45,7 @@ settings_option = click.option(
 )
 
 
-def read_settings(path: str | None, _policies: Sequence[str] = ()) -> Settings:
+def read_settings(path: str | None) -> Settings:
     """Read a file with the output of `fofoca settings show --json`. Raises CommandError if the file is invalid."""
     if path is None:
         return ()

@@ -107,6 +107,8 @@ def _with_changes(description: Description, changes: Sequence[tuple[str, str]]) 
 
 
 def _with_configuration(description: Description, fields: dict[str, Any]) -> Description:
+    if fields.get("policy"):
+        description = description.with_placement(str(fields.pop("policy")))
     table = parse_scheduler_table(fields)
     description = description._replace(config=table.applied_to(description.config))
     return description.with_ratios(table.overcommit_cpu, table.overcommit_memory)

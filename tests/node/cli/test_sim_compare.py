@@ -1,0 +1,194 @@
+"""`fofoca sim compare`, and the description of a cluster that it shares with the other `sim` commands."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from node.cli.sim import snapshot_client
+from node.cli.sim.what_if_history import read_history
+from scheduler.model.settings import User
+from sim.planning import compare
+from sim.planning.cluster import format_snapshot, read_cluster
+from sim.planning.live_snapshot import Live, write_live
+from tests.sim.planning.live_cluster import Cluster
+
+Fofoca = Callable[..., Any]
+HEADER = "JobIDRaw|User|Account|Partition|Submit|ElapsedRaw|TimelimitRaw|AllocTRES\n"
+CONF = """\
+NodeName=n1 CPUs=2 RealMemory=8000
+PartitionName=main Nodes=n1 Default=YES
+PartitionName=fast Nodes=n1"""
+ONE_JOB = '[{"kind": "user", "name": "ana", "running_jobs_max": 1}]'
+
+
+def write_jobs(*jobs: tuple[str, int, int, int]) -> None:
+    """Write the file `dump` from (user, submission time, run time in hours, cores). Ben uses the partition fast."""
+    rows = []
+    for number, (user, submit_s, hours, cores) in enumerate(jobs, 101):
+        owner = "ben|biology|fast" if user == "ben" else f"{user}|physics|main"
+        rows.append(f"{number}|{owner}|{1_800_000_000 + submit_s}|{hours * 3600}|{hours * 60}|cpu={cores},mem=64M\n")
+    Path("dump").write_text(HEADER + "".join(rows))
+
+
+@pytest.fixture(autouse=True)
+def _site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_jobs(("ana", 0, 10, 1), ("ana", 1000, 10, 1), ("ben", 2000, 1, 1))
+    Path("today.conf").write_text(CONF)
+    Path("cluster.toml").write_text('[[node]]\nname = "n"\ncpu = 2\nmemory = "8G"\n')
+    Path("limit.json").write_text(ONE_JOB)
+
+
+def document(fofoca: Fofoca, command: str) -> Any:
+    done = fofoca("sim", *command.split(), "--json")
+    assert done.code == 0, done.err
+    return json.loads(done.out)
+
+
+def limited_snapshot() -> Live:
+    live = Cluster(2, queue_policy="fcfs").snapshot()
+    settings = (("user/ana", User(running_jobs_max=1)),)
+    return replace(live, nodes=tuple(replace(node, settings=settings) for node in live.nodes))
+
+
+def test_first_screen_and_report_name_who_gains_and_loses(fofoca: Fofoca) -> None:
+    done = fofoca("sim", "compare", "dump", "cluster.toml", "limit.json", "--report", "change.html")
+    _, _, tables = done.out.partition("LARGEST GAINS")
+    gains, _, losses = tables.partition("LARGEST LOSSES")
+    assert all(name in gains for name in ("user ben", "account biology", "partition fast"))
+    assert all(name in losses for name in ("user ana", "account physics", "partition main"))
+    assert "The mean wait does not change clearly" in done.out
+    assert "user ben" in Path("change.html").read_text()
+
+
+def test_rejected_jobs_are_listed_and_do_not_count_as_shorter_waits(fofoca: Fofoca) -> None:
+    Path("proposed.conf").write_text(f"{CONF} MaxTime=10")
+    result = document(fofoca, "compare dump today.conf proposed.conf")
+    (job,) = result["newly_rejected"]
+    assert (job["id"], job["user"]) == (103, "ben")
+    assert "at most 600 seconds" in job["reason"]
+    assert result["figures"]["mean_wait_s"]["before"] == 0
+
+
+@pytest.mark.parametrize(
+    ("preemption", "engine"),
+    [("mode=requeue", "Fofoca queue"), ("mode=freeze --set preemption/default freeze_timed=true", "agent simulation")],
+)
+def test_preempted_jobs_are_listed(fofoca: Fofoca, preemption: str, engine: str) -> None:
+    changes = f"--set partition/fast tier=9 --set preemption/default {preemption}"
+    result = document(fofoca, f"compare dump today.conf --runs 2 {changes}")
+    assert result["engine"] == engine
+    assert [(job["id"], job["times"]) for job in result["preempted"]] == [(102, 1)]
+
+
+def test_difference_that_depends_on_the_order_of_close_arrivals_is_noise(fofoca: Fofoca) -> None:
+    write_jobs(("eve", 0, 1, 2), ("ana", 2000, 10, 2), ("ben", 2001, 10, 2))
+    ben, *_ = document(fofoca, "compare dump today.conf --runs 10 --set partition/fast priority=9")["users"]
+    assert ben["name"] == "ben"
+    assert ben["mean_wait_s"]["before"] - ben["mean_wait_s"]["after"] > 3600
+    assert ben["mean_wait_s"]["within_noise"]
+
+
+def test_long_history_uses_the_fast_queue_only_if_it_honours_both_sides(
+    fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compare, "FAST_JOBS_MIN", 3)
+    assert document(fofoca, "compare dump cluster.toml limit.json")["engine"] == "fast queue"
+    assert document(fofoca, "compare dump cluster.toml --set scheduler policy=spread")["engine"] == "Fofoca queue"
+
+
+def test_live_cluster_is_compared_with_a_changed_copy(fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_client, "fetch_snapshot", limited_snapshot)
+    wait = document(fofoca, "compare dump live --set user/ana running_jobs_max=")["figures"]["mean_wait_s"]
+    assert (wait["before"] > 10_000, wait["after"], wait["within_noise"]) == (True, 0, False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("today.conf", "nothing to compare"),
+        ("limit.json cluster.toml", "describes no nodes"),
+        ("today.conf,cluster.toml limit.json", "Use one on each side"),
+        ("today.conf missing.conf", "missing.conf"),
+        ("today.conf --set ana cpu_max=1", "KIND/NAME"),
+        ("today.conf --set user/ana cpus=1", "no such field"),
+        ("today.conf --set partition/main qos=none", "Create qos/none first"),
+        ("today.conf --set scheduler queue_policy=sjbf", "Use fcfs, easy or conservative"),
+        ("today.conf --set scheduler ratio=2", "overcommit_cpu"),
+        ("cluster.toml,limit.json today.conf --report limit.json", "it is an input"),
+    ],
+)
+def test_mistakes_are_explained(fofoca: Fofoca, arguments: str, message: str) -> None:
+    done = fofoca("sim", "compare", "dump", *arguments.split())
+    assert done.code == 2
+    assert message in done.err
+
+
+# --- One description for all commands
+
+
+def test_snapshot_gives_every_command_its_settings_and_queue_policy(fofoca: Fofoca) -> None:
+    live = limited_snapshot()
+    write_live("live.json", live)
+    assert document(fofoca, "run dump --cluster live.json")["max_wait_s"] == 35_000
+    (result,) = document(fofoca, "sweep dump --cluster live.json --out sweep.jsonl")
+    assert result["figures"]["max_wait_s"] == 35_000
+    assert read_history("dump", live).queue_policy == "fcfs"
+
+
+def test_toml_snapshot_keeps_gpus() -> None:
+    size = {"cpu_milli": 4000, "memory_bytes": 1 << 30, "extra": {"gpu": 2, "gpu/a100": 2}}
+    text, _ = format_snapshot([{"name": "g1", "state": "alive", "allocatable": size, "labels": {}}])
+    Path("live.toml").write_text(text)
+    (node_type,) = read_cluster("live.toml").types
+    assert (node_type.gpus, node_type.model) == (2, "a100")
+
+
+def test_policy_keeps_the_settings_or_reports_them(fofoca: Fofoca) -> None:
+    policies = "--policy fcfs --policy sjbf"
+    result = document(fofoca, f"run dump --cluster cluster.toml --settings limit.json {policies}")
+    runs = [(run["policy"], run["engine"], run["max_wait_s"]) for run in result["runs"]]
+    assert runs == [("fcfs", "Fofoca queue", 35_000), ("sjbf", "planner", 34_000)]
+    assert any("the planner ignores user.running_jobs_max" in note for note in result["assumed"])
+
+
+def test_slurm_conf_has_the_rules_of_an_import(fofoca: Fofoca) -> None:
+    Path("slurm.conf").write_text(f"{CONF} QOS=small AllowQos=normal\nJobRequeue=0\nAccountingStorageEnforce=limits\n")
+    Path("qos").write_text("Name|MaxJobsPU\nsmall|1\n")
+    assert "not imported" not in fofoca("sim", "site", "slurm.conf", "--qos", "qos").err
+    (fast,) = (entry for entry in json.loads(Path("settings.json").read_text()) if entry["name"] == "fast")
+    assert (fast["qos"], fast["allowed_qos"], fast["requeue"]) == ("small", ["normal"], False)
+    without_tables = document(fofoca, "run dump --cluster slurm.conf")
+    assert without_tables["jobs"] == 3
+    assert "not imported: the limits of QOS small (add --qos FILE)" in without_tables["assumed"]
+
+
+def test_overcommit_enlarges_the_nodes_of_a_batch_replay(fofoca: Fofoca) -> None:
+    assert document(fofoca, "run dump --cluster cluster.toml --overcommit 1.5")["max_wait_s"] == 0
+    with Path("cluster.toml").open("a") as file:
+        file.write("[scheduler]\novercommit_cpu = 1.5\n")
+    assert document(fofoca, "run dump --cluster cluster.toml")["max_wait_s"] == 0
+
+
+def test_second_settings_file_causes_a_warning(fofoca: Fofoca) -> None:
+    done = fofoca("sim", "run", "dump", "--settings", "first.json", "--settings", "limit.json")
+    assert "first.json is ignored" in done.err
+
+
+def test_agent_simulation_explains_rejected_jobs(fofoca: Fofoca) -> None:
+    Path("limit.json").write_text(ONE_JOB.replace("running", "submitted"))
+    (reason,) = document(fofoca, "run dump --cluster cluster.toml --settings limit.json --homes 1")["left_out"]
+    assert "user ana is limited to 1 unfinished job" in reason
+
+
+def test_mapping_reads_recorded_waits(fofoca: Fofoca) -> None:
+    Path("jobs.csv").write_text("submit,wait,run,processors\n0,30,60,1\n10,50,60,1\n")
+    keys = ("submit", "wait", "run", "processors")
+    Path("mapping.toml").write_text("".join(f'{key} = {{column = "{key}"}}\n' for key in keys))
+    assert document(fofoca, "run jobs.csv --mapping mapping.toml")["validation"]["recorded_mean_wait_s"] == 40
