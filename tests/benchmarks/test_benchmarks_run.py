@@ -105,6 +105,7 @@ def recordings(tmp_path: Path) -> Path:
             {"SECONDS_MAX": 1, "placing.PLACEMENTS": 10, "placing.LOAD": 0.02},
         ),
         ("sim/site_week.py --jobs 10 --load 0.001", {}),
+        ("sim/compare_changes.py verdicts --jobs 3", {}),
         ("sim/plan_half_year.py --jobs 20 --days 1", {"LOAD": 0.001}),
         ("gateway/compare.py --only warm --rounds 3", {"WARM_UP": 1}),
         ("gateway/sleeping.py 3", {"REST_S": 0.1, "SETTLE_S": 0}),
