@@ -151,10 +151,10 @@ class PreemptionPlanner(Component):
     def first_chance_s(self, queued: QueuedJob, now: float) -> float:
         """Return a lower bound for the time at which a job can start by preemption."""
         if now < queued.rank.since_s + self._settings.preemption.run_min_s:
-            return now  # Nodes do not report the tasks that are still too young to be preempted.
+            return now  # The bound below ignores the tasks that are still too young to be preempted.
         nodes = self._plan.eligible_nodes(queued.eq_class.constraints).values()
         if search := queued.eq_class.search:
-            releases = self._releases_for(queued, now) or self._plan.releases
+            releases = self._releases_for(queued, now, due_s=inf) or self._plan.releases
             openings = sorted(opening for node in nodes for opening in search.openings(node, releases.releases(node)))
             return search.earliest(openings, self._view.get)[0]
         times_s = sorted(self._first_chance_on_s(queued, node) for node in nodes)

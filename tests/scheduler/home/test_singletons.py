@@ -6,7 +6,7 @@ import msgspec
 
 from scheduler.model.events import CancelJob, SubmitJob, UpdateJob
 from scheduler.model.job import State
-from scheduler.model.messages import SingletonQuery, SingletonResponse
+from scheduler.model.messages import Gone, SingletonQuery, SingletonResponse
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.spec.script import Script
 from tests.scheduler.cluster import SPEC, Cluster
@@ -73,6 +73,8 @@ def test_next_singleton_starts_immediately_after_previous_finishes() -> None:
         if position + 1 < len(jobs):
             assert f"waiting for job {job}, which has the same name" in home.machine.explain(jobs[position + 1]).summary
         home.handle(CancelJob(job, 0.0))
+        node, cancelled = home.requested_attempts()[-1]
+        home.receive(node, Gone((cancelled,)))
         home.wait(0.01)
 
 
